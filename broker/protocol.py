@@ -30,6 +30,7 @@ from broker.wire.metadata import *
 from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, refuse_deep
 from broker.wire.queues import *
 from broker.wire.results import *
+from broker.wire.tasks import *
 
 VERSION = 1
 _VERSION_BYTE = bytes([VERSION])
@@ -54,7 +55,9 @@ class ProtocolError(ValueError):
     """These bytes are not a frame of this protocol version."""
 
 
-ServiceOperation: TypeAlias = QueueOperation | ResultOperation | LocksOperation | CacheOperation
+ServiceOperation: TypeAlias = (
+    QueueOperation | ResultOperation | LocksOperation | CacheOperation | TaskOperation
+)
 AnyOperation: TypeAlias = MetadataOperation | AccessOperation | ServiceOperation
 
 

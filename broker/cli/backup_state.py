@@ -152,7 +152,9 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
     for number, replay in enumerate(replays):
         if number != TOPOLOGY:
             sessions = [session for session in replay.machine.sessions if session > 0]
-            downs: list[AnyCommand] = [SessionDown(id, indexes[TOPOLOGY]) for id in sessions]
+            downs: list[AnyCommand] = [
+                SessionDown(id, indexes[TOPOLOGY], reason=WHY_CLOSED) for id in sessions
+            ]
             replay.machine.apply(indexes[number], now_ms, downs)
     return indexes
 

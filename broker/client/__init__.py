@@ -28,10 +28,13 @@ from broker.client.queues.topology import Policy, QueueInfo
 from broker.client.result_watches import Watcher
 from broker.client.results import Asked, ChordProgress, Results
 from broker.client.session.url import Address, parse_url
+from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content
 from broker.wire.commands import Outcome
 from broker.wire.locks import LockView
 from broker.wire.queues import MessageView
+from broker.wire.task_ends import EndState
+from broker.wire.tasks import TaskFilter
 
 __all__ = [
     "Address",
@@ -46,6 +49,7 @@ __all__ = [
     "Content",
     "Delivery",
     "Election",
+    "EndState",
     "Event",
     "Found",
     "Leadership",
@@ -62,6 +66,8 @@ __all__ = [
     "RWLock",
     "Results",
     "Revoked",
+    "TaskFilter",
+    "TaskRun",
     "Watcher",
     "parse_url",
 ]

@@ -25,6 +25,7 @@ from broker.client.results import Results
 from broker.client.session.calls import WINDOW, WINDOW_BYTES, Call
 from broker.client.session.checks import check_sendable, checked_seconds
 from broker.client.session.session import SessionSettings, check_above_0
+from broker.client.tasks.calls import Tasks
 from broker.errors import ConfigError
 from broker.protocol import Describe
 
@@ -139,6 +140,13 @@ class Client(Publishing, TopologyCalls, Messages, BlockingLocks, AccessCalls):
     def results(self) -> Results:
         """The result store: values by key, counters and chords."""
         return Results(self)
+
+    # --- tasks ----------------------------------------------------------------------------
+
+    @property
+    def tasks(self) -> Tasks:
+        """What became of Celery's tasks: their history and numbers, and the workers that went."""
+        return Tasks(self.call)
 
     # --- caches ---------------------------------------------------------------------------
 

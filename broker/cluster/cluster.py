@@ -15,11 +15,13 @@ from broker.metadata.nodes import NodeRecord, NodeState
 from broker.protocol import MEMORY_SHARD
 from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
-from broker.wire.commands import decode
-from broker.wire.features import Feature
+from broker.wire.commands import FeaturesReach, decode, encode
+from broker.wire.features import NEWEST, Feature
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
 from raftlog.ready import Role
+
+REACH_AGAIN_MS = 1000
 
 
 class Kept(NamedTuple):
@@ -108,6 +110,7 @@ class Cluster:
             NodeRecord(peer.id, peer.host, peer.peer_port, NodeState.MEMBER, founder=True)
             for peer in self.first_nodes
         )
+        self._reach_ms = 0  #: when this node may send `FeaturesReach` again
         self._targets: dict[int, Target] = {}
         self._pending_moves: dict[int, tuple[set[str], set[str]]] | None = None
         self._targets_of = -1  #: revision of the list for which these two were computed
@@ -149,6 +152,8 @@ class Cluster:
 
     def lacks(self, feature: Feature) -> str:
         """Return why a feature may not be used yet: which node lacks it. "" if all have it."""
+        if self.shard_zero.machine.features >= feature:
+            return ""
         for node in self.listed():
             peer = self.peers.get(node.name)
             if node.name == self.node or (peer is not None and peer.features >= feature):
@@ -157,6 +162,21 @@ class Cluster:
                 return f"node {node.name} has not been heard since this node started: start it"
             return f"node {node.name} runs an earlier version of RaftMQ: upgrade it first"
         return ""
+
+    def uses(self, feature: Feature) -> bool:
+        """Return whether a feature may be used, and let shard 0 remember that it may.
+
+        Call this for what must work all the time: also at a node that starts while another is down.
+        """
+        if self.shard_zero.machine.features >= feature:
+            return True
+        if self.lacks(feature):
+            return False
+        if self.now_ms >= self._reach_ms:
+            self._reach_ms = self.now_ms + REACH_AGAIN_MS
+            reached = feature if self.lacks(NEWEST) else NEWEST
+            self.submit(TOPOLOGY, encode(FeaturesReach(int(reached))))
+        return True
 
     def target(self, number: int) -> Target:
         """Return the nodes that should keep a group."""

@@ -410,6 +410,8 @@ class QueueMachine(Machine):
         if command.outcome == _BEGUN:
             self._begin(command, queue)
         else:
+            if command.ends:
+                self._note_ends(command, queue)
             outcome = _ACK if command.outcome == _ENDED else command.outcome
             queue.settle(holder, outcome, command.ids)
         session = state.sessions.get(holder)
@@ -419,6 +421,14 @@ class QueueMachine(Machine):
         if not queue.plain:
             queue.drop_beyond_limits()
         return None
+
+    def _note_ends(self, command: c.Settle, queue: Queue) -> None:
+        """Tell the ledger of the runs whose messages the session still holds, each once."""
+        ended, checked_out = self._context.ledger.ended, queue.checked_out
+        for id, end in dict(zip(command.ids, command.ends, strict=False)).items():
+            holder = checked_out.get(id)
+            if end and holder is not None and holder.session == command.session:
+                ended(queue.vhost, queue.name, id, end)
 
     def _begin(self, command: c.Settle, queue: Queue) -> None:
         session = self._state.session(command.session)
@@ -456,6 +466,9 @@ class QueueMachine(Machine):
         )
         self._state.sessions[session.id] = session
         session.consumers[consumer.id] = consumer
+        match command.arguments:
+            case {c.WORKER_LOGGED: [str(worker), str(host), str(pid)]}:
+                self._context.ledger.worker_came(session.id, queue.vhost, worker, host, pid)
         queue.add(consumer)
         queue.deliver()
         return self._context.shard, queue.id
@@ -619,6 +632,7 @@ class QueueMachine(Machine):
         left = {consumer.queue for consumer in session.consumers.values()}  # asked, never iterated
         holders = session.all()
         self._withdraw_deliveries(session_id, holders)
+        self._note_held(session_id, holders)
         for consumer in session.consumers.values():
             self._state.queues[consumer.queue].remove(consumer)
         for holder in holders:
@@ -629,6 +643,14 @@ class QueueMachine(Machine):
             queue.drop_beyond_limits()
             if uid in left and queue.auto_delete and not queue.consumers:
                 self._context.effects.append(fx.QueueUnused(uid))
+
+    def _note_held(self, session: int, holders: tuple[Subscription, ...]) -> None:
+        """Tell the ledger what becomes of the messages of a session that ends."""
+        queues = self._state.queues
+        running = [each for each in holders if each.id == WORKER_ID]
+        lost = sorted((queues[each.queue].name, id) for each in running for id in each.held)
+        returned = sum(len(each.held) for each in holders) - len(lost)
+        self._context.ledger.worker_had(session, returned, lost)
 
     def _withdraw_deliveries(self, session: int, holders: tuple[Subscription, ...]) -> None:
         """Remove the deliveries of this same entry to the session that ends.

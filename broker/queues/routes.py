@@ -19,6 +19,7 @@ from broker.protocol import MEMORY_SHARD
 from broker.queues.message_routes import MessagePlans, OfMessages, Selecting
 from broker.queues.places import Places
 from broker.sessions.checks import check_fields
+from broker.sessions.queries import client_of
 from broker.sessions.service import Host
 from broker.wire import commands as c
 from broker.wire import plans
@@ -27,8 +28,12 @@ from broker.wire.base import converted
 from broker.wire.commands import QueueFlag, command_for, encode
 from broker.wire.features import Feature
 from broker.wire.peers import ConfirmRecord, ReplyRecord
-from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED
+from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, WORKER, WORKER_LOGGED
 from broker.wire.settings import without_unlimited
+from broker.wire.task_ends import NAME_MAX, decode_end
+
+_OF_WORKERS = frozenset({ENDS_TASKS, WORKER, WORKER_LOGGED})
+"""Arguments of a consumer that do not go into a log as they came."""
 
 
 class QueueRoutes:
@@ -44,8 +49,9 @@ class QueueRoutes:
         """Return the plan for any operation except a publish."""
         seq, floor = operation.seq, caller.floor
         if type(operation) is p.SettleMessages:  # hot path: quicker than `converted`
+            ends = self._ends(operation) if operation.ends else ()
             settle = c.Settle(
-                caller.session, seq, floor, operation.queue, operation.outcome, operation.ids
+                caller.session, seq, floor, operation.queue, operation.outcome, operation.ids, ends
             )
             return self._at(caller, operation, settle)
         check_fields(operation, self._limits)
@@ -123,20 +129,41 @@ class QueueRoutes:
                 return _delete(
                     plans.Send(place, encode(drop)), plans.Send(plans.TOPOLOGY, encode(remove)), seq
                 )
-            case p.Consume(arguments=arguments) if arguments and ENDS_TASKS in arguments:
-                logged = self._logged(arguments)
+            case p.Consume(arguments=arguments) if arguments and not _OF_WORKERS.isdisjoint(
+                arguments
+            ):
+                logged = self._logged(caller.session, arguments, record)
                 command = command_for(operation, caller, queue=record.id, arguments=logged)
                 return [plans.Send(place, encode(command))]
             case _:
                 command = command_for(operation, caller, queue=record.id)
                 return [plans.Send(place, encode(command))]
 
-    def _logged(self, arguments: c.Arguments) -> c.Arguments | None:
-        """Return the arguments of a consumer that can end tasks, as they stand in the log."""
-        logged = {name: value for name, value in arguments.items() if name != ENDS_TASKS}
-        if arguments[ENDS_TASKS] and not self._cluster.lacks(Feature.TASK_ENDS):
+    def _logged(
+        self, session: int, arguments: c.Arguments, queue: QueueRecord
+    ) -> c.Arguments | None:
+        """Return the arguments of a worker's consumer, as they stand in the log."""
+        cluster = self._cluster
+        logged = {name: value for name, value in arguments.items() if name not in _OF_WORKERS}
+        if arguments.get(ENDS_TASKS) and not cluster.lacks(Feature.TASK_ENDS):
             logged[ENDS_TASKS_LOGGED] = True
+        worker = arguments.get(WORKER)
+        if (
+            isinstance(worker, str)
+            and queue.shard != MEMORY_SHARD
+            and cluster.uses(Feature.TASK_RECORDS)
+        ):
+            client = client_of(cluster, session)
+            said = (worker, client.get("host", ""), client.get("pid", ""))
+            logged[WORKER_LOGGED] = [text[:NAME_MAX] for text in said]
         return logged or None
+
+    def _ends(self, operation: p.SettleMessages) -> tuple[bytes, ...]:
+        """Return the records that go into the log. A wrong one must not hold up the settlement."""
+        if operation.shard == MEMORY_SHARD or not self._cluster.uses(Feature.TASK_RECORDS):
+            return ()
+        ends = operation.ends[: len(operation.ids)]
+        return tuple([end if decode_end(end) is not None else b"" for end in ends])
 
     def _is_there(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
         """Whether a declaration changes nothing, so that its answer is only a count."""

@@ -130,6 +130,10 @@ class QueueService(Service):
         message = entry.message(effect.id)
         options = message.options
         due_ms: int = 0 if options is None else options.get("not_before_ms") or 0
+        is_stored = entry.shard != MEMORY_SHARD
+        sent_ms = 0
+        if options is not None and is_stored:
+            sent_ms = self._cluster.shards[entry.shard].time_of(effect.id)
         self._relay.tell(
             effect.session,
             p.MessageDelivery(
@@ -147,7 +151,8 @@ class QueueService(Service):
                 effect.ending != 0,
                 due_ms > 0 and due_ms > self._machine_time(entry.shard),
                 effect.ending,
-                self._know_ends and entry.shard != MEMORY_SHARD,
+                self._know_ends and is_stored,
+                sent_ms,
             ),
         )
 

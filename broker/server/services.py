@@ -14,8 +14,9 @@ from broker.queues.service import QueueService
 from broker.results.service import ResultService
 from broker.server.history import HistoryService
 from broker.shard.contract import Machine
+from broker.tasks.service import TaskService
 
-SERVICES: Final = (ResultService, CacheService, LockService, QueueService)
+SERVICES: Final = (ResultService, CacheService, LockService, QueueService, TaskService)
 """In this order, each entry makes time pass in the machines, and a session ends in them. Never
 change the order: replicas of different versions must do the same."""
 

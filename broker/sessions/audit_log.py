@@ -40,6 +40,8 @@ DECISIONS: Final[Mapping[type, str]] = {
     p.RevokeTasks: "revoke tasks",
     p.BreakLock: "break lock",
     p.FlushCache: "flush cache",
+    p.KeepHistory: "keep history",
+    p.MarkDeploy: "mark deploy",
 }
 """Operation -> what the log calls it."""
 

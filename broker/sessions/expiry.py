@@ -36,11 +36,11 @@ class Expiry:
         """Count again from now: this node does not know what the sessions did meanwhile."""
         self._orphans.clear()
 
-    def ended(self, session: int) -> None:
+    def ended(self, session: int, reason: str) -> None:
         """Tell the shards that this node leads that a session has ended."""
         self._orphans.pop(session, None)
         self._lost.ended(session)
-        down = encode(SessionDown(session, self._cluster.shard_zero.applied))
+        down = encode(SessionDown(session, self._cluster.shard_zero.applied, reason=reason))
         for shard in self._cluster.shards.values():
             if shard.in_service and session in shard.machine.sessions:
                 shard.inbox.add_first(down)

@@ -40,7 +40,7 @@ class MetadataChanges:
         for effect in applied.effects:
             if isinstance(effect, fx.SessionGone):
                 self._handshakes.gone(effect.session, effect.reason)
-                self._expiry.ended(effect.session)
+                self._expiry.ended(effect.session, effect.reason)
 
     def restored(self) -> None:
         """Compare everything with shard 0, because a checkpoint has replaced its entries."""

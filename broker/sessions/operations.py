@@ -28,7 +28,7 @@ from broker.sessions.topology_reads import TopologyReads
 from broker.shard.contract import Refusal
 from broker.shard.shard import Shard
 from broker.wire.base import ClientOperation
-from broker.wire.commands import SessionClose, encode
+from broker.wire.commands import SAID_GOODBYE, SessionClose, encode
 from broker.wire.peers import ConfirmRecord, RefuseRecord, ReplyRecord
 from broker.wire.plans import (
     MISSING,
@@ -93,7 +93,7 @@ class Operations:
     ) -> None:
         match operation:
             case p.Goodbye():
-                local.closing = "closed by the client"
+                local.closing = SAID_GOODBYE
                 close = SessionClose(local.caller.session, 0, local.closing)
                 # Sent in the session's name, so that it comes after everything that the session has
                 # asked.

@@ -42,6 +42,10 @@ LEAST: Final[Mapping[type, Role]] = {
     p.ShowLock: Role.MONITOR,
     p.ListWaits: Role.MONITOR,
     p.CountCaches: Role.MONITOR,
+    p.CountTasks: Role.MONITOR,
+    p.ShowHistory: Role.MONITOR,
+    p.ListGoneWorkers: Role.MONITOR,
+    p.ListDeploys: Role.MONITOR,
     # What concerns the applications of others.
     p.SetPolicy: Role.OPERATOR,
     p.DeletePolicy: Role.OPERATOR,
@@ -52,6 +56,7 @@ LEAST: Final[Mapping[type, Role]] = {
     p.SetUser: Role.ADMIN,
     p.DeleteUser: Role.ADMIN,
     p.SetSecurity: Role.ADMIN,
+    p.KeepHistory: Role.ADMIN,
 }
 """The least role for each operation."""
 

@@ -53,6 +53,19 @@ Apply: TypeAlias = Callable[[Any], Answer]
 the answer. Nobody gets an answer to commands that no client has sent."""
 
 
+class TaskLedger:
+    """What the queues of a shard tell of tasks and workers. This base class notes nothing."""
+
+    def ended(self, vhost: str, queue: str, message: int, end: bytes) -> None:
+        """Note that a run of a task has ended. end: an encoded `TaskEnd`."""
+
+    def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:
+        """Note that a session which consumes here is a worker of Celery."""
+
+    def worker_had(self, session: int, returned: int, lost: list[tuple[str, int]]) -> None:
+        """Note what a session held when it ended. lost: (queue, message) of its running tasks."""
+
+
 @dataclass(slots=True)
 class Context:
     """What all machines of a shard share. The shard keeps these values up to date."""
@@ -68,6 +81,10 @@ class Context:
     sessions: dict[int, DoneOperations] = field(default_factory=dict)
     """What each session has done in this shard. Shard 0 removes a session from here itself when the
     session ends."""
+    freed_bytes: int = 0
+    """Of large commands that the machines have let go, since the start; not part of the state."""
+    why_ended: str = ""  #: the reason of the `SessionDown` that is being applied
+    ledger: TaskLedger = field(default_factory=TaskLedger)  #: the machine for tasks sets it
 
 
 _NOTHING = msgspec.Raw(b"\x90")
@@ -101,6 +118,8 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     locks: msgspec.Raw = _NOTHING
     cache: msgspec.Raw = _NOTHING
     access: msgspec.Raw = _NOTHING
+    tasks: msgspec.Raw = _NOTHING
+    features: int = 0
 
 
 class Machine(Protocol):

@@ -27,6 +27,9 @@ DIED_IN_TRAFFIC = 4
 DIED_IN_QUIET = 16
 """... or one in so many, if no entries are being applied."""
 
+FREED_BYTES = 32 << 20
+"""... or when so many bytes of the history have gone: its large blocks count as one each."""
+
 COPY_BYTES_MAX = 1 << 20
 """Bytes of bodies copied out in one step. The bodies of one entry always fit."""
 WEIGHED_MAX = 64
@@ -59,6 +62,7 @@ class Sweeper:
         self._applied = 0  #: the applied index at the last `compare`
         self._reach = 0  #: the highest living survivor that is not before the log's beginning
         self._ahead = 0  #: a survivor that the machine did not know yet
+        self._freed = 0  #: the machine's `freed_bytes` at the last full look
         self.look_at_all()  # no record says how far the last sweep came
 
     @property
@@ -70,6 +74,7 @@ class Sweeper:
         """Begin to look at all records."""
         self._before = self._shard.storage.first_index() - 1
         self._entry = self._body = 0
+        self._freed = self._shard.machine.freed_bytes
         self._living = self._count(0, self._end)
 
     def notice(self) -> None:
@@ -89,7 +94,9 @@ class Sweeper:
             return
         died = self._living - self._count(0, self._end)
         died_enough = died * (DIED_IN_QUIET if quiet else DIED_IN_TRAFFIC) >= self._living
-        if (died and died_enough) or (self._ahead and self._ahead <= self._known):
+        is_known = self._ahead and self._ahead <= self._known
+        freed = self._shard.machine.freed_bytes - self._freed
+        if (died and died_enough) or is_known or freed >= FREED_BYTES:
             self.look_at_all()
 
     def step(self) -> SweepWrite:

@@ -44,7 +44,7 @@ from broker.shard.limits import Limits, with_changes
 from broker.shard.sessions import DoneAnswer as Remembered
 from broker.shard.sessions import DoneOperations, session_from, session_state
 from broker.structures.entry_times import EntryTimes
-from broker.wire.base import Audit, ClientCommand, SessionDown, SetLimits, Tick
+from broker.wire.base import Audit, ClientCommand, FeaturesReach, SessionDown, SetLimits, Tick
 from broker.wire.commands import AnyCommand, command_id, index_of
 from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refuse, Reply
 
@@ -52,7 +52,7 @@ MISROUTED: Final = Misrouted(0, 0)
 """The answer to an operation for a queue that is not in this shard (any more)."""
 
 FORMAT = 1
-HASH_FORMAT = 12
+HASH_FORMAT = 13
 """The format of the state that `state_hash` covers. Raise this number with every change of that
 state. Nodes do not compare hashes of different formats. Otherwise nodes of two versions would take
 each other for damaged."""
@@ -88,6 +88,7 @@ class ShardMachine:
         self.topology_index = 0
         """A leader must have applied shard 0 up to this index to propose here."""
         self.limits_index = 0  #: the entry of shard 0 that set the limits; 0: none has yet
+        self.features = 0  #: on shard 0: all nodes have so many, see `FeaturesReach`
         self.audited = 0  #: the last entry with an `Audit`; not part of the state
         self._founding = limits
         self._entry_times = EntryTimes()
@@ -104,6 +105,7 @@ class ShardMachine:
             SetLimits: self._limit,
             Tick: lambda command: None,  # the entry has already done what is due
             Audit: self._audit,
+            FeaturesReach: self._reach,
             **{kind: do for kind, _, do in owned if not issubclass(kind, ClientCommand)},
         }
         """Commands of the broker itself, which need no answer."""
@@ -147,6 +149,11 @@ class ShardMachine:
     @property
     def limits(self) -> Limits:
         return self._context.limits
+
+    @property
+    def freed_bytes(self) -> int:
+        """See `Context.freed_bytes`."""
+        return self._context.freed_bytes
 
     @property
     def sessions(self) -> KeysView[int]:
@@ -208,6 +215,7 @@ class ShardMachine:
                 limits=self.limits if self.limits_index else None,
                 limits_index=self.limits_index,
                 entry_times=self._entry_times.packed(),
+                features=self.features,
                 **fields,
             )
         )
@@ -237,7 +245,7 @@ class ShardMachine:
         context = self._context
         self.applied = context.index = state.applied
         self.now_ms = context.now_ms = state.now_ms
-        self.topology_index = state.topology_index
+        self.topology_index, self.features = state.topology_index, state.features
         context.limits, self.limits_index = state.limits or self._founding, state.limits_index
         self._entry_times = EntryTimes(state.entry_times)
         self._sessions.clear()
@@ -333,11 +341,15 @@ class ShardMachine:
     def _audit(self, command: Audit) -> None:
         self.audited = self.applied
 
+    def _reach(self, command: FeaturesReach) -> None:
+        self.features = max(self.features, command.features)
+
     def _end_session(self, command: SessionDown) -> None:
         self.topology_index = max(self.topology_index, command.topology)
         session = self._sessions.pop(command.session, None)
         if session is not None and command.moved:
             self._sessions[session.id] = session.confirmed()
+        self._context.why_ended = command.reason
         for machine in self._machines:
             machine.end_session(command.session)
 

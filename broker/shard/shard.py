@@ -43,7 +43,7 @@ BATCHES_KEPT = 16
 """For so many entries the offset table stays open, to read the bodies of their messages."""
 
 
-_CARRIERS = (c.ResultPut, c.ChordPart, c.CachePut, c.CacheReturn)
+_CARRIERS = (c.ResultPut, c.ChordPart, c.CachePut, c.CacheReturn, c.HistorySeal, c.NumbersSeal)
 
 
 class Carrier(Protocol):
@@ -230,8 +230,14 @@ class Shard:
         assert isinstance(command, c.Enqueue), (self.number, id)
         return command
 
+    def time_of(self, id: int) -> int:
+        """Return when a command came, in Unix ms: exactly if it has just been applied or read."""
+        batch = self._batches.get(index_of(id))
+        return self.machine.time_of(id) if batch is None else batch.now_ms
+
     def stored(self, id: int) -> Carrier:
-        """Return the command that carried a result, a part of a chord or a cached value.
+        """Return the command that carried a result, a cached value, or a part of a chord or of the
+        history.
 
         The value must be alive. Raise `CorruptRecord` if the command is missing.
         """

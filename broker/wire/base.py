@@ -160,6 +160,7 @@ class SessionDown(Command, frozen=True, tag=31):
 
     The session may repeat there what it has published here. What is done here stays done.
     """
+    reason: str = ""  #: why the session has ended, as in `SessionClose`; "": not known
 
 
 class Tick(Command, frozen=True, tag=32):
@@ -182,7 +183,16 @@ class SetLimits(Command, frozen=True, tag=34):
     topology: int = 0
 
 
-UpkeepCommand: TypeAlias = SessionDown | Tick | Audit | SetLimits
+class FeaturesReach(Command, frozen=True, tag=139):
+    """All nodes have so many features, see `Feature`. Shard 0 remembers that.
+
+    So a node that starts can use them, although it has not heard all others yet.
+    """
+
+    features: int
+
+
+UpkeepCommand: TypeAlias = SessionDown | Tick | Audit | SetLimits | FeaturesReach
 
 
 # --- Compare arguments and headers, which are plain data from applications, by AMQP's rules ---

@@ -13,6 +13,7 @@ Add fields only at the end, and with a default.
     90-99  cache                      (every shard but 0; up to 109 reserved)
     110-119  results                  (every shard but 0)
     120-129  users and security       (shard 0)
+    130-139  history of tasks         (every shard)
 
 Each service defines its commands in a module of its own. This module hands on all their names.
 """
@@ -33,10 +34,12 @@ from broker.wire.locks import *
 from broker.wire.metadata import *
 from broker.wire.queues import *
 from broker.wire.results import *
+from broker.wire.tasks import *
 
 QueueCommand: TypeAlias = MessageCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
-AnyCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | _MetadataCommand
+_ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
+AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **METADATA_CHANGES,

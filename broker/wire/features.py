@@ -20,6 +20,9 @@ class Feature(IntEnum):
     EVEN_COPIES = 7  #: `CopiesSpread`
     EVEN_START = 8  #: copies are spread while the cluster is created, or with `NodePromote`
     TASK_ENDS = 9  #: `Outcome.BEGUN` and `Outcome.ENDED`
+    TASK_RECORDS = 10  #: `Settle.ends`, `WORKER_LOGGED` and the commands of `tasks.py`
+    ALL_ENDS = 11  #: ends for tasks that are purged, dropped, expired or merged
+    KEYS = 12  #: keys of messages, and their limits
 
 
 NEWEST = max(Feature)

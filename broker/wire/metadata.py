@@ -94,6 +94,10 @@ class Goodbye(Operation, frozen=True, tag=2):
     """End the session cleanly. Its messages return to their queues at once."""
 
 
+SAID_GOODBYE: Final = "closed by the client"
+"""The reason for the end of a session whose client has sent `Goodbye`."""
+
+
 class SessionClose(Command, frozen=True, tag=42):
     """End a session: by a clean close (epoch 0), or by an expiry.
 

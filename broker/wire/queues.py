@@ -115,6 +115,7 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     early: bool = False  #: it was scheduled, and somebody has made it ready before its time
     ending: int = 0  #: an `Ending`, for which `revoked` is set too; 0: work on it
     may_begin: bool = False  #: all nodes know `Outcome.BEGUN`
+    sent_ms: int = 0  #: Unix time of a task's publish; 0: it is no task, or the node is too old
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):
@@ -170,6 +171,7 @@ class Fetched(Answer, frozen=True, tag=7):
     early: ClassVar[bool] = False
     ending: ClassVar[int] = 0
     may_begin: ClassVar[bool] = False
+    sent_ms: ClassVar[int] = 0
     seq: int
     shard: int
     queue: int
@@ -215,6 +217,12 @@ Nodes of earlier releases write `ENDS_TASKS` into the log as it came. It means n
 because their replicas would not follow it.
 """
 
+WORKER: Final = "x-worker"
+"""An argument of a consumer: the name of its worker, such as w1@web1."""
+
+WORKER_LOGGED: Final = "worker-host-pid"
+"""The same with the worker's process, as a node writes it into a log if all nodes know workers."""
+
 
 class SettleMessages(ClientOperation, frozen=True, tag=7):
     """Settle messages of one queue, see `Outcome`. Confirmed."""
@@ -223,6 +231,7 @@ class SettleMessages(ClientOperation, frozen=True, tag=7):
     queue: int
     outcome: int
     ids: Ids
+    ends: tuple[bytes, ...] = ()  #: for each id an encoded `TaskEnd`, or b""
 
 
 class Settle(ClientCommand, frozen=True, tag=14):
@@ -231,6 +240,7 @@ class Settle(ClientCommand, frozen=True, tag=14):
     queue: int
     outcome: int
     ids: tuple[int, ...]
+    ends: tuple[bytes, ...] = ()  #: as in `SettleMessages`
 
 
 class AttachSession(ClientOperation, frozen=True, tag=8):

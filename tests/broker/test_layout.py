@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 BROKER = ROOT / "broker"
-SERVICES = ("queues", "results", "locks", "cache")
+SERVICES = ("queues", "results", "locks", "cache", "tasks")
 
 
 def class_names(path: Path) -> list[str]:

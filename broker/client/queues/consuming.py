@@ -25,12 +25,13 @@ The application gets 4 5, then 6 7 8 9.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from broker import protocol as p
 from broker.client.queues.deliveries import (
     AHEAD_BYTES_MAX,
+    ENDED_MS,
     FETCHER,
     NO_ACK_WINDOW,
     SETTLED_MS,
@@ -53,9 +54,11 @@ from broker.wire.commands import Outcome
 
 IDS_MAX = 4_096
 """Most message ids in one `SettleMessages`."""
+ENDS_BYTES_MAX = 256 << 10
+"""With so many bytes of records, a `SettleMessages` is full."""
 
 _ACK, _REQUEUE, _RELEASE = int(Outcome.ACK), int(Outcome.REQUEUE), int(Outcome.RELEASE)
-_ENDED = int(Outcome.ENDED)
+_BEGUN, _ENDED = int(Outcome.BEGUN), int(Outcome.ENDED)
 
 
 class Consuming(Part):
@@ -68,6 +71,8 @@ class Consuming(Part):
         self._shards = ShardViews()
         self._resync: dict[int, None] = {}  #: shards that must get an `AttachSession`, in order
         self._settling: dict[tuple[Consumer | None, QueueCheckouts, int], list[int]] = {}
+        self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}  #: of messages in `_settling`
+        self._ends_due_ms: int | None = None  #: when ends must be sent that wait for company
         self._windows: dict[ChannelWindow, None] = {}  #: of the channels that have consumers
 
     # --- calls of the application ---------------------------------------------------------
@@ -138,6 +143,8 @@ class Consuming(Part):
                     consumer.window.settle_confirmed(credit, 1)
                 continue
             checkouts.settling[id] = (outcome, delivery.message.count)
+            if delivery.end and outcome != _BEGUN:
+                self._ends[checkouts, id] = delivery.end
             key = (consumer, checkouts, outcome)
             ids = settling.get(key)
             if ids is None:
@@ -151,6 +158,8 @@ class Consuming(Part):
         if not checkouts.lost:
             checkouts.settling[id] = (_ENDED, delivery.message.count)
             self._settling.setdefault((None, checkouts, _ENDED), []).append(id)
+            if delivery.end:
+                self._ends[checkouts, id] = delivery.end
 
     def recover(self, window: ChannelWindow) -> None:
         """Requeue all messages that a channel holds."""
@@ -191,6 +200,9 @@ class Consuming(Part):
     def before_request(self) -> None:
         self._flush_settlements()
 
+    def close(self) -> None:
+        self._flush_settlements()
+
     def finish_turn(self, in_service: bool) -> None:
         if self.events.taken:
             self.settle(self.events.settled(), _ACK)
@@ -200,16 +212,17 @@ class Consuming(Part):
             self._send_windows(window.steer())
             if not window.credits:
                 del self._windows[window]
-        if self._settling:
+        if self._settling and not self._may_wait():
             self._flush_settlements()
         if self._resync:
+            self._flush_settlements()
             shards, self._resync = self._resync, {}
             for shard in shards:
                 self._send_held(shard)
 
     def due_ms(self, in_service: bool) -> int | None:
         keeps = in_service and any(window.ahead.kept for window in self._windows)
-        return self._sender.lease_clock() + SETTLED_MS if keeps else None
+        return self._sender.lease_clock() + SETTLED_MS if keeps else self._ends_due_ms
 
     def announce(self) -> None:
         if self.events.news:
@@ -395,14 +408,30 @@ class Consuming(Part):
 
     # --- settlements ----------------------------------------------------------------------
 
+    def _may_wait(self) -> bool:
+        """Whether the settlements are only ends of tasks, and these are new.
+
+        Nobody waits for an end. With the beginning of the next task it costs the nodes no turn.
+        """
+        if any(outcome != _ENDED for _, _, outcome in self._settling):
+            return False
+        now_ms = self._sender.lease_clock()
+        if self._ends_due_ms is None:
+            self._ends_due_ms = now_ms + ENDED_MS
+        return now_ms < self._ends_due_ms
+
     def _flush_settlements(self) -> None:
         """Send the settlements since the last call: one operation for each queue and outcome."""
         if not self._settling:
             return
         settling, self._settling = self._settling, {}
+        known, self._ends, self._ends_due_ms = self._ends, {}, None
         for (consumer, checkouts, outcome), ids in settling.items():
-            for start in range(0, len(ids), IDS_MAX):
-                self._settle(consumer, checkouts, outcome, tuple(ids[start : start + IDS_MAX]))
+            ends = [known.get((checkouts, id), b"") for id in ids] if known else []
+            if outcome == _BEGUN or not any(ends):
+                ends = []
+            for part in _parts(len(ids), ends):
+                self._settle(consumer, checkouts, outcome, tuple(ids[part]), tuple(ends[part]))
 
     def _settle(
         self,
@@ -410,6 +439,7 @@ class Consuming(Part):
         checkouts: QueueCheckouts,
         outcome: int,
         ids: tuple[int, ...],
+        ends: tuple[bytes, ...],
     ) -> None:
         def answered(_: object) -> None:
             if consumer is not None and consumer.credit is not None:
@@ -429,7 +459,7 @@ class Consuming(Part):
 
         # A refusal counts as success, because the queue or its messages no longer exist.
         self._sender.send(
-            lambda seq: p.SettleMessages(seq, checkouts.shard, checkouts.queue, outcome, ids),
+            lambda seq: p.SettleMessages(seq, checkouts.shard, checkouts.queue, outcome, ids, ends),
             answered,
             answered,
         )
@@ -621,3 +651,15 @@ class Consuming(Part):
         for delivery in kept:
             if delivery.checkouts.held.pop(delivery.message.id, None) is delivery:
                 self._release(delivery.checkouts, delivery.message)
+
+
+def _parts(count: int, ends: list[bytes]) -> Iterator[slice]:
+    """Divide so many settlements into operations. ends: the record of each, or none at all."""
+    start = size = 0
+    for at, end in enumerate(ends, start=1):
+        size += len(end)
+        if size >= ENDS_BYTES_MAX or at - start == IDS_MAX:
+            yield slice(start, at)
+            start, size = at, 0
+    for first in range(start, count, IDS_MAX):
+        yield slice(first, first + IDS_MAX)

@@ -20,6 +20,8 @@ from broker.wire.queues import Ending
 
 SETTLED_MS = 5
 """How long an acknowledgement of a fast consumer may wait for the next one."""
+ENDED_MS = 10
+"""How long the end of a task that had begun may wait for other settlements."""
 AHEAD_BYTES_MAX = 16 << 10
 """Larger messages are not read ahead."""
 
@@ -130,7 +132,7 @@ class Delivery:
     ignored. Messages of a `no_ack` consumer are settled already.
     """
 
-    __slots__ = ("_content", "checkouts", "consumer", "message")
+    __slots__ = ("_content", "checkouts", "consumer", "end", "message")
 
     def __init__(
         self, consumer: Consumer, checkouts: QueueCheckouts, message: MessageDelivery | Fetched
@@ -138,6 +140,7 @@ class Delivery:
         self.consumer = consumer
         self.checkouts = checkouts
         self.message = message
+        self.end = b""  #: an encoded `TaskEnd`, which goes to the broker with the settlement
         self._content: Content | None = None
 
     @property

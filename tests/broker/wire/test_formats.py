@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["55a6fe851f9c4e7442b5685a42f2a06a", "47ffd0c7f5eb532720e7a16303a501f1"]
+HASHES = ["7c96fa6d8fc7f443cb2a5e7d95116ad6", "2449c2c432301a86584142a50e1fd807"]
 
 
 class AnotherGroup(MemoryGroup):
@@ -217,4 +217,4 @@ def test_the_hash_of_a_state_does_not_change_unnoticed() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (12, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (13, HASHES)

@@ -1,0 +1,135 @@
+"""Adds up the slices of all shards: the figures of each task name, and of each step of time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from broker.wire.task_counts import TaskCounts, quantile, unpack_page
+from broker.wire.task_ends import STATE_NAMES
+from broker.wire.tasks import is_named
+
+
+class Figures(msgspec.Struct, frozen=True, kw_only=True):
+    """What ended in some time. Counts are exact, and medians to an eighth; null: nothing ran."""
+
+    runs: int  #: in any state
+    failed: int  #: for good: failure, rejected and lost
+    states: dict[str, int]  #: runs by their state, without those that had none
+    ran_median_s: float | None
+    ran_p95_s: float | None
+    ran_total_s: float  #: for so long they kept slots of workers busy
+    waited_median_s: float | None
+    waited_p95_s: float | None
+
+
+class StepFigures(Figures, frozen=True, kw_only=True):
+    """The figures of one step of time."""
+
+    at_ms: int  #: its beginning
+
+
+class LastFailure(msgspec.Struct, frozen=True, kw_only=True):
+    """The run of a task name that failed last."""
+
+    at_ms: int
+    task_id: str
+    error: str
+    message: str
+
+
+class TaskFigures(Figures, frozen=True, kw_only=True):
+    """The figures of one task name."""
+
+    task: str
+    last_failure: LastFailure | None
+    steps: list[tuple[int, int, int]]  #: (beginning, runs, failed) of each step with a run
+
+
+class TaskNumbers(msgspec.Struct, frozen=True, kw_only=True):
+    """The tasks that ended from `since_ms` until now.
+
+    Steps begin at multiples of `step_ms`, so only the last one still changes.
+    """
+
+    since_ms: int
+    now_ms: int  #: by the cluster's clock
+    step_ms: int
+    total: Figures
+    tasks: list[TaskFigures]  #: the one with the most runs first
+    steps: list[StepFigures]  #: of all these tasks, the oldest first; none if nothing ended in it
+
+
+def numbers_of(
+    pages: Iterable[bytes], *, since_ms: int, until_ms: int, now_ms: int, step_ms: int, task: str
+) -> TaskNumbers:
+    """Return the figures in these pages. task: only the names that fit, as in `TaskFilter`."""
+    names: dict[str, TaskCounts] = {}
+    steps: dict[int, TaskCounts] = {}
+    lines: dict[str, dict[int, tuple[int, int]]] = {}
+    for start_ms, counted in (each for page in pages for each in unpack_page(page)):
+        if start_ms < since_ms or 0 < until_ms <= start_ms:
+            continue
+        at_ms = start_ms - start_ms % step_ms
+        for name, counts in counted.items():
+            if task and not is_named(name, task):
+                continue
+            _add(names, name, counts)
+            _add(steps, at_ms, counts)
+            line = lines.setdefault(name, {})
+            runs, failed = line.get(at_ms, (0, 0))
+            line[at_ms] = runs + sum(counts.states), failed + counts.failed
+    total = TaskCounts()
+    for counts in names.values():
+        total.add(counts)
+    tasks = [
+        TaskFigures(
+            task=name,
+            last_failure=_last_failure(counts),
+            steps=[(at_ms, *point) for at_ms, point in sorted(lines[name].items())],
+            **_figures(counts),
+        )
+        for name, counts in names.items()
+    ]
+    return TaskNumbers(
+        since_ms=since_ms,
+        now_ms=now_ms,
+        step_ms=step_ms,
+        total=Figures(**_figures(total)),
+        tasks=sorted(tasks, key=lambda each: (-each.runs, each.task)),
+        steps=[StepFigures(at_ms=at_ms, **_figures(steps[at_ms])) for at_ms in sorted(steps)],
+    )
+
+
+def _add(sums: dict[Any, TaskCounts], key: object, counts: TaskCounts) -> None:
+    known = sums.get(key)
+    if known is None:
+        known = sums[key] = TaskCounts()
+    known.add(counts)
+
+
+def _figures(counts: TaskCounts) -> dict[str, Any]:
+    def seconds(buckets: dict[int, int], share: float, per_second: int) -> float | None:
+        found = quantile(buckets, share)
+        return None if found is None else float(f"{found / per_second:.3g}")
+
+    return {
+        "runs": sum(counts.states),
+        "failed": counts.failed,
+        "states": {name: n for name, n in zip(STATE_NAMES, counts.states, strict=False) if n},
+        "ran_median_s": seconds(counts.ran, 0.5, 1_000_000),
+        "ran_p95_s": seconds(counts.ran, 0.95, 1_000_000),
+        "ran_total_s": counts.ran_us / 1_000_000,
+        "waited_median_s": seconds(counts.waited, 0.5, 1000),
+        "waited_p95_s": seconds(counts.waited, 0.95, 1000),
+    }
+
+
+def _last_failure(counts: TaskCounts) -> LastFailure | None:
+    if not counts.failed_ms:
+        return None
+    return LastFailure(
+        at_ms=counts.failed_ms, task_id=counts.failed_id, error=counts.error, message=counts.message
+    )

@@ -1,0 +1,131 @@
+"""Packs rows of the history into a block, with a summary by which a search passes over it.
+
+    value     zlib of msgpack [EndedTask, ...]
+    summary   msgpack [kinds, prints, causes]
+      kinds   each different (virtual host, queue, task, state, error)
+      prints  3 bytes of the CRC-32 of each different word, id, worker, key and cause
+      causes  msgpack [(kind, FailureCause), ...] of the failed tasks
+
+A block whose prints lack what a search wants does not have it. One in some thousand has the prints
+by chance, and is read in vain.
+"""
+
+from __future__ import annotations
+
+import string
+import struct
+import zlib
+from collections.abc import Collection, Iterable
+from typing import Final, TypeAlias
+
+import msgspec
+
+from broker.tasks.causes import cause_of, failure_of
+from broker.tasks.history import ROW_BYTES, Row
+from broker.wire.task_ends import FAILED, TaskEnd
+from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, add_causes
+
+BLOCK_ROWS: Final = 512
+BLOCK_BYTES: Final = 96 << 10
+"""A block is full with so many rows or bytes. To pack one takes the leader some milliseconds."""
+
+Kind: TypeAlias = tuple[str, str, str, int, str]
+
+
+class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a block has, without its rows."""
+
+    kinds: tuple[Kind, ...]
+    prints: bytes
+    causes: bytes
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_rows = msgspec.msgpack.Decoder(list[EndedTask]).decode
+decode_summary: Final = msgspec.msgpack.Decoder(Summary).decode
+decode_causes: Final = msgspec.msgpack.Decoder(list[tuple[Kind, FailureCause]]).decode
+
+_SEPARATORS: Final = (string.punctuation + string.whitespace + "\0").encode()
+_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
+
+
+def words_of(text: str) -> list[bytes]:
+    """Return the words of a text, in lower case. Punctuation and blanks divide them."""
+    return text.lower().encode().translate(_SPACES).split()
+
+
+def text_of(end: TaskEnd) -> str:
+    """Return all of a record in which a search looks for words."""
+    return f"{end.task} {end.arguments} {end.worker} {end.key} {end.error} {end.message}"
+
+
+def print_of(item: bytes) -> bytes:
+    """Return what stands for an item in `Summary.prints`."""
+    return _prints((item,))
+
+
+def _prints(items: Collection[bytes]) -> bytes:
+    sums = bytearray(struct.pack(f"<{len(items)}I", *map(zlib.crc32, items)))
+    del sums[3::4]
+    return bytes(sums)
+
+
+def kind_of(row: EndedTask) -> Kind:
+    end = row.end
+    return row.vhost, row.queue, end.task, end.state, end.error
+
+
+def block_length(rows: list[Row], start: int) -> int:
+    """Return how many rows from `start` on fill a block; 0 if they are too few."""
+    size = 0
+    for count, row in enumerate(rows[start : start + BLOCK_ROWS], start=1):
+        size += len(row[3]) + ROW_BYTES
+        if count == BLOCK_ROWS or size >= BLOCK_BYTES:
+            return count
+    return 0
+
+
+def _joined(rows: Iterable[Row]) -> bytes:
+    return _encode([(at_ms, vhost, queue, msgspec.Raw(end)) for at_ms, vhost, queue, end in rows])
+
+
+def decoded(rows: Iterable[Row]) -> list[EndedTask]:
+    """Return rows that are still in memory, as a block gives them."""
+    return _decode_rows(_joined(rows))
+
+
+def rows_in(value: bytes) -> list[EndedTask]:
+    """Return the rows of a block, the oldest first."""
+    return _decode_rows(zlib.decompress(value))
+
+
+def sealed(first: int, rows: list[Row]) -> HistorySeal:
+    """Return the command that replaces these rows. first: the number of the first one."""
+    data = _joined(rows)
+    return HistorySeal(
+        first, len(rows), _encode(_summary(_decode_rows(data))), zlib.compress(data, 1)
+    )
+
+
+def _summary(rows: list[EndedTask]) -> Summary:
+    ends = [row.end for row in rows]
+    names = {end.task_id for end in ends}
+    for end in ends:
+        names.update((end.parent_id, end.root_id, end.group_id, end.worker, end.key))
+    names.update([cause_of(end) for end in ends if end.error or end.message])
+    texts = {end.arguments for end in ends}
+    texts.update([text for end in ends for text in (end.task, end.worker, end.key)])
+    texts.update([text for end in ends for text in (end.error, end.message) if text])
+    # Sorted, so that the same rows give the same block in every process.
+    items = sorted({*words_of(" ".join(texts)), *map(str.encode, names)})
+    kinds = tuple(dict.fromkeys(map(kind_of, rows)))
+    return Summary(kinds, _prints(items), _causes(rows))
+
+
+def _causes(rows: list[EndedTask]) -> bytes:
+    causes: dict[Kind, dict[tuple[str, str], FailureCause]] = {}
+    for row in rows:
+        if row.end.state in FAILED:
+            add_causes(causes.setdefault(kind_of(row), {}), [failure_of(row)])
+    listed = [(kind, cause) for kind, known in causes.items() for cause in known.values()]
+    return _encode(listed) if listed else b""

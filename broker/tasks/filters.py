@@ -1,0 +1,75 @@
+"""Decides whether a row of the history meets a filter, and whether a block can have such a row."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from broker.tasks.blocks import Kind, Summary, kind_of, print_of, text_of, words_of
+from broker.tasks.causes import cause_of
+from broker.wire.tasks import EndedTask, TaskFilter, is_named
+
+
+class Sieve:
+    """A filter, prepared for one step of a search in one virtual host."""
+
+    def __init__(self, vhost: str, wanted: TaskFilter, oldest_ms: int) -> None:
+        """oldest_ms: the history is not to show earlier tasks, though a block may have them."""
+        self._vhost, self._wanted = vhost, wanted
+        self.since_ms = max(wanted.since_ms, oldest_ms)
+        self.until_ms = wanted.until_ms or 1 << 63
+        self._text = wanted.text.strip()
+        self._words = frozenset(words_of(self._text))
+        names = (wanted.worker, wanted.key, wanted.task_id, wanted.root_id, wanted.group_id)
+        self.needs_rows = any(names) or bool(self._text)
+        """Whether more than the kind, the time and the cause of a row counts."""
+        self._prints = [print_of(name.encode()) for name in (*names, wanted.cause) if name]
+        self._id_print = print_of(self._text.encode())
+        self._word_prints = [print_of(word) for word in self._words]
+        self.takes_kind = cache(self._takes_kind)
+
+    def _takes_kind(self, kind: Kind) -> bool:
+        vhost, queue, task, state, error = kind
+        wanted = self._wanted
+        return (
+            vhost == self._vhost
+            and wanted.queue in ("", queue)
+            and (not wanted.states or state in wanted.states)
+            and wanted.error.rpartition(".")[2].lower() in ("", error.lower())
+            and (not wanted.task or is_named(task, wanted.task))
+        )
+
+    def may_be_in(self, summary: Summary) -> bool:
+        """Whether a block can have a row that meets the filter, at whatever time."""
+        has = summary.prints.__contains__
+        if not all(map(has, self._prints)):
+            return False
+        if self._text and not (
+            (self._words and all(map(has, self._word_prints))) or has(self._id_print)
+        ):
+            return False
+        return any(map(self.takes_kind, summary.kinds))
+
+    def takes_cause(self, cause: str) -> bool:
+        return self._wanted.cause in ("", cause)
+
+    def takes(self, row: EndedTask) -> bool:
+        """Whether a row meets the filter."""
+        end, wanted = row.end, self._wanted
+        if not self.since_ms <= row.ended_ms < self.until_ms or not self.takes_kind(kind_of(row)):
+            return False
+        if wanted.cause and not ((end.error or end.message) and cause_of(end) == wanted.cause):
+            return False
+        return not self.needs_rows or (
+            wanted.task_id in ("", end.task_id)
+            and wanted.worker in ("", end.worker)
+            and wanted.key in ("", end.key)
+            and wanted.root_id in ("", end.root_id, end.task_id)
+            and wanted.group_id in ("", end.group_id)
+            and (not self._text or self._has_text(row))
+        )
+
+    def _has_text(self, row: EndedTask) -> bool:
+        end = row.end
+        if self._text in (end.task_id, end.parent_id, end.root_id, end.group_id):
+            return True
+        return bool(self._words) and self._words.issubset(words_of(text_of(end)))

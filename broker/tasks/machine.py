@@ -1,0 +1,163 @@
+"""The state machine for what one shard knows of tasks: numbers, history and workers.
+
+The queues of the shard tell it each end, in the entry that settles the task's message. So a run
+counts exactly once, and the same on every replica. Shard 0 has the deploys and the limits of the
+history instead.
+"""
+
+from __future__ import annotations
+
+from array import array
+from typing import Any, Final
+
+import msgspec
+
+from broker.shard.contract import Apply, Context, Machine, MachineState, TaskLedger
+from broker.tasks.history import HistoryState, ShardHistory, history_from
+from broker.tasks.numbers import ShardNumbers
+from broker.tasks.workers import ShardWorkers, WorkersState
+from broker.wire import tasks as wire
+from broker.wire.base import Command
+from broker.wire.task_ends import decode_end, encode_end
+
+DEPLOYS_MAX: Final = 2000
+"""Deploys that the cluster remembers, of all virtual hosts."""
+SAME_DEPLOY_MS: Final = 600_000
+"""Within this time, a mark with the name of the last one is the same deploy."""
+
+
+class HistoryLimits(msgspec.Struct, frozen=True, array_like=True):
+    """How much history the cluster keeps."""
+
+    keep_ms: int = wire.HISTORY_MS
+    bytes_max: int = wire.HISTORY_BYTES
+    index: int = 0  #: the entry of shard 0 that has set them
+
+
+class TasksState(msgspec.Struct, frozen=True, array_like=True):
+    """The machine in a checkpoint."""
+
+    numbers: ShardNumbers = msgspec.field(default_factory=ShardNumbers)
+    history: HistoryState = msgspec.field(default_factory=HistoryState)
+    workers: WorkersState = msgspec.field(default_factory=WorkersState)
+    deploys: list[wire.Deploy] = []
+    limits: HistoryLimits = HistoryLimits()
+
+
+_decoder = msgspec.msgpack.Decoder(TasksState)
+
+
+class TaskMachine(Machine, TaskLedger):
+    """Numbers, history and workers of one shard. A checkpoint replaces the parts with new ones."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        context.ledger = self
+        self.numbers = ShardNumbers()
+        self.history = ShardHistory()
+        self.workers = ShardWorkers()
+        self.deploys: list[wire.Deploy] = []  #: by their times
+        self.limits = HistoryLimits()
+
+    def commands(self) -> dict[type[Command], Apply]:
+        return {
+            wire.HistorySeal: self._seal_history,
+            wire.HistoryTrim: self._trim,
+            wire.NumbersSeal: self._seal_numbers,
+            wire.HistoryKeep: self._keep,
+            wire.DeployMark: self._mark,
+        }
+
+    # --- what the queues tell -------------------------------------------------------------
+
+    def ended(self, vhost: str, queue: str, message: int, end: bytes) -> None:
+        record, now_ms = decode_end(end), self._context.now_ms
+        if record is None:
+            return
+        lost_with = self.workers.ended(queue, message, record) if self.workers.unended else ""
+        if lost_with and not record.worker:
+            record.worker = lost_with
+            end = encode_end(record)
+        self.numbers.count(vhost, record, now_ms)
+        self.history.add((now_ms, vhost, queue, end))
+
+    def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:
+        now_ms = self._context.now_ms
+        self.workers.came(
+            wire.GoneWorker(
+                worker=worker, host=host, pid=pid, vhost=vhost, session=session, since_ms=now_ms
+            )
+        )
+
+    def worker_had(self, session: int, returned: int, lost: list[tuple[str, int]]) -> None:
+        self.workers.had(session, returned, lost)
+
+    def end_session(self, session: int) -> None:
+        self.workers.went(session, self._context.why_ended, self._context.now_ms)
+
+    # --- commands -------------------------------------------------------------------------
+
+    def _seal_history(self, command: wire.HistorySeal) -> None:
+        size = len(command.summary) + len(command.value)
+        self.history.seal(self._context.id, command.first, command.count, size)
+
+    def _seal_numbers(self, command: wire.NumbersSeal) -> None:
+        slices = self.numbers.of_step(command.step_ms)
+        slices.seal(self._context.id, command.first_ms, command.count)
+
+    def _trim(self, command: wire.HistoryTrim) -> None:
+        context, history = self._context, self.history
+        if command.limits_index < history.limits_index:
+            return
+        history.is_off, history.limits_index = command.is_off, command.limits_index
+        context.freed_bytes += history.trim(history.next if command.is_off else command.before)
+        for slices in (self.numbers.fine, self.numbers.coarse):
+            slices.forget(context.now_ms)
+
+    def _keep(self, command: wire.HistoryKeep) -> None:
+        self.limits = HistoryLimits(
+            self.limits.keep_ms if command.keep_ms is None else command.keep_ms,
+            self.limits.bytes_max if command.bytes_max is None else command.bytes_max,
+            self._context.index,
+        )
+
+    def _mark(self, command: wire.DeployMark) -> int:
+        at_ms, vhost = command.at_ms or self._context.now_ms, command.vhost
+        earlier = [each for each in self.deploys if each.vhost == vhost and each.at_ms <= at_ms]
+        for last in earlier[-1:]:
+            if last.name == command.name and at_ms - last.at_ms < SAME_DEPLOY_MS:
+                return last.at_ms
+        deploy = wire.Deploy(name=command.name, at_ms=at_ms, vhost=vhost, note=command.note)
+        self.deploys = sorted([*self.deploys, deploy], key=lambda each: each.at_ms)[-DEPLOYS_MAX:]
+        return at_ms
+
+    # --- what stays in the log ------------------------------------------------------------
+
+    def ids_between(self, low: int, high: int) -> array[int]:
+        blocks = self.history.ids_between(low, high)
+        pages = [
+            page.id
+            for slices in (self.numbers.fine, self.numbers.coarse)
+            for page in slices.pages
+            if low <= page.id <= high
+        ]
+        return array("Q", sorted([*blocks, *pages])) if pages else blocks
+
+    def count_between(self, low: int, high: int) -> int:
+        return len(self.ids_between(low, high))
+
+    # --- checkpoints ----------------------------------------------------------------------
+
+    def save(self) -> dict[str, Any]:
+        history, workers = self.history.state(), self.workers.state()
+        return {"tasks": TasksState(self.numbers, history, workers, self.deploys, self.limits)}
+
+    def load(self, state: MachineState) -> None:
+        saved = _decoder.decode(state.tasks)
+        self.numbers, self.deploys, self.limits = saved.numbers, saved.deploys, saved.limits
+        self.history = history_from(saved.history)
+        self.workers = ShardWorkers(saved.workers.present, saved.workers.gone)
+
+    def check(self) -> None:
+        self.history.check()
+        assert self._context.sessions.keys() >= self.workers.present.keys()

@@ -1,0 +1,143 @@
+"""The numbers of each task name in one shard, in slices of 10 s and of 5 minutes.
+
+    a task ends --> the open slice of 10 s --its time is over--> closed --NumbersSeal--> a page
+                          '--> the open slice of 5 minutes --> the same, and the totals
+
+A slice is closed by the first task that ends after it, so a shard without tasks does nothing. Pages
+stay in the log, and the state only knows where. So it does not grow with names and time.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+import msgspec
+
+from broker.wire.task_counts import TaskCounts, add_counts
+from broker.wire.task_ends import EndState, TaskEnd
+from broker.wire.tasks import COARSE_MS, FINE_MS, OTHER_TASKS, SPANS_MS
+
+NAMES_MAX: Final = 1000
+"""Task names of a shard. Further ones count as `OTHER_TASKS`, until one has not run for a week."""
+
+ByName: TypeAlias = dict[str, TaskCounts]
+Closed: TypeAlias = tuple[int, dict[str, bytes]]
+"""The beginning of a slice, and the encoded `ByName` of each virtual host."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class SealedPage(msgspec.Struct, frozen=True, array_like=True):
+    """Slices that are in the log."""
+
+    first_ms: int  #: the beginning of the first one
+    last_ms: int  #: and of the last one
+    id: int  #: of the `NumbersSeal`
+
+
+class Slices(msgspec.Struct, array_like=True):
+    """The slices of one length, the oldest first."""
+
+    step_ms: int
+    start_ms: int = 0  #: of the open slice
+    open: dict[str, ByName] = {}  #: by virtual host
+    closed: list[Closed] = []
+    pages: list[SealedPage] = []
+
+    def move_on(self, now_ms: int) -> None:
+        """Close the open slice, if its time is over."""
+        start_ms = now_ms - now_ms % self.step_ms
+        if start_ms == self.start_ms:
+            return
+        if self.open:
+            self.closed.append((self.start_ms, encoded(self.open)))
+        self.start_ms, self.open = start_ms, {}
+        self.forget(now_ms)
+
+    def oldest_kept_ms(self, now_ms: int) -> int:
+        """Return the beginning of the oldest slice that somebody may want to see."""
+        return now_ms - SPANS_MS[self.step_ms] - self.step_ms
+
+    def forget(self, now_ms: int) -> None:
+        """Forget the slices that are too old."""
+        oldest_ms = self.oldest_kept_ms(now_ms)
+        while self.pages and self.pages[0].last_ms < oldest_ms:
+            del self.pages[0]
+        while self.closed and self.closed[0][0] < oldest_ms:
+            del self.closed[0]
+
+    def seal(self, id: int, first_ms: int, count: int) -> None:
+        """Replace the oldest closed slices by the page in the command with this id, if it is made
+        of them."""
+        if 0 < count <= len(self.closed) and self.closed[0][0] == first_ms:
+            self.pages.append(SealedPage(first_ms, self.closed[count - 1][0], id))
+            del self.closed[:count]
+
+
+def encoded(counts: dict[str, ByName]) -> dict[str, bytes]:
+    """Return the counts of each virtual host, as a closed slice has them."""
+    return {vhost: _encode(names) for vhost, names in counts.items()}
+
+
+class Total(msgspec.Struct, array_like=True):
+    """All runs of one task name in the closed slices, also in those that are forgotten."""
+
+    states: list[int] = msgspec.field(default_factory=lambda: [0] * len(EndState))
+    ran_us: int = 0
+    last_ms: int = 0  #: the beginning of the last slice with a run
+
+    def plus(self, counts: TaskCounts, start_ms: int) -> Total:
+        """Return the total with the runs of one more slice."""
+        states = list(map(int.__add__, self.states, counts.states))
+        return Total(states, min(self.ran_us + counts.ran_us, 1 << 62), start_ms)
+
+
+class ShardNumbers(msgspec.Struct, array_like=True):
+    """All numbers of one shard. A checkpoint has this as it is."""
+
+    fine: Slices = msgspec.field(default_factory=lambda: Slices(FINE_MS))
+    coarse: Slices = msgspec.field(default_factory=lambda: Slices(COARSE_MS))
+    """Its open slice lacks what is in the open slice of `fine`."""
+    totals: dict[tuple[str, str], Total] = {}  #: by virtual host and name
+
+    def of_step(self, step_ms: int) -> Slices:
+        return self.fine if step_ms == FINE_MS else self.coarse
+
+    def count(self, vhost: str, end: TaskEnd, now_ms: int) -> None:
+        """Count a run that ends now."""
+        fine = self.fine
+        if now_ms >= fine.start_ms + FINE_MS:
+            self._move_on(now_ms)
+        try:
+            counts = fine.open[vhost][end.task]
+        except KeyError:
+            counts = self._open(vhost, end.task)
+        counts.count(end, now_ms)
+
+    def up_to_date(self) -> dict[tuple[str, str], Total]:
+        """Return the totals with the open slice: every run that this shard has counted."""
+        fine, totals = self.fine, dict(self.totals)
+        for vhost, names in fine.open.items():
+            for name, counts in names.items():
+                totals[vhost, name] = totals[vhost, name].plus(counts, fine.start_ms)
+        return totals
+
+    def _open(self, vhost: str, name: str) -> TaskCounts:
+        if (vhost, name) not in self.totals:
+            if len(self.totals) >= NAMES_MAX:
+                name = OTHER_TASKS
+            self.totals.setdefault((vhost, name), Total())
+        return self.fine.open.setdefault(vhost, {}).setdefault(name, TaskCounts())
+
+    def _move_on(self, now_ms: int) -> None:
+        fine, coarse = self.fine, self.coarse
+        self.totals = self.up_to_date()
+        for vhost, names in fine.open.items():
+            add_counts(coarse.open.setdefault(vhost, {}), names)
+        fine.move_on(now_ms)
+        if now_ms >= coarse.start_ms + COARSE_MS:
+            coarse.move_on(now_ms)
+            oldest_ms = coarse.oldest_kept_ms(now_ms)
+            self.totals = {
+                key: total for key, total in self.totals.items() if total.last_ms >= oldest_ms
+            }

@@ -1,0 +1,213 @@
+"""Plan the operations about tasks: check each one, ask the shards, and join their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.cluster.cluster import Cluster
+from broker.errors import Code
+from broker.tasks.search import NEWEST, HistoryQuestion, Step
+from broker.tasks.views import NumbersQuestion, VhostQuestion
+from broker.wire import plans
+from broker.wire import tasks as wire
+from broker.wire.base import Replied, converted
+from broker.wire.commands import encode
+from broker.wire.features import Feature
+from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX
+
+ROWS: Final = "task.rows"
+CAUSES: Final = "task.causes"
+NUMBERS: Final = "task.numbers"
+WORKERS: Final = "task.workers"
+DEPLOYS: Final = "task.deploys"
+SIZE: Final = "task.size"
+"""The kinds of the questions."""
+
+AHEAD_MS_MAX: Final = 60_000
+"""How far the time of a deploy may be ahead of the cluster's clock."""
+BOUNDS: Final = (
+    ("limit", 1, wire.RECORDS_MAX),
+    ("since_ms", 0, 1 << 53),
+    ("until_ms", 0, 1 << 53),
+    ("at_ms", 0, 1 << 53),
+    ("keep_ms", 0, wire.HISTORY_MS_MAX),
+    ("bytes_max", wire.HISTORY_BYTES_LEAST, wire.HISTORY_BYTES_MAX),
+)
+
+T = TypeVar("T")
+
+
+class TaskRoutes:
+    """Plans the operations of this node's clients."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._shards = range(1, cluster.config.shards)
+
+    def plan(self, caller: plans.Caller, operation: wire.TaskOperation) -> plans.Plan:
+        """Return the command or the questions for an operation."""
+        plans.refuse_if(_fault(operation))
+        if why := self._cluster.lacks(Feature.TASK_RECORDS):
+            text = f"the cluster keeps no history of tasks yet: {why}"
+            raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)
+        seq, vhost = operation.seq, VhostQuestion(caller.vhost)
+        match operation:
+            case wire.SearchHistory():
+                return self._search(caller, operation)
+            case wire.ListFailures():
+                return self._failures(caller, operation)
+            case wire.CountTasks():
+                return self._numbers(caller, operation)
+            case wire.ListGoneWorkers():
+                asked = dict.fromkeys(self._shards, vhost)
+                return _gather(seq, WORKERS, asked, list[wire.GoneWorker], _joined_workers)
+            case wire.ShowHistory():
+                asked = dict.fromkeys((plans.TOPOLOGY, *self._shards), vhost)
+                return _gather(seq, SIZE, asked, wire.HistorySize, _joined_sizes)
+            case wire.ListDeploys():
+                return plans.ask(plans.TOPOLOGY, DEPLOYS, vhost)
+            case wire.MarkDeploy():
+                if not operation.name.strip():
+                    plans.refuse_if("the name of the deploy is empty")
+                if operation.at_ms > self._cluster.unix_ms + AHEAD_MS_MAX:
+                    plans.refuse_if("the time of the deploy is in the future")
+                command: Any = converted(wire.DeployMark, operation, caller)
+            case wire.KeepHistory():
+                command = converted(wire.HistoryKeep, operation, caller)
+        return [plans.Send(plans.TOPOLOGY, encode(command))]
+
+    def _cursors(self, after: tuple[int, ...]) -> dict[int, int]:
+        """Return where a search goes on, for each shard that has more."""
+        if after and len(after) != len(self._shards):
+            plans.refuse_if("after is not the `next` of an answer of this cluster")
+        listed = after or [NEWEST] * len(self._shards)
+        return {
+            shard: min(at, NEWEST) for shard, at in zip(self._shards, listed, strict=True) if at
+        }
+
+    def _next(self, cursors: dict[int, int]) -> tuple[int, ...] | None:
+        if not any(cursors.values()):
+            return None
+        return tuple(cursors.get(shard, 0) for shard in self._shards)
+
+    def _search(self, caller: plans.Caller, operation: wire.SearchHistory) -> plans.Gather:
+        def join(steps: dict[int, Step]) -> wire.FoundTasks:
+            # A shard that has more may have a row that is newer than those of the others.
+            unfinished = [(step.reached_ms, shard) for shard, step in steps.items() if step.before]
+            reached = max(unfinished, default=(0, 0))
+            found = sorted(
+                (
+                    (row.ended_ms, shard, number, row)
+                    for shard, step in steps.items()
+                    for number, row in step.rows
+                ),
+                key=lambda each: each[:3],
+                reverse=True,
+            )
+            count = min(operation.limit, sum(each[:2] >= reached for each in found))
+            cursors = {shard: step.before for shard, step in steps.items()}
+            for _, shard, number, _ in reversed(found[count:]):
+                cursors[shard] = number + 1
+            left = sum(step.left for step in steps.values()) + len(found) - count
+            return wire.FoundTasks([each[3] for each in found[:count]], self._next(cursors), left)
+
+        asked = {
+            shard: converted(HistoryQuestion, operation, caller, before=before)
+            for shard, before in self._cursors(operation.after).items()
+        }
+        return _gather(operation.seq, ROWS, asked, Step, join)
+
+    def _failures(self, caller: plans.Caller, operation: wire.ListFailures) -> plans.Gather:
+        def join(steps: dict[int, Step]) -> wire.FoundCauses:
+            return wire.FoundCauses(
+                [cause for step in steps.values() for cause in step.causes],
+                self._next({shard: step.before for shard, step in steps.items()}),
+                sum(step.left for step in steps.values()),
+            )
+
+        wanted = replace(operation.filter, states=operation.filter.states or FAILED)
+        asked = {
+            shard: HistoryQuestion(caller.vhost, wanted, before)
+            for shard, before in self._cursors(operation.after).items()
+        }
+        return _gather(operation.seq, CAUSES, asked, Step, join)
+
+    def _numbers(self, caller: plans.Caller, operation: wire.CountTasks) -> plans.Gather:
+        def join(answers: dict[int, tuple[list[bytes], int]]) -> wire.FoundSlices:
+            return wire.FoundSlices(
+                [page for pages, _ in answers.values() for page in pages],
+                self._next({shard: before_ms for shard, (_, before_ms) in answers.items()}),
+                self._cluster.unix_ms,
+            )
+
+        if operation.step_ms not in wire.SPANS_MS:
+            plans.refuse_if(f"step_ms must be {wire.FINE_MS} or {wire.COARSE_MS}")
+        asked = {
+            shard: converted(NumbersQuestion, operation, caller, before_ms=before_ms)
+            for shard, before_ms in self._cursors(operation.after).items()
+        }
+        return _gather(operation.seq, NUMBERS, asked, tuple[list[bytes], int], join)
+
+
+def _gather(
+    seq: int, kind: str, asked: dict[int, Any], answer: type[T], join: Callable[[dict[int, T]], Any]
+) -> plans.Gather:
+    """Return a question for each of these shards. join: gets the answers by shard."""
+
+    def replied(answers: list[msgspec.Raw]) -> Replied:
+        decoded = (msgspec.msgpack.decode(each, type=answer) for each in answers)
+        return Replied(seq, join(dict(zip(asked, decoded, strict=True))))
+
+    queries = [plans.ask(shard, kind, question) for shard, question in asked.items()]
+    # A shard has moved to another node: the client asks again.
+    return plans.Gather(queries, replied, lambda code, text: code == Code.NOT_FOUND)
+
+
+def _fault(operation: Any) -> str:
+    """Return which number or text of an operation is out of bounds; "" if none is."""
+    for part in (operation, getattr(operation, "filter", operation)):
+        if fault := plans.number_fault(part, BOUNDS):
+            return fault
+        for name in part.__struct_fields__:
+            most = MESSAGE_MAX if name in ("note", "text", "cause") else NAME_MAX
+            if isinstance(text := getattr(part, name), str) and len(text) > most:
+                return f"{name} has {len(text)} characters; at most {most} are allowed"
+    return ""
+
+
+def merged_workers(parts: Iterable[wire.GoneWorker]) -> list[wire.GoneWorker]:
+    """Return each worker once, with what it had in all shards; the one that went last first."""
+    workers: dict[int, wire.GoneWorker] = {}
+    for part in parts:
+        known = workers.get(part.session)
+        workers[part.session] = (
+            part
+            if known is None
+            else replace(
+                known if known.reason else part,
+                since_ms=min(known.since_ms, part.since_ms),
+                at_ms=min(known.at_ms, part.at_ms),
+                returned=known.returned + part.returned,
+                lost=known.lost + part.lost,
+                tasks=known.tasks + part.tasks,
+            )
+        )
+    return sorted(workers.values(), key=lambda each: (each.at_ms, each.session), reverse=True)
+
+
+def _joined_workers(answers: dict[int, list[wire.GoneWorker]]) -> list[wire.GoneWorker]:
+    return merged_workers(part for answer in answers.values() for part in answer)
+
+
+def _joined_sizes(answers: dict[int, wire.HistorySize]) -> wire.HistorySize:
+    sizes = answers.values()
+    return replace(
+        answers[plans.TOPOLOGY],
+        tasks=sum(each.tasks for each in sizes),
+        bytes=sum(each.bytes for each in sizes),
+        oldest_ms=min((each.oldest_ms for each in sizes if each.oldest_ms), default=None),
+    )

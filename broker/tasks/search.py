@@ -1,0 +1,174 @@
+"""One step of a search in a shard's history: from a row towards the oldest, for some milliseconds.
+
+The core reads no clock, so it counts what the step has done. A unit stands for a microsecond.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.shard.shard import Shard
+from broker.tasks.blocks import (
+    BLOCK_ROWS,
+    Summary,
+    decode_causes,
+    decode_summary,
+    decoded,
+    rows_in,
+)
+from broker.tasks.causes import failure_of
+from broker.tasks.filters import Sieve
+from broker.tasks.machine import TaskMachine
+from broker.tasks.summaries import ON_DISK, Summaries, block_of
+from broker.wire.task_ends import FAILED
+from broker.wire.tasks import EndedTask, FailureCause, TaskFilter, add_causes
+
+UNITS_MAX: Final = 2500
+ANSWER_BYTES: Final = 256 << 10
+NEWEST: Final = (1 << 63) - 1
+"""In place of a row's number, where a search begins."""
+
+
+class HistoryQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """`SearchHistory` or `ListFailures`, as one shard is asked."""
+
+    vhost: str
+    filter: TaskFilter
+    before: int  #: only rows with lower numbers
+    limit: int = 0
+    tracebacks: bool = False
+    messages: bool = False
+
+
+class Step(msgspec.Struct, array_like=True):
+    """What a shard has found, and how far it came."""
+
+    rows: list[tuple[int, EndedTask]] = []  #: with their numbers, the newest first
+    causes: list[FailureCause] = []
+    before: int = 0  #: where the search goes on; 0: nowhere
+    reached_ms: int = 0  #: no row before that one is newer
+    left: int = 0  #: rows before that one
+
+
+class Search:
+    """One step in one shard that this node leads."""
+
+    def __init__(
+        self, shard: Shard, summaries: Summaries, question: HistoryQuestion, oldest_ms: int
+    ) -> None:
+        self._shard, self._summaries, self._question = shard, summaries, question
+        self._history = history = shard.machine[TaskMachine].history
+        self._sieve = sieve = Sieve(question.vhost, question.filter, oldest_ms)
+        self._units = 0
+        self._lowest = history.first_since(sieve.since_ms)
+        newer = bisect_left(history.oldest_ms, sieve.until_ms)
+        end = history.firsts[newer] if newer < len(history.firsts) else history.next
+        self._before = min(question.before, end)
+
+    def rows(self) -> Step:
+        """Return the next rows that meet the filter."""
+        found: list[tuple[int, EndedTask]] = []
+        size = 0
+        for first, at in self._parts():
+            for number, row in self._taken(first, at):
+                found.append((number, shown := self._shown(row)))
+                end = shown.end
+                size += 200 + len(end.arguments) + len(end.message) + len(end.traceback)
+                size += 0 if end.kept is None else len(end.kept.payload)
+                self._units += 3
+                if len(found) >= self._question.limit or size >= ANSWER_BYTES:
+                    self._before = number
+                    return self._step(Step(rows=found), row.ended_ms)
+        return self._step(Step(rows=found))
+
+    def causes(self) -> Step:
+        """Return the causes of the next rows that meet the filter."""
+        causes: dict[tuple[str, str], FailureCause] = {}
+        for first, at in self._parts():
+            add_causes(causes, self._failures(first, at))
+        return self._step(Step(causes=list(causes.values())))
+
+    def _parts(self) -> Iterator[tuple[int, int | None]]:
+        """Yield the parts of the history that can have a wanted row, while the step lasts.
+
+        A part is the number of its first row, and its place among the blocks; None: in memory.
+        """
+        history, known, may_be_in = self._history, self._summaries.known, self._sieve.may_be_in
+        while self._before > history.first and self._units < UNITS_MAX:
+            first = max(history.first, self._before - BLOCK_ROWS)
+            yield first, None
+            self._before = first
+        at = bisect_left(history.firsts, self._before)
+        while self._before > self._lowest and self._units < UNITS_MAX:
+            at -= 1
+            summary = known.get(history.ids[at]) or self._read_summary(at)
+            self._units += 2 + len(summary.kinds) // 16 + len(summary.prints) // 4096
+            if may_be_in(summary):
+                yield history.firsts[at], at
+            self._before = history.firsts[at]
+
+    def _read_summary(self, at: int) -> Summary:
+        id = self._history.ids[at]
+        block = block_of(self._shard, id)
+        self._units += 50 + len(block.value) // 1024
+        return self._summaries.learn(id, block)
+
+    def _taken(self, first: int, at: int | None) -> Iterator[tuple[int, EndedTask]]:
+        """Yield the rows of a part that meet the filter, with their numbers, the newest first."""
+        history, takes = self._history, self._sieve.takes
+        if at is None:
+            rows = decoded(history.rows[first - history.first : self._before - history.first])
+        else:
+            rows = rows_in(block_of(self._shard, history.ids[at]).value)
+        self._units += 500 + 2 * len(rows)
+        for offset in reversed(range(min(len(rows), self._before - first))):
+            if takes(rows[offset]):
+                yield first + offset, rows[offset]
+
+    def _failures(self, first: int, at: int | None) -> list[FailureCause]:
+        sieve, history, states = self._sieve, self._history, self._question.filter.states
+        if (
+            at is None
+            or sieve.needs_rows
+            or not set(states) <= set(FAILED)
+            or not sieve.since_ms <= history.oldest_ms[at] <= history.newest_ms[at] < sieve.until_ms
+            or self._before < (history.firsts[at + 1 : at + 2] or [history.first])[0]
+        ):
+            failures = [failure_of(row) for _, row in self._taken(first, at)]
+            self._units += 6 * len(failures)
+            return failures
+        packed = self._summaries.known[history.ids[at]].causes
+        if packed == ON_DISK:
+            packed = decode_summary(block_of(self._shard, history.ids[at]).summary).causes
+            self._units += 100
+        listed = decode_causes(packed) if packed else []
+        self._units += 3 * len(listed)
+        return [
+            each
+            for kind, each in listed
+            if sieve.takes_kind(kind) and sieve.takes_cause(each.cause)
+        ]
+
+    def _shown(self, row: EndedTask) -> EndedTask:
+        """Return a row without the large parts that nobody has asked for."""
+        end, question = row.end, self._question
+        if not question.tracebacks:
+            end.traceback = ""
+        if end.kept is not None and not question.messages:
+            end.kept = replace(end.kept, payload=b"")
+        return row
+
+    def _step(self, step: Step, reached_ms: int | None = None) -> Step:
+        history, before = self._history, self._before
+        if before > self._lowest:
+            if reached_ms is None and before > history.first:
+                reached_ms = history.rows[before - 1 - history.first][0]
+            elif reached_ms is None:
+                reached_ms = history.newest_ms[bisect_left(history.firsts, before) - 1]
+            step.before, step.reached_ms, step.left = before, reached_ms, before - self._lowest
+        return step

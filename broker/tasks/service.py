@@ -1,0 +1,114 @@
+"""The task service of a node: the history and the numbers of tasks, gone workers, deploys."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple, get_args
+
+from broker.sessions.queries import WEIGHT_PER_TURN, Questions, View
+from broker.sessions.service import Host, Service
+from broker.shard.applied_entry import AppliedEntry
+from broker.shard.shard import Shard
+from broker.tasks import routes
+from broker.tasks.machine import TaskMachine
+from broker.tasks.search import HistoryQuestion, Search
+from broker.tasks.summaries import Summaries
+from broker.tasks.upkeep import Sealing, trim
+from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion
+from broker.wire import tasks as wire
+from broker.wire.commands import Settle, command_id, last_id
+from broker.wire.plans import TOPOLOGY, Caller, Plan
+
+
+class _Led(NamedTuple):
+    """What this node keeps for a shard while it leads it."""
+
+    shard: Shard
+    sealing: Sealing
+    summaries: Summaries
+
+
+class TaskService(Service):
+    """Knows what became of tasks and workers, from the settlements in the queues."""
+
+    machine = TaskMachine
+    operations = get_args(wire.TaskOperation)
+    commands = (Settle, wire.HistorySeal, wire.HistoryTrim)
+
+    def __init__(self, host: Host) -> None:
+        self._cluster = cluster = host.cluster
+        self._routes, self._views = routes.TaskRoutes(cluster), TaskViews(cluster)
+        self._led: dict[int, _Led] = {}
+
+    def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
+        return self._routes.plan(caller, operation)
+
+    def register(self, questions: Questions) -> None:
+        """Register the questions. A turn has one of the heavy ones."""
+        views, heavy = self._views, WEIGHT_PER_TURN
+        questions.register(
+            routes.ROWS, HistoryQuestion, lambda *asked: self._search(*asked).rows(), heavy
+        )
+        questions.register(
+            routes.CAUSES, HistoryQuestion, lambda *asked: self._search(*asked).causes(), heavy
+        )
+        questions.register(routes.NUMBERS, NumbersQuestion, views.numbers, heavy)
+        questions.register(routes.WORKERS, VhostQuestion, views.workers, heavy // 2)
+        questions.register(routes.DEPLOYS, VhostQuestion, views.deploys, heavy // 4)
+        questions.register(routes.SIZE, VhostQuestion, views.size)
+
+    def _search(self, view: View, question: HistoryQuestion) -> Search:
+        cluster, led = self._cluster, self._led.get(view.shard)
+        keep_ms = cluster.shard_zero.machine[TaskMachine].limits.keep_ms
+        summaries = Summaries() if led is None else led.summaries
+        return Search(cluster.shards[view.shard], summaries, question, cluster.unix_ms - keep_ms)
+
+    def lead(self, shard: Shard) -> None:
+        if shard.number != TOPOLOGY:
+            self._led[shard.number] = _Led(shard, Sealing(shard), Summaries())
+
+    def follow(self, number: int) -> None:
+        self._led.pop(number, None)
+
+    def after_log(self, entry: AppliedEntry, command: Any) -> None:
+        led = self._led.get(entry.shard)
+        if led is None:
+            return
+        if type(command) is Settle:
+            if command.ends and led.sealing.is_due():
+                self._cluster.defer(self._seal)
+        elif type(command) is wire.HistorySeal:
+            self._learn(led, entry)
+        else:
+            led.sealing.trimmed()
+            led.summaries.forget_trimmed(led.shard)
+
+    @staticmethod
+    def _learn(led: _Led, entry: AppliedEntry) -> None:
+        """Keep the summaries of the blocks that an entry has added."""
+        history, first = led.shard.machine[TaskMachine].history, command_id(entry.index, 0)
+        for id in history.ids_between(first, last_id(entry.index)):
+            block = entry.commands[id - first]
+            assert isinstance(block, wire.HistorySeal)
+            if id not in led.summaries.known:
+                led.summaries.learn(id, block)
+
+    def _seal(self) -> None:
+        """Propose one block. If there are rows for more, the next turn proposes the next one."""
+        for led in self._serving():
+            if led.sealing.is_due() and led.sealing.seal_rows():
+                self._cluster.defer(self._seal)
+                return
+
+    def _serving(self) -> list[_Led]:
+        return [led for led in self._led.values() if led.shard.in_service]
+
+    def tick(self) -> None:
+        for led in self._led.values():
+            if led.shard.in_service and led.summaries.read_ahead(led.shard):
+                return
+
+    def look_after(self) -> None:
+        for led in self._serving():
+            led.sealing.seal_slices()
+        self._seal()
+        trim(self._cluster)

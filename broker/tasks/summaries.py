@@ -1,0 +1,63 @@
+"""Keeps the summaries of a shard's blocks in its leader's memory, so that a search reads few."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import Final
+
+from broker.shard.shard import Shard
+from broker.tasks.blocks import Kind, Summary, decode_summary
+from broker.tasks.machine import TaskMachine
+from broker.wire.tasks import HistorySeal
+
+READ_AHEAD: Final = 25
+"""Blocks that a new leader reads in a tick, until it knows all."""
+CAUSES_BYTES_MAX: Final = 2048
+"""Longer lists of causes stay on disk."""
+ON_DISK: Final = b"on disk"
+KINDS_MAX: Final = 10_000
+
+
+def block_of(shard: Shard, id: int) -> HistorySeal:
+    """Return a block that the history still has."""
+    command = shard.stored(id)
+    assert isinstance(command, HistorySeal), (shard.number, id)
+    return command
+
+
+class Summaries:
+    """The summaries of one shard that this node has read, by the ids of their blocks."""
+
+    def __init__(self) -> None:
+        self.known: dict[int, Summary] = {}
+        self._kinds: dict[Kind, Kind] = {}  #: most blocks have the same ones: one object for each
+        self._unread = 1 << 63  #: blocks with lower ids may be unknown
+
+    def learn(self, id: int, block: HistorySeal) -> Summary:
+        """Keep the summary of a block, and return it."""
+        summary = decode_summary(block.summary)
+        if len(self._kinds) > KINDS_MAX:
+            self._kinds.clear()
+        kinds = tuple([self._kinds.setdefault(kind, kind) for kind in summary.kinds])
+        causes = summary.causes if len(summary.causes) <= CAUSES_BYTES_MAX else ON_DISK
+        summary = self.known[id] = Summary(kinds, summary.prints, causes)
+        return summary
+
+    def read_ahead(self, shard: Shard) -> bool:
+        """Read some blocks that are not known yet, the newest first; False: there are none."""
+        if not self._unread:
+            return False
+        ids = shard.machine[TaskMachine].history.ids
+        end = bisect_left(ids, self._unread)
+        for id in reversed(ids[max(0, end - READ_AHEAD) : end]):
+            if id not in self.known:
+                self.learn(id, block_of(shard, id))
+        self._unread = ids[end - READ_AHEAD] if end > READ_AHEAD else 0
+        return True
+
+    def forget_trimmed(self, shard: Shard) -> None:
+        """Forget the blocks that the history does not have any more."""
+        ids = shard.machine[TaskMachine].history.ids
+        lowest = ids[0] if ids else 1 << 63
+        for id in [id for id in self.known if id < lowest]:
+            del self.known[id]

@@ -1,0 +1,114 @@
+"""What a shard's leader does for its history: it packs rows and slices, and keeps the limits.
+
+    enough rows, or closed slices, in memory    HistorySeal, NumbersSeal: one in a turn
+    too old, or too much on this node's disk    HistoryTrim: the oldest blocks of all shards first
+
+Only the leader compresses. So the state does not depend on a node's version of zlib.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import Final
+
+import msgspec
+
+from broker.cluster.cluster import Cluster
+from broker.shard.shard import Shard
+from broker.tasks import blocks
+from broker.tasks.machine import TaskMachine
+from broker.tasks.numbers import Closed, Slices
+from broker.wire.plans import TOPOLOGY
+from broker.wire.task_counts import pack_page
+from broker.wire.tasks import HistoryTrim, NumbersSeal
+
+PAGE_BYTES: Final = 64 << 10
+"""Closed slices of this size make a page."""
+LATE_MS: Final = 3_600_000
+"""What is too old goes so much later, if it is no block: few tasks must not cost an entry each."""
+
+
+class Sealing:
+    """Packs the rows and slices of one shard, during one term of its leader."""
+
+    def __init__(self, shard: Shard) -> None:
+        self._shard, self._machine = shard, shard.machine[TaskMachine]
+        self._sealed = 0  #: rows with lower numbers are in a proposed block
+        self._paged_ms: dict[int, int] = {}  #: by step: the first slice of the last proposed page
+
+    def is_due(self) -> bool:
+        """Whether the rows may fill a block. This is quick."""
+        history = self._machine.history
+        return len(history.rows) >= blocks.BLOCK_ROWS or history.open_bytes >= blocks.BLOCK_BYTES
+
+    def seal_rows(self) -> bool:
+        """Propose a block, if there are enough rows for one; return whether there were."""
+        history = self._machine.history
+        first = max(self._sealed, history.first)
+        start = first - history.first
+        if count := blocks.block_length(history.rows, start):
+            self._shard.submit(blocks.sealed(first, history.rows[start : start + count]))
+            self._sealed = first + count
+        return count > 0
+
+    def trimmed(self) -> None:
+        """Begin again with the oldest row: a trim may have made proposed blocks void."""
+        self._sealed = 0
+
+    def seal_slices(self) -> None:
+        """Propose a page, if there are enough closed slices for one."""
+        numbers = self._machine.numbers
+        for slices in (numbers.fine, numbers.coarse):
+            closed = _page_of(slices)
+            if closed and self._paged_ms.get(slices.step_ms) != closed[0][0]:
+                self._paged_ms[slices.step_ms] = first_ms = closed[0][0]
+                self._shard.submit(
+                    NumbersSeal(slices.step_ms, first_ms, len(closed), _packed(closed))
+                )
+                return
+
+
+def _page_of(slices: Slices) -> list[Closed]:
+    size = 0
+    for count, (_, counts) in enumerate(slices.closed, start=1):
+        size += sum(map(len, counts.values()))
+        if size >= PAGE_BYTES:
+            return slices.closed[:count]
+    return []
+
+
+def _packed(closed: list[Closed]) -> bytes:
+    vhosts = dict.fromkeys(vhost for _, counts in closed for vhost in counts)
+    return msgspec.msgpack.encode({vhost: page_for(vhost, closed) for vhost in vhosts})
+
+
+def page_for(vhost: str, closed: list[Closed]) -> bytes:
+    """Return the page with the counts of one virtual host in these slices."""
+    return pack_page((start_ms, counts[vhost]) for start_ms, counts in closed if vhost in counts)
+
+
+def trim(cluster: Cluster) -> None:
+    """Propose to forget what exceeds the limits, in the shards that this node leads."""
+    limits, now_ms = cluster.shard_zero.machine[TaskMachine].limits, cluster.unix_ms
+    shards = [shard for shard in cluster.shards.values() if shard.number != TOPOLOGY]
+    histories = [shard.machine[TaskMachine].history for shard in shards]
+
+    def fits(at_ms: int) -> bool:
+        return sum(each.bytes_since(at_ms) for each in histories) <= limits.bytes_max
+
+    too_old_ms = keep_from_ms = max(0, now_ms - limits.keep_ms)
+    if not fits(keep_from_ms):
+        keep_from_ms = bisect_left(range(1 << 62), True, keep_from_ms, key=fits)
+    for shard, history in zip(shards, histories, strict=True):
+        if not shard.in_service or limits.index < history.limits_index:
+            continue
+        before = history.first_since(keep_from_ms)
+        if history.rows and history.rows[0][0] < too_old_ms - LATE_MS:
+            before = history.first + bisect_left(history.rows, too_old_ms, key=lambda row: row[0])
+        numbers = shard.machine[TaskMachine].numbers
+        has_old_pages = any(
+            slices.pages and slices.pages[0].last_ms < slices.oldest_kept_ms(now_ms) - LATE_MS
+            for slices in (numbers.fine, numbers.coarse)
+        )
+        if before > history.lowest or limits.index > history.limits_index or has_old_pages:
+            shard.submit(HistoryTrim(before, limits.keep_ms == 0, limits.index))

@@ -1,0 +1,93 @@
+"""Answers the questions about tasks that need no search: numbers, workers, deploys, sizes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker.cluster.cluster import Cluster
+from broker.sessions.queries import View
+from broker.tasks.machine import TaskMachine
+from broker.tasks.numbers import encoded
+from broker.tasks.search import NEWEST
+from broker.tasks.upkeep import page_for
+from broker.wire import tasks as wire
+
+PAGES_MAX: Final = 24
+"""Pages of numbers that one step reads."""
+TASKS_SHOWN_MAX: Final = 2000
+"""Lost tasks in the answer of one shard: those of the workers that went last."""
+
+
+class VhostQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """Ask what a shard has of one virtual host."""
+
+    vhost: str
+
+
+class NumbersQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """`CountTasks`, as one shard is asked."""
+
+    vhost: str
+    step_ms: int
+    since_ms: int
+    before_ms: int  #: only pages that begin earlier; `NEWEST`: and the slices in memory
+
+
+_decode_pages = msgspec.msgpack.Decoder(dict[str, bytes]).decode
+
+
+class TaskViews:
+    """The handlers of these questions."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def numbers(self, view: View, question: NumbersQuestion) -> tuple[list[bytes], int]:
+        """Return pages, and the next `before_ms`; 0 if there are no more."""
+        numbers, vhost = view.machine[TaskMachine].numbers, question.vhost
+        slices = numbers.of_step(question.step_ms)
+        since_ms = max(question.since_ms, slices.oldest_kept_ms(self._cluster.unix_ms))
+        found = []
+        if question.before_ms == NEWEST:
+            # The open slice of 10 s is a part of the open slice of 5 minutes.
+            opened = [numbers.fine] if slices is numbers.fine else [slices, numbers.fine]
+            here = [*slices.closed, *((slices.start_ms, encoded(each.open)) for each in opened)]
+            found.append(page_for(vhost, [each for each in here if each[0] >= since_ms]))
+        wanted = [
+            page
+            for page in reversed(slices.pages)
+            if page.first_ms < question.before_ms and page.last_ms >= since_ms
+        ]
+        shard = self._cluster.shards[view.shard]
+        read = (_decode_pages(shard.stored(page.id).value) for page in wanted[:PAGES_MAX])
+        found += [pages[vhost] for pages in read if vhost in pages]
+        return found, wanted[PAGES_MAX - 1].first_ms if len(wanted) > PAGES_MAX else 0
+
+    def workers(self, view: View, question: VhostQuestion) -> list[wire.GoneWorker]:
+        """Return the workers that went in the last day."""
+        gone = view.machine[TaskMachine].workers.since(self._cluster.unix_ms - wire.DAY_MS)
+        shown, room = [], TASKS_SHOWN_MAX
+        for each in reversed(gone):
+            if each.vhost == question.vhost:
+                shown.append(msgspec.structs.replace(each, tasks=each.tasks[:room]))
+                room -= len(shown[-1].tasks)
+        return shown
+
+    def deploys(self, view: View, question: VhostQuestion) -> list[wire.Deploy]:
+        """Return the deploys, the newest first."""
+        deploys = view.machine[TaskMachine].deploys
+        return [each for each in reversed(deploys) if each.vhost == question.vhost]
+
+    def size(self, view: View, question: VhostQuestion) -> wire.HistorySize:
+        """Return what a shard's history has, in all virtual hosts. Shard 0 knows the limits."""
+        machine = view.machine[TaskMachine]
+        history, limits = machine.history, machine.limits
+        return wire.HistorySize(
+            keep_ms=limits.keep_ms,
+            bytes_max=limits.bytes_max,
+            tasks=history.next - history.lowest,
+            bytes=history.bytes_since(0) + history.open_bytes,
+            oldest_ms=history.since_ms,
+        )

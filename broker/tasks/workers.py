@@ -1,0 +1,106 @@
+"""The workers that consume from one shard, and those that went in the last day.
+
+    subscribes --> present --its session ends--> gone, with what it held --a day--> forgotten
+                                                   '--another worker ends a lost task: its id
+
+A worker with queues in several shards is in each of them, with what it held there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from broker.wire.metadata import SAID_GOODBYE
+from broker.wire.task_ends import EndState, TaskEnd
+from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
+
+GONE_MAX: Final = 1000
+"""Workers that a shard remembers. Those that said goodbye and lost nothing are forgotten first."""
+LISTED_MAX: Final = 1000
+"""Lost tasks that are listed of one worker."""
+ALL_LISTED_MAX: Final = 10_000
+"""The same of all workers. Beyond it, the oldest lists are forgotten."""
+
+
+class WorkersState(msgspec.Struct, frozen=True, array_like=True):
+    """The workers in a checkpoint."""
+
+    present: list[GoneWorker] = []
+    gone: list[GoneWorker] = []
+
+
+class ShardWorkers:
+    """The present and the gone workers of one shard."""
+
+    def __init__(self, present: Iterable[GoneWorker] = (), gone: Iterable[GoneWorker] = ()) -> None:
+        self.present = {each.session: each for each in present}
+        self.gone = list(gone)  #: the oldest first
+        self.unended: dict[tuple[str, int], tuple[GoneWorker, LostTask]] = {}
+        """The listed tasks that nobody has ended yet, by queue and message."""
+        self._index()
+
+    def state(self) -> WorkersState:
+        return WorkersState(list(self.present.values()), self.gone)
+
+    def came(self, worker: GoneWorker) -> None:
+        self.present.setdefault(worker.session, worker)
+
+    def had(self, session: int, returned: int, lost: list[tuple[str, int]]) -> None:
+        """Note what a session held when it ended."""
+        for place in lost:
+            # A worker that was cut off went on with the task, and is gone again.
+            if (earlier := self.unended.pop(place, None)) is not None:
+                _was_not_lost(*earlier)
+        if (worker := self.present.get(session)) is not None:
+            worker.returned, worker.lost = returned, len(lost)
+            worker.tasks = [LostTask(queue=queue, message=id) for queue, id in lost[:LISTED_MAX]]
+
+    def went(self, session: int, reason: str, now_ms: int) -> None:
+        """Note that a session has ended."""
+        worker = self.present.pop(session, None)
+        if worker is None:
+            return
+        worker.at_ms, worker.reason, worker.goodbye = now_ms, reason, reason == SAID_GOODBYE
+        gone = self.gone = [*self.since(now_ms - DAY_MS), worker]
+        if len(gone) > GONE_MAX:
+            calm = (at for at, each in enumerate(gone) if each.goodbye and not each.lost)
+            del gone[next(calm, 0)]
+        room = ALL_LISTED_MAX
+        for each in reversed(gone):
+            room -= len(each.tasks)
+            if room < 0:
+                each.tasks = []
+        self._index()
+
+    def since(self, at_ms: int) -> list[GoneWorker]:
+        """Return the workers that went after this time, the oldest first."""
+        return [each for each in self.gone if each.at_ms > at_ms]
+
+    def ended(self, queue: str, message: int, end: TaskEnd) -> str:
+        """Note the end of a task. Return the name of the worker with which it was lost, or ""."""
+        found = self.unended.pop((queue, message), None)
+        if found is None:
+            return ""
+        worker, task = found
+        if end.state is EndState.LOST:
+            task.task_id, task.task = end.task_id, end.task
+        else:
+            _was_not_lost(worker, task)
+        return worker.worker
+
+    def _index(self) -> None:
+        self.unended = {
+            (task.queue, task.message): (worker, task)
+            for worker in self.gone
+            for task in worker.tasks
+            if not task.task_id and not task.task
+        }
+
+
+def _was_not_lost(worker: GoneWorker, task: LostTask) -> None:
+    """The task had ended in time, or it went on because its worker was only cut off."""
+    worker.tasks.remove(task)
+    worker.lost -= 1

@@ -1,0 +1,144 @@
+"""How a task ended, as its worker says when it settles the task's message.
+
+The record is encoded once, by the worker. The same bytes go into the log and into the history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta
+
+NAME_MAX: Final = 255
+"""Characters of a name or an id."""
+ARGUMENTS_MAX: Final = 1024
+MESSAGE_MAX: Final = 500
+TRACEBACK_MAX: Final = 8192
+KEPT_BYTES_MAX: Final = 64 << 10
+"""A task whose message is larger cannot be run again from the history."""
+
+UNKNOWN: Final = -1
+"""In place of a duration, if the task did not run or nobody knows how long."""
+
+
+class EndState(IntEnum):
+    """How one run of a task ended."""
+
+    SUCCESS = 0
+    FAILURE = 1
+    RETRY = 2  #: it runs again, with the same id
+    REJECTED = 3  #: it raised `Reject` without `requeue`, or no worker knows it
+    REVOKED = 4  #: also if it expired, or was purged, deleted or dropped
+    LOST = 5  #: its worker went away, or it came back too often
+    IGNORED = 6  #: it raised `Ignore`, as a task does that replaces itself
+    MERGED = 7  #: deduplication has merged it into another call
+
+
+STATE_NAMES: Final = tuple(state.name.lower() for state in EndState)
+"""What people and JSON call the states, by their numbers."""
+FAILED: Final = (EndState.FAILURE, EndState.REJECTED, EndState.LOST)
+"""The states of a task that has failed for good."""
+
+_Name = Annotated[str, Meta(max_length=NAME_MAX)]
+_Number = Annotated[int, Meta(ge=UNKNOWN, le=1 << 53)]
+
+
+class KeptMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The message of a failed task, with which it can run again."""
+
+    exchange: _Name
+    routing_key: _Name
+    priority: Annotated[int, Meta(ge=0, le=9)]
+    payload: Annotated[bytes, Meta(max_length=KEPT_BYTES_MAX)]
+
+
+class TaskEnd(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+    """One run of a task."""
+
+    task: _Name
+    task_id: _Name
+    state: EndState
+    ran_us: _Number = UNKNOWN
+    waited_ms: _Number = UNKNOWN  #: from its publish, or its ETA, until it began
+    sent_ms: _Number = 0  #: Unix time of its publish
+    worker: _Name = ""
+    arguments: Annotated[str, Meta(max_length=ARGUMENTS_MAX)] = ""  #: from Celery's `argsrepr`
+    retries: _Number = 0
+    parent_id: _Name = ""
+    root_id: _Name = ""  #: "": its own id
+    group_id: _Name = ""
+    key: _Name = ""  #: its header `x-key`
+    error: _Name = ""  #: the name of the exception's class
+    message: Annotated[str, Meta(max_length=MESSAGE_MAX)] = ""  #: of the error, or why it ended
+    traceback: Annotated[str, Meta(max_length=TRACEBACK_MAX)] = ""
+    kept: KeptMessage | None = None
+
+
+encode_end: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
+END_BYTES_MAX: Final = 128 << 10
+
+
+def decode_end(data: bytes) -> TaskEnd | None:
+    """Return the record in these bytes; None if they are none, or exceed a limit."""
+    if len(data) > END_BYTES_MAX:
+        return None
+    try:
+        return _decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def end_of(
+    headers: Mapping[str, Any],
+    state: EndState,
+    sent_ms: int,
+    worker: str = "",
+    ran_us: int = UNKNOWN,
+    waited_ms: int = UNKNOWN,
+) -> TaskEnd:
+    """Return the record of a run, without an error. headers: of Celery's message, unchecked."""
+    get = headers.get
+    id, root_id, retries = _name(get("id")), get("root_id"), get("retries")
+    return TaskEnd(
+        _name(get("shadow") or get("task")),
+        id,
+        state,
+        ran_us,
+        waited_ms,
+        sent_ms,
+        _name(worker),
+        _arguments(get("argsrepr"), get("kwargsrepr")),
+        retries if type(retries) is int and 0 <= retries <= 1 << 53 else 0,
+        _name(get("parent_id")),
+        "" if root_id == id else _name(root_id),
+        _name(get("group")),
+        _name(get("x-key")),
+    )
+
+
+def _name(value: object) -> str:
+    if value is None:
+        return ""
+    if type(value) is str and len(value) <= NAME_MAX and value.isascii():
+        return value  # nearly all
+    return cut(str(value), NAME_MAX)
+
+
+def _arguments(args: object, kwargs: object) -> str:
+    if not kwargs or kwargs == "{}":
+        return cut(str(args or ""), ARGUMENTS_MAX)
+    if not args or args in ("()", "[]"):
+        return cut(str(kwargs), ARGUMENTS_MAX)
+    named = cut(str(kwargs), max(ARGUMENTS_MAX // 2, ARGUMENTS_MAX - 1 - len(str(args))))
+    return f"{cut(str(args), ARGUMENTS_MAX - 1 - len(named))} {named}"
+
+
+def cut(text: str, most: int) -> str:
+    """Return at most so many characters of a text, in a form that UTF-8 can encode."""
+    if not text.isascii():
+        text = text[: most + 1].encode(errors="backslashreplace").decode()
+    return text if len(text) <= most else f"{text[: most - 1]}…"

@@ -1,0 +1,303 @@
+"""Each end counts once, on every replica, and stays within the limits."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+import pytest
+
+from broker import protocol as p
+from broker.errors import Refused
+from broker.tasks import numbers, upkeep, workers
+from broker.tasks.machine import TaskMachine
+from broker.wire.commands import Outcome
+from broker.wire.features import Feature
+from broker.wire.peers import decode_peer_frame, encode_peer_frame
+from broker.wire.task_ends import EndState, encode_end
+from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, OTHER_TASKS, TaskFilter
+from tests.broker.tasks.working import HOUR_MS, Working, end
+
+
+def ids(asker, **wanted) -> list[str]:
+    return [run.task_id for run in asker.tasks.runs(TaskFilter(**wanted))]
+
+
+def agree(cluster: Working) -> None:
+    """All replicas have the same state, also after a checkpoint."""
+    cluster.run(3)
+    for shard in cluster.engines["n1"].shards:
+        machines = [engine.shards[shard].machine for engine in cluster.engines.values()]
+        (state,) = {each.snapshot() for each in machines}
+        machines[0].restore(state)
+        machines[0].check()
+        assert machines[0].snapshot() == state
+    assert not cluster.ended
+
+
+def test_only_the_holder_ends_a_task_and_only_once() -> None:
+    cluster = Working()
+    ann, bob = cluster.worker(), cluster.worker("n2", queues=())
+    got = ann.get(2)
+    bob.settle(got, ends=[end(id="not his"), end(id="not his")])
+    ann.settle([got[0], got[0], got[1]], ends=[end(id="a"), end(id="a"), end(id="b")])
+    ann.settle(got, ends=[end(id="again"), end(id="again")])
+    assert ids(ann) == ["b", "a"]
+    assert ann.tasks.numbers(cluster.unix_ms - 1000).total.runs == 2
+    agree(cluster)
+
+
+def test_a_wrong_record_does_not_hold_up_its_settlement() -> None:
+    ann = Working().worker()
+    too_long = encode_end(end(id="x" * 256))
+    ann.settle(ann.get(4), ends=[b"\xc1", too_long, b"", end(id="a"), end(id="one too many")])
+    assert ids(ann) == ["a"]
+    assert ann.call(lambda seq: p.Browse(seq, "q", "checked_out"))["messages"] == []
+
+
+def test_no_record_goes_into_the_log_before_all_nodes_know_records() -> None:
+    def older(source: str, target: str, frame: bytes) -> bytes:
+        opened = decode_peer_frame(frame)
+        features = min(opened.features, Feature.TASK_ENDS) if source == "n3" else opened.features
+        return encode_peer_frame(msgspec.structs.replace(opened, features=int(features)))
+
+    cluster = Working(on_frame=older)
+    ann = cluster.worker()
+    ann.run([end(id="a")])
+    assert not cluster.machine().numbers.totals and not cluster.machine().workers.present
+    with pytest.raises(Refused, match="n3 runs an earlier version"):
+        ann.tasks.history()
+    cluster.heal()
+    cluster.run(20)
+    ann.run([end(id="b")])
+    assert ids(ann) == ["b"]
+
+
+def test_a_node_that_starts_while_another_is_down_still_counts() -> None:
+    cluster = Working()
+    cluster.worker(queues=("other",))
+    del cluster.engines["n3"]
+    cluster.start("n2")
+    cluster.run(100)
+    bob = cluster.worker("n2")
+    (got,) = bob.get(1)
+    assert got.may_begin
+    bob.settle([got], ends=[end(id="a")])
+    assert ids(bob) == ["a"]
+
+
+def test_blocks_and_pages_outlive_leaders_checkpoints_and_restarts(monkeypatch) -> None:
+    monkeypatch.setattr(upkeep, "PAGE_BYTES", 300)
+    cluster = Working(replay_commands_max=200, log_bytes_max=20_000)
+    began_ms, sent = cluster.unix_ms, []
+    for round in range(6):
+        ann = cluster.worker(f"n{round % 3 + 1}")
+        ends = [end(f"t{n % 5}", id=f"{round}-{n}", ran_us=n) for n in range(700)]
+        ann.run(ends)
+        sent += [each.task_id for each in ends]
+        ann.say(p.Goodbye())
+        cluster.later(COARSE_MS)
+        cluster.run(25)
+        cluster.start(cluster.leader_of(1))
+        cluster.run(100)
+    machine = cluster.machine()
+    assert len(machine.history.ids) == 8 and machine.numbers.fine.pages
+    assert cluster.led(1).storage.first_index() > machine.history.ids[0] >> 20
+    ann = cluster.worker()
+    assert ids(ann) == sent[::-1]
+    counted = ann.tasks.numbers(began_ms, step_ms=COARSE_MS)
+    assert [step.runs for step in counted.steps] == [700] * 6
+    assert {each.task: each.runs for each in counted.tasks} == {f"t{n}": 840 for n in range(5)}
+    assert sum(sum(each.states) for each in machine.numbers.up_to_date().values()) == 4200
+    agree(cluster)
+
+
+def test_numbers_have_counts_medians_and_the_last_failure(monkeypatch) -> None:
+    cluster = Working(hours_ago=0)
+    monkeypatch.setattr("time.time", lambda: cluster.unix_ms / 1000)
+    ann = cluster.worker()
+    ann.run([end(ran_us=1000 * n, waited_ms=10 * n) for n in range(1, 101)])
+    cluster.later(FINE_MS)
+    failure = end(state=EndState.FAILURE, id="f", error="KeyError", message="'currency'")
+    ann.run([failure, end(state=EndState.RETRY), end("mail", EndState.LOST)])
+    pay, mail = ann.tasks.numbers().tasks
+    assert (pay.runs, pay.failed, mail.failed) == (102, 1, 1)
+    assert pay.states == {"success": 100, "failure": 1, "retry": 1}
+    assert pay.ran_median_s == pytest.approx(0.05, rel=0.125)
+    assert pay.waited_p95_s == pytest.approx(0.95, rel=0.125)
+    assert (pay.ran_total_s, mail.ran_median_s) == (5.05, None)
+    assert [step[1:] for step in pay.steps] == [(100, 0), (2, 1)]
+    assert (pay.last_failure.task_id, pay.last_failure.error) == ("f", "KeyError")
+    assert [each.task for each in ann.tasks.numbers(task="pay").tasks] == ["shop.pay"]
+    cluster.later(2 * HOUR_MS)
+    assert ann.tasks.numbers().total.runs == 0
+    assert ann.tasks.numbers(cluster.unix_ms - DAY_MS).total.runs == 103
+    cluster.later(7 * DAY_MS)
+    assert ann.tasks.numbers(0).total.runs == 0
+
+
+def test_names_beyond_the_limit_count_together(monkeypatch) -> None:
+    monkeypatch.setattr(numbers, "NAMES_MAX", 2)
+    cluster = Working()
+    ann = cluster.worker()
+    ann.run([end(name) for name in "abcda"])
+    counted = ann.tasks.numbers(cluster.unix_ms - 1000)
+    assert {each.task: each.runs for each in counted.tasks} == {"a": 2, "b": 1, OTHER_TASKS: 2}
+
+
+def test_a_virtual_host_sees_only_its_own() -> None:
+    cluster = Working()
+    ann, bob = cluster.worker(), cluster.worker(vhost="shop")
+    ann.run([end(state=EndState.FAILURE, id="a")] * 600)
+    ann.tasks.mark_deploy("1.0")
+    ann.say(p.Goodbye())
+    cluster.run(30)
+    assert ids(bob) == bob.tasks.failures() == bob.tasks.deploys() == bob.tasks.gone_workers() == []
+    assert bob.tasks.numbers(cluster.unix_ms - HOUR_MS).tasks == []
+
+
+def noise(chance: random.Random, id: str):
+    return end(id=id, arguments=chance.randbytes(500).hex())
+
+
+def test_the_oldest_blocks_of_all_shards_go_first_if_the_history_is_too_large() -> None:
+    cluster, chance = Working(shards=3), random.Random(1)
+    ann = cluster.worker(queues=("q", "q1", "q2", "q3"))
+    apart = {ann.get(1, queue)[0].shard: queue for queue in ("q", "q1", "q2", "q3")}
+    assert len(apart) == 2
+    for queue in apart.values():
+        for part in range(4):
+            ann.run([noise(chance, f"{queue}-{part}-{n}") for n in range(400)], queue)
+            cluster.later(1000)
+    before = ann.tasks.size()
+    assert before.tasks == 3200 and before.bytes > 3 << 19
+    ann.tasks.keep(bytes_max=1 << 20)
+    cluster.run(50)
+    assert (
+        0.7 * (1 << 20) < sum(cluster.machine(n).history.bytes_since(0) for n in apart) <= 1 << 20
+    )
+    old, new = (len(ids(ann, queue=queue)) for queue in apart.values())
+    assert old < 800 and new == 1600
+    agree(cluster)
+
+
+def test_what_is_too_old_goes_from_memory_and_disk() -> None:
+    cluster, chance = Working(replay_commands_max=100), random.Random(1)
+    ann = cluster.worker()
+    ann.run([noise(chance, str(n)) for n in range(300)])
+    cluster.run(60)
+    blocks = list(cluster.machine().history.ids)
+    assert all(cluster.led(1).encoded(id) for id in blocks) and len(blocks) == 3
+    ann.tasks.keep(keep_ms=DAY_MS)
+    cluster.later(DAY_MS + 1000)
+    assert ids(ann) == []
+    cluster.later(2 * HOUR_MS)
+    cluster.run(30)
+    ann.run([end()] * 200)
+    cluster.run(100)
+    assert ann.tasks.size().tasks == 200
+    for engine in cluster.engines.values():
+        engine.shards[1]._batches.clear()
+        assert not any(engine.shards[1].encoded(id) for id in blocks)
+
+
+def test_without_a_history_tasks_are_still_counted() -> None:
+    cluster = Working()
+    ann = cluster.worker()
+    ann.run([end(id="before")])
+    ann.tasks.keep(keep_ms=0)
+    cluster.run(25)
+    ann.run([end(id="off")])
+    assert (ann.tasks.size().tasks, ann.tasks.numbers(cluster.unix_ms - 60_000).total.runs) == (
+        0,
+        2,
+    )
+    ann.tasks.keep(keep_ms=DAY_MS)
+    cluster.run(25)
+    ann.run([end(id="on")])
+    assert ids(ann) == ["on"]
+
+
+def test_a_leader_with_old_limits_deletes_nothing() -> None:
+    cluster = Working()
+    ann = cluster.worker()
+    ann.run([end(id="a")])
+    ann.tasks.keep(keep_ms=30 * DAY_MS)
+    cluster.run(25)
+    cluster.led(1).submit(upkeep.HistoryTrim(100, limits_index=0))
+    cluster.run(2)
+    assert ids(ann) == ["a"]
+
+
+def test_a_killed_worker_is_listed_with_what_became_of_its_tasks() -> None:
+    cluster = Working()
+    ann = cluster.worker("n2", "w1@web1")
+    got = ann.get(5)
+    ann.settle(got[:2], Outcome.BEGUN)
+    ann.call(lambda seq: p.Cancel(seq, 1, 1))  # as at the beginning of a warm shutdown
+    cluster.lose("n2", ann.identity)
+    bob = cluster.worker("n1", "w2@web2")
+    cluster.run_until(lambda: len(bob.deliveries()) == 5)
+    (gone,) = bob.tasks.gone_workers()
+    assert (gone.worker, gone.host, gone.pid, gone.goodbye) == ("w1@web1", "web1", "4711", False)
+    assert (gone.returned, gone.lost, [each.task_id for each in gone.tasks]) == (3, 2, ["", ""])
+    agree(cluster)
+    bob.settle(bob.deliveries()[:2], ends=[end(state=EndState.LOST, id="a"), end(id="had ended")])
+    cluster.start(cluster.leader_of(1))
+    cluster.run(100)
+    cyd = cluster.worker(queues=())
+    (gone,) = [each for each in cyd.tasks.gone_workers() if each.worker == "w1@web1"]
+    assert (gone.lost, [(each.task, each.task_id) for each in gone.tasks]) == (
+        1,
+        [("shop.pay", "a")],
+    )
+    assert ids(cyd, worker="w1@web1", states=(EndState.LOST,)) == ["a"]
+    cluster.later(DAY_MS + 60_000)
+    assert "w1@web1" not in [each.worker for each in cyd.tasks.gone_workers()]
+
+
+def test_workers_that_said_goodbye_do_not_push_out_one_that_was_killed(monkeypatch) -> None:
+    monkeypatch.setattr(workers, "GONE_MAX", 3)
+    cluster = Working()
+    cluster.lose("n1", cluster.worker(name="killed").identity)
+    cluster.run_until(lambda: bool(cluster.machine().workers.gone))
+    for number in range(4):
+        cluster.worker(name=f"w{number}").say(p.Goodbye())
+        cluster.run(2)
+    gone = cluster.worker().tasks.gone_workers()
+    assert [(each.worker, each.goodbye) for each in gone] == [
+        ("w3", True),
+        ("w2", True),
+        ("killed", False),
+    ]
+
+
+def test_a_deploy_that_each_process_marks_is_one() -> None:
+    cluster = Working()
+    tasks = cluster.worker().tasks
+    first = tasks.mark_deploy("3f2a1c", note="fix")
+    cluster.later(5000)
+    assert tasks.mark_deploy("3f2a1c") == first
+    tasks.mark_deploy("9e9e9e")
+    tasks.mark_deploy("3f2a1c")
+    tasks.mark_deploy("long ago", at_ms=first - DAY_MS)
+    assert [each.name for each in tasks.deploys()] == ["3f2a1c", "9e9e9e", "3f2a1c", "long ago"]
+    assert len(cluster.engines["n3"].shards[0].machine[TaskMachine].deploys) == 4
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (lambda tasks: tasks.mark_deploy(" "), "name of the deploy is empty"),
+        (lambda tasks: tasks.mark_deploy("x" * 256), "name has 256 characters"),
+        (lambda tasks: tasks.mark_deploy("x", at_ms=1 << 50), "in the future"),
+        (lambda tasks: tasks.keep(bytes_max=1000), "bytes_max 1000 is not between"),
+        (lambda tasks: tasks.history(limit=0), "limit 0 is not between"),
+        (lambda tasks: tasks.history(after=(1, 2, 3)), "after is not the `next`"),
+        (lambda tasks: tasks.history(TaskFilter(since_ms=-1)), "since_ms -1 is not between"),
+        (lambda tasks: tasks.history(TaskFilter(text="x" * 501)), "text has 501 characters"),
+    ],
+)
+def test_wrong_values_are_named(call, text: str) -> None:
+    with pytest.raises(Refused, match=text):
+        call(Working().worker().tasks)

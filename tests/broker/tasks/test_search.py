@@ -1,0 +1,208 @@
+"""A search finds what a naive filter over all runs finds, in pages and steps of any size."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections import Counter
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from broker.client.tasks.runs import TaskRun
+from broker.tasks import blocks, search, summaries
+from broker.tasks.causes import cause_of
+from broker.wire.task_counts import bucket_of, middle_of
+from broker.wire.task_ends import (
+    ARGUMENTS_MAX,
+    STATE_NAMES,
+    EndState,
+    KeptMessage,
+    decode_end,
+    encode_end,
+    end_of,
+)
+from broker.wire.tasks import TaskFilter
+from tests.broker.tasks.working import Working, end
+
+QUEUES = ("q", "q1", "q2", "q3")
+NAMES = ("shop.pay", "shop.repay", "mail.send")
+ERRORS = (("KeyError", "'currency'"), ("KeyError", "'amount'"), ("Timeout", "after {} s"))
+CAUSES = ("KeyError: 'currency'", "KeyError: 'amount'", "Timeout: after # s")
+FAILED = ("failure", "rejected", "lost")
+
+
+@pytest.fixture(scope="module")
+def history():
+    """(calls, all runs) of 600 tasks in two shards, in blocks of 16 and steps of two blocks."""
+    chance = random.Random(7)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(blocks, "BLOCK_ROWS", 16)
+        patch.setattr(search, "BLOCK_ROWS", 4)
+        patch.setattr(search, "UNITS_MAX", 1000)
+        patch.setattr(summaries, "CAUSES_BYTES_MAX", 500)
+        cluster = Working(shards=3)
+        ann, count = cluster.worker(queues=QUEUES), 0
+        while count < 600:
+            ends = []
+            for count in range(count + 1, count + chance.randint(2, 30)):  # noqa: B020
+                state = chance.choice([*EndState, *5 * [EndState.SUCCESS]])
+                error, message = chance.choice(ERRORS) if state else ("", "")
+                ends.append(
+                    end(
+                        chance.choice(NAMES),
+                        state,
+                        f"id-{count}",
+                        arguments=f"({count % 90}, 'Größe_{count % 7}')",
+                        worker=f"w{count // 200}@web",
+                        key=f"customer-{count % 11}",
+                        root_id=f"id-{count - count % 5}" if count % 5 else "",
+                        group_id=f"group-{count // 50}",
+                        error=error,
+                        message=message.format(count),
+                    )
+                )
+            ann.run(ends, chance.choice(QUEUES))
+            cluster.run(chance.randint(0, 2))
+        runs = list(ann.tasks.runs())
+        assert sorted(run.task_id for run in runs) == sorted(f"id-{n + 1}" for n in range(count))
+        assert all(len(cluster.machine(shard).history.ids) > 5 for shard in (1, 2))
+        yield lambda: (ann.tasks, runs)  # Hypothesis would print all runs
+
+
+def naive(run: TaskRun, wanted: TaskFilter) -> bool:
+    said = " ".join((run.task, run.arguments, run.worker, run.key, run.error, run.message))
+    words = set(re.findall(r"[^\W_]+", wanted.text.lower()))
+    return all(
+        (
+            wanted.since_ms <= run.ended_ms < (wanted.until_ms or 1 << 62),
+            not wanted.states or run.state in [STATE_NAMES[state] for state in wanted.states],
+            {"": True, "pay": run.task == "shop.pay", "shop.*": run.task != "mail.send"}[
+                wanted.task
+            ],
+            wanted.error.lower() in ("", run.error.lower()),
+            wanted.cause in ("", re.sub(r"\d+", "#", f"{run.error}: {run.message}")),
+            *(
+                getattr(wanted, name) in ("", getattr(run, name))
+                for name in ("queue", "worker", "key", "task_id", "root_id", "group_id")
+            ),
+            words <= set(re.findall(r"[^\W_]+", said.lower()))
+            or wanted.text in (run.task_id, run.root_id, run.group_id),
+        )
+    )
+
+
+def filters(runs: list[TaskRun]):
+    times = st.sampled_from([run.ended_ms for run in runs])
+    fields = {
+        "since_ms": times,
+        "until_ms": times,
+        "states": st.sets(st.sampled_from(EndState), max_size=3).map(tuple),
+        "task": st.sampled_from(["pay", "shop.*"]),
+        "queue": st.sampled_from(QUEUES),
+        "worker": st.sampled_from(["w0@web", "w2@web", "w9@web"]),
+        "key": st.just("customer-3"),
+        "error": st.sampled_from(["keyerror", "Timeout"]),
+        "cause": st.sampled_from(CAUSES),
+        "text": st.sampled_from(["47", "größe 3", "CURRENCY pay", "id-35", "group-2", "curr"]),
+        "task_id": st.sampled_from(["id-1", "id-300"]),
+        "root_id": st.sampled_from(["id-5", "id-400"]),
+        "group_id": st.just("group-3"),
+    }
+    chosen = st.sets(st.sampled_from(sorted(fields)), max_size=3)
+    given = chosen.flatmap(lambda names: st.fixed_dictionaries({n: fields[n] for n in names}))
+    return given.map(lambda values: TaskFilter(**values))
+
+
+@settings(max_examples=60, deadline=None)
+@given(data=st.data())
+def test_pages_and_causes_are_those_of_a_naive_filter(history, data) -> None:
+    tasks, runs = history()
+    wanted, limit = data.draw(filters(runs)), data.draw(st.sampled_from([7, 50, 1000]))
+    expected = [run for run in runs if naive(run, wanted)]
+    found, after = [], ()
+    while after is not None:
+        page = tasks.history(wanted, after=after, limit=limit, within=None)
+        assert len(page.runs) == limit or page.next is None
+        found, after = found + page.runs, page.next
+    assert found == expected
+    assert [run.ended_ms for run in found] == sorted((run.ended_ms for run in found), reverse=True)
+    failed = [run for run in expected if run.state in FAILED or wanted.states]
+    causes = tasks.failures(wanted)
+    assert sum(each.count for each in causes) == len(failed)
+    same = Counter((run.task, run.error, re.sub(r"\d+", "", run.message)) for run in failed)
+    assert sorted(each.count for each in causes if each.error) == sorted(
+        count for (_, error, _), count in same.items() if error
+    )
+    by_id = {run.task_id: run for run in failed}
+    assert all(by_id[each.example_id].ended_ms == each.last_ms for each in causes)
+
+
+def test_a_search_reads_only_the_blocks_that_have_the_word(monkeypatch) -> None:
+    cluster = Working()
+    ann = cluster.worker()
+    for part in range(4):
+        ann.run([end(id=f"id-{part}-{n}", arguments=f"({1000 * part + n},)") for n in range(512)])
+    cluster.start(cluster.leader_of(1))
+    cluster.run(100)
+    read = []
+    monkeypatch.setattr(search, "rows_in", lambda value: read.append(1) or blocks.rows_in(value))
+    tasks = cluster.worker(queues=()).tasks
+    assert [run.task_id for run in tasks.runs(TaskFilter(text="1007"))] == ["id-1-7"]
+    assert tasks.history(TaskFilter(states=(EndState.FAILURE,))).runs == []
+    assert len(read) == 1
+
+
+def test_tracebacks_and_messages_come_only_if_they_are_asked_for() -> None:
+    ann = Working().worker()
+    kept = KeptMessage("", "q", 3, b"the secret")
+    ann.run([end(state=EndState.FAILURE, traceback="line 1", kept=kept)])
+    (run,) = ann.tasks.history().runs
+    assert (run.traceback, run.can_run_again) == ("", True)
+    assert b"the secret" not in repr(ann.heard).encode()
+    assert ann.tasks.history(tracebacks=True).runs[0].traceback == "line 1"
+    assert [message for _, message in ann.tasks.kept(TaskFilter())] == [kept]
+
+
+@pytest.mark.parametrize(
+    ("message", "cause"),
+    [
+        ("'currency'", "E: 'currency'"),
+        ("", "E"),
+        ("no order 4711 for ann@example.com", "E: no order # for #"),
+        ("user 3f2b8c1e-aaaa-bbbb-cccc-0123456789ab at 0x7f3a\nDETAIL: 7", "E: user # at #"),
+        (
+            "commit deadbeef01 is not decafbad, after 1.5 s",
+            "E: commit # is not decafbad, after # s",
+        ),
+        ("503 Server Error: for url: /orders/17", "E: 503 Server Error: for url: /orders/#"),
+        ("[Errno 111] Connection refused", "E: [Errno 111] Connection refused"),
+        ("signal 9 (SIGKILL) Job: 12.", "E: signal 9 (SIGKILL) Job: #."),
+    ],
+)
+def test_a_cause_has_no_numbers_and_ids(message: str, cause: str) -> None:
+    assert cause_of(end(state=EndState.FAILURE, error="E", message=message)) == cause
+
+
+@given(st.integers(0, 1 << 53))
+def test_a_bucket_stands_for_its_durations_to_an_eighth(duration: int) -> None:
+    assert middle_of(bucket_of(duration)) == pytest.approx(duration, rel=0.125)
+    assert bucket_of(duration) <= bucket_of(duration + 1)
+
+
+ODD = st.one_of(
+    st.none(), st.integers(), st.lists(st.integers()), st.sampled_from(["\ud800", "é" * 2000, "{}"])
+)
+HEADERS = ("id", "task", "shadow", "argsrepr", "kwargsrepr", "retries", "root_id", "group", "x-key")
+
+
+@given(st.fixed_dictionaries({}, optional=dict.fromkeys(HEADERS, ODD)))
+def test_any_headers_make_a_valid_record(headers) -> None:
+    record = end_of(headers, EndState.SUCCESS, 1)
+    assert decode_end(encode_end(record)) == record
+
+
+def test_long_arguments_leave_room_for_the_named_ones() -> None:
+    record = end_of({"argsrepr": "a" * 1024, "kwargsrepr": "{'order': 4711}"}, EndState.SUCCESS, 1)
+    assert len(record.arguments) == ARGUMENTS_MAX and record.arguments.endswith("… {'order': 4711}")
