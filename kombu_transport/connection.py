@@ -81,6 +81,8 @@ class Connection:
         self._closed = False
         self.is_worker = False
         """Whether this connection belongs to a Celery worker, which runs the tasks that arrive."""
+        self.worker_consumer: Any = None
+        """That worker's `Consumer` of Celery."""
         self.is_stopping = False
         """Whether the program is stopping. Messages that it has not handled return to their
         queues."""

@@ -16,7 +16,6 @@ import time
 from typing import Any
 
 from amqp.exceptions import AMQPError
-from billiard.einfo import ExceptionWithTraceback
 from billiard.exceptions import Terminated, WorkerLostError
 from celery import bootsteps
 from celery.exceptions import Ignore, Reject, Retry
@@ -29,6 +28,7 @@ from broker.wire.queues import DEATHS, FAILED_TASKS, Reason
 from kombu_transport.channel import Channel
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.message import FENCING_TOKEN
+from kombu_transport.task_records import error_in
 from kombu_transport.task_requests import extend_requests
 
 logger = logging.getLogger(__name__)
@@ -59,10 +59,7 @@ class KeepsFailure(Request):
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         """Handle an error of the task."""
-        error = exc_info.exception
-        if isinstance(error, ExceptionWithTraceback):
-            error = error.exc
-        if has_failed_for_good(self.task, self.message, error):
+        if has_failed_for_good(self.task, self.message, error_in(exc_info)):
             keep(self.task.app, self.message)
         return super().on_failure(exc_info, *args, **kwargs)
 

@@ -84,6 +84,7 @@ class Message(KombuMessage):
                     *(headers["task"], headers["id"], delivery.message.count),
                 )
         self.channel = channel
+        self.delivery = delivery
         self.delivery_tag = delivery_tag
         self.delivery_info = delivery_info
         self.properties = properties
@@ -119,6 +120,15 @@ class Message(KombuMessage):
         if self._begun is None:
             super().ack(multiple)
 
+    def reject(self, requeue: bool = False) -> None:
+        """Reject the message. A worker does so without a record if it cannot run the task."""
+        consumer = getattr(self.channel.connection, "worker_consumer", None)
+        if consumer is not None and not requeue and not self.delivery.end:
+            from kombu_transport.task_records import record_refusal  # late: it needs Celery
+
+            record_refusal(self.delivery, self.headers, consumer)
+        super().reject(requeue)
+
     def end(self) -> None:
         """Tell the broker that the task has ended. Later calls do nothing."""
         if self._begun is not None and not self._has_ended:
@@ -137,7 +147,9 @@ class Message(KombuMessage):
         """End this delivery of the message instead, when the task ends. Another thread may call
         `end` meanwhile."""
         again.begin()
+        before, self.delivery = self.delivery, again.delivery
         self.channel, self._begun = again.channel, again._begun
+        again.delivery.end = again.delivery.end or before.end
         if self._has_ended:
             again.end()
 
@@ -148,6 +160,7 @@ class Message(KombuMessage):
     def release(self) -> None:
         """Return the message to its queue, as if it had not been delivered. Do nothing if the
         connection was lost, because the broker has the message back then."""
+        self.delivery.end = b""
         with contextlib.suppress(BrokerUnavailable):
             self.channel.release(self.delivery_tag)
 

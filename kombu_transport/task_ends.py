@@ -1,7 +1,7 @@
 """Lets the broker know which tasks a worker runs, so that each of them gets an end.
 
     the pool accepts a task --acknowledged early--> the broker remembers the worker
-    the task has ended      -----------------------> the broker forgets the message
+    the task has ended      -----------------------> the broker notes how, and forgets the message
     the worker went away in between: the broker sends the message to another worker, which does not
     run the task but ends it as Celery does if a process of its own pool dies: `WorkerLostError` as
     the result, `link_error`, the signal `task_failure`, and a failed chord
@@ -16,18 +16,22 @@ from __future__ import annotations
 import functools
 import logging
 import threading
+from collections.abc import Callable
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
 from celery import signals, states
 from celery.backends.rpc import RPCBackend
+from celery.exceptions import TimeLimitExceeded
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
-from broker.wire.queues import DEATHS, ENDS_TASKS, Ending
+from broker.wire.queues import DEATHS, ENDS_TASKS, WORKER, Ending
+from broker.wire.task_ends import EndState
 from kombu_transport.failed_tasks import KeepsFailure, keep
 from kombu_transport.message import Message
+from kombu_transport.task_records import error_in, record_run, state_after
 from kombu_transport.task_requests import extend_requests
 
 logger = logging.getLogger(__name__)
@@ -36,21 +40,39 @@ _TEXTS = {
     Ending.LOST: "The worker went away while it ran the task.",
     Ending.UNDELIVERABLE: "The task came back more often than the queue's delivery limit allows.",
 }
+_UNTOLD = "Its worker went away before it could say more: see the result."
 AGAIN_S = 5.0
 """Seconds until the next attempt to end a task: the result backend is down, or the task still runs
 in a worker that was cut off."""
 
 
-def follow_tasks(app: Any) -> None:
+def follow_tasks(app: Any, worker: str = "") -> None:
     """Let the requests of all tasks of a worker's application tell the broker what they do, and its
-    consumers that they can end tasks."""
+    consumers that they can end tasks. worker: its name."""
     extend_requests(app, FollowedRequest)
+    said = {ENDS_TASKS: True, WORKER: worker} if worker else {ENDS_TASKS: True}
     for queue in app.amqp.queues.consume_from.values():
-        queue.consumer_arguments = {**(queue.consumer_arguments or {}), ENDS_TASKS: True}
+        queue.consumer_arguments = {**(queue.consumer_arguments or {}), **said}
+
+
+def _then_end(on_success: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(on_success)
+    def succeed_and_end(self: Any, failed__retval__runtime: Any, **kwargs: Any) -> None:
+        failed, _, ran_s = failed__retval__runtime
+        if not failed:  # otherwise Celery goes on to `on_failure`
+            record_run(self, EndState.SUCCESS, ran_s=ran_s)
+        try:
+            on_success(self, failed__retval__runtime, **kwargs)
+        finally:
+            self._note_end()
+
+    return succeed_and_end
 
 
 class FollowedRequest(Request):
-    """The part of a request that tells the broker when its task begins and ends."""
+    """The part of a request that tells the broker when its task begins, and how it ends."""
+
+    _failure: BaseException | None = None
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Celery derives a class for each task, with an `on_success` that calls no other."""
@@ -79,8 +101,9 @@ class FollowedRequest(Request):
         if (running := _running_here(self)) is not None:
             logger.info("Task %s[%s] still runs in this worker", self.name, self.id)
             running._message.continue_as(self._message)
-        elif _has_ended(self):
+        elif (state := _earlier_end(self)) is not None:
             logger.info("Task %s[%s] had ended before its worker went away", self.name, self.id)
+            record_run(self, state, error="" if state is EndState.SUCCESS else _UNTOLD)
         elif self._message.ending == Ending.LOST and self._message.channel.is_reported(self.id):
             logger.info("Task %s[%s] still runs in another worker", self.name, self.id)
             _return_later(self._message)
@@ -92,41 +115,59 @@ class FollowedRequest(Request):
                 keep(self.task.app, self._message)
         self.acknowledge()
 
+    @_then_end
     def on_success(self, *args: Any, **kwargs: Any) -> None:
-        try:
-            super().on_success(*args, **kwargs)
-        finally:
-            self._note_end()
+        super().on_success(*args, **kwargs)
 
-    def on_failure(self, *args: Any, **kwargs: Any) -> None:
+    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
+        if not (self._already_revoked or self._already_cancelled):
+            self._note_failure(error_in(exc_info), str(exc_info.traceback or ""))
         try:
-            super().on_failure(*args, **kwargs)
+            super().on_failure(exc_info, *args, **kwargs)
         finally:
             self._note_end()
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
+        # A worker that stops at once ends its tasks, and tells nobody.
+        ends = not soft and not worker_state.should_terminate
+        if ends:
+            self._note_failure(TimeLimitExceeded(timeout))
         try:
             super().on_timeout(soft, timeout)
         finally:
-            # A worker that stops at once ends its tasks, and tells nobody.
-            if not soft and not worker_state.should_terminate:
+            if ends:
                 self._note_end()
+
+    def reject(self, requeue: bool = False) -> None:
+        if requeue and self._failure is not None and not self.acknowledged:
+            record_run(self, EndState.RETRY, error=self._failure)
+        super().reject(requeue=requeue)
+
+    def _announce_revoked(self, reason: str, *args: Any) -> None:
+        record_run(self, EndState.REVOKED, error=reason)
+        super()._announce_revoked(reason, *args)
+
+    def _success_was_stored(self) -> Any:
+        """Celery asks this from version 5.7 on, if a process of the pool has died."""
+        if stored := super()._success_was_stored():
+            record_run(self, EndState.SUCCESS)
+        return stored
+
+    def _retry_worker_lost(self, error: BaseException, *args: Any) -> Any:
+        """Celery calls this from version 5.7 on, for `retry_on_worker_lost`."""
+        record_run(self, EndState.RETRY, error=error)
+        if not (retried := super()._retry_worker_lost(error, *args)):
+            self._note_failure(error)
+        return retried
+
+    def _note_failure(self, error: BaseException, traceback: str = "") -> None:
+        self._failure = error
+        record_run(self, state_after(error), error=error, traceback=traceback)
 
     def _note_end(self) -> None:
         """Tell the broker that the task is over, unless Celery has cancelled it silently."""
         if not self._already_cancelled and isinstance(self._message, Message):
             self._message.end()
-
-
-def _then_end(on_success: Any) -> Any:
-    @functools.wraps(on_success)
-    def succeed_and_end(self: Any, *args: Any, **kwargs: Any) -> None:
-        try:
-            on_success(self, *args, **kwargs)
-        finally:
-            self._note_end()
-
-    return succeed_and_end
 
 
 def _return_later(message: Message) -> None:
@@ -144,19 +185,19 @@ def _running_here(request: Any) -> Any:
     return None
 
 
-def _has_ended(request: Any) -> bool:
-    """Whether the task ended before its worker went away, or goes on with another message."""
+def _earlier_end(request: Any) -> EndState | None:
+    """Return how the task ended before its worker went away; None if it did not."""
     if request.id in worker_state.successful_requests:  # here, while this worker was cut off
-        return True
+        return EndState.SUCCESS
     state = _stored_state(request)
     if state == states.RETRY:
         # That may be from an attempt before this one, or from a worker that stopped at once.
         if request._message.has_successor():
-            return True
+            return EndState.RETRY
         state = _stored_state(request)  # the retry may have ended meanwhile
     if state == states.FAILURE and DEATHS in request._message.headers:
-        return False  # somebody has sent a failed task again: the failure is from before
-    return state in states.READY_STATES
+        return None  # somebody has sent a failed task again: the failure is from before
+    return EndState[state] if state in states.READY_STATES else None
 
 
 def _stored_state(request: Any) -> str:
@@ -178,6 +219,7 @@ def _fail(request: Any) -> None:
         raise WorkerLostError(text)
     except WorkerLostError as error:
         info = ExceptionInfo()
+        record_run(request, EndState.LOST, error=error)
         request.task.backend.mark_as_failure(
             request.id, error, request=request._context, store_result=request.store_errors
         )

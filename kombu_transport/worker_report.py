@@ -158,19 +158,20 @@ class NoteWorkerState(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """Note that the worker is about to receive tasks."""
-        self._tell(consumer, "is_worker")
+        self._tell(consumer, is_worker=True, worker_consumer=consumer)
 
     def stop(self, consumer: Any) -> None:
         """Note that the worker stops, or that its connection is lost."""
-        self._tell(consumer, "is_stopping")
+        self._tell(consumer, is_stopping=True)
 
     @staticmethod
-    def _tell(consumer: Any, fact: str) -> None:
+    def _tell(consumer: Any, **facts: object) -> None:
         from kombu_transport.connection import Connection  # see `plugin`
 
         connection = _connection_of(consumer)
         if isinstance(connection, Connection):
-            setattr(connection, fact, True)
+            for name, value in facts.items():
+                setattr(connection, name, value)
 
     shutdown = stop
 
@@ -306,7 +307,7 @@ def _on_worker_setup(instance: Any, **_: Any) -> None:
         app.conf.broker_transport_options = {"read_ahead": True, **options}
     declare_for_worker(instance)
     retry_follow_ups(app)
-    follow_tasks(app)
+    follow_tasks(app, instance.hostname)
 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:

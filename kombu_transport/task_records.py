@@ -1,0 +1,131 @@
+"""Makes the record of a task's run, which the worker sends with the settlement of its message.
+
+The record has the arguments as Celery's `argsrepr` and `kwargsrepr` give them. So an application
+that hides secrets there hides them in the history too.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from billiard.einfo import ExceptionWithTraceback
+from billiard.exceptions import Terminated, WorkerLostError
+from celery.exceptions import (
+    Ignore,
+    InvalidTaskError,
+    NotRegistered,
+    Reject,
+    Retry,
+    TaskRevokedError,
+)
+from celery.utils.serialization import get_pickled_exception
+from kombu.utils.encoding import safe_str
+
+from broker.client import Delivery
+from broker.wire.task_ends import (
+    FAILED,
+    KEPT_BYTES_MAX,
+    MESSAGE_MAX,
+    NAME_MAX,
+    TRACEBACK_MAX,
+    UNKNOWN,
+    EndState,
+    KeptMessage,
+    TaskEnd,
+    cut,
+    encode_end,
+    end_of,
+)
+
+_STATES: tuple[tuple[Any, EndState], ...] = (
+    (Retry, EndState.RETRY),
+    (Ignore, EndState.IGNORED),
+    (Reject, EndState.REJECTED),
+    ((Terminated, TaskRevokedError), EndState.REVOKED),
+    ((WorkerLostError, SystemExit, KeyboardInterrupt), EndState.LOST),
+)
+
+
+def error_in(info: Any) -> BaseException:
+    """Return the exception in Celery's `ExceptionInfo`."""
+    error = info.exception
+    if isinstance(error, ExceptionWithTraceback):
+        error = error.exc
+    found: BaseException = get_pickled_exception(error)
+    return found
+
+
+def state_after(error: BaseException) -> EndState:
+    """Return how a run has ended that raised this."""
+    return next((state for kind, state in _STATES if isinstance(error, kind)), EndState.FAILURE)
+
+
+def record_run(
+    request: Any,
+    state: EndState,
+    *,
+    ran_s: float | None = None,
+    error: BaseException | str = "",
+    traceback: str = "",
+) -> None:
+    """Let the settlement of a request's message say how its task ended. The last call counts.
+
+    ran_s: None: since the pool accepted the task, if it did. error: or why it ended, as a text.
+    """
+    delivery = getattr(request._message, "delivery", None)
+    if delivery is None or not delivery.message.sent_ms:
+        return
+    begun, waited_ms = request.time_start, UNKNOWN
+    if begun:
+        eta = request.eta
+        due_ms = max(delivery.message.sent_ms, 0 if eta is None else int(eta.timestamp() * 1000))
+        waited_ms = max(0, int(begun * 1000) - due_ms)
+        if ran_s is None:
+            ran_s = time.time() - begun
+    ran_us = UNKNOWN if ran_s is None else max(0, int(ran_s * 1_000_000))
+    worker = request.hostname if begun else ""
+    end = end_of(request.request_dict, state, delivery.message.sent_ms, worker, ran_us, waited_ms)
+    delivery.end = encode_end(_explained(end, delivery, error, traceback) if error else end)
+
+
+def record_refusal(delivery: Delivery, headers: Mapping[str, Any], consumer: Any) -> None:
+    """Let the settlement say that a worker's consumer cannot run the task of a message."""
+    name = headers.get("task")
+    if not delivery.message.sent_ms or not isinstance(name, str):
+        return
+    error: BaseException = InvalidTaskError("the worker cannot read the message: see its log")
+    if name not in consumer.strategies:
+        error = NotRegistered(name)
+    end = end_of(headers, EndState.REJECTED, delivery.message.sent_ms, consumer.hostname)
+    delivery.end = encode_end(_explained(end, delivery, error, ""))
+
+
+def _explained(
+    end: TaskEnd, delivery: Delivery, error: BaseException | str, traceback: str
+) -> TaskEnd:
+    """Return a record with its error. That of a failed task has all to understand and repeat it."""
+    if isinstance(error, Retry) and isinstance(error.exc, BaseException):
+        error = get_pickled_exception(error.exc)
+    elif isinstance(error, Reject) and isinstance(error.reason, BaseException):
+        error = error.reason
+    if isinstance(error, BaseException):
+        end.error = cut(getattr(error, "exc_cls_name", type(error).__name__), NAME_MAX)
+    end.message = cut(_said_by(error), MESSAGE_MAX)
+    if end.state in FAILED:
+        # The innermost calls and the error stand at the end.
+        end.traceback = cut(traceback, 10 * len(traceback))[-TRACEBACK_MAX:]
+        sent = delivery.message
+        if len(sent.payload) <= KEPT_BYTES_MAX:
+            end.kept = KeptMessage(sent.exchange, sent.routing_key, sent.priority, sent.payload)
+    return end
+
+
+def _said_by(error: BaseException | str) -> str:
+    if isinstance(error, Reject):
+        return "" if error.reason is None else str(safe_str(error.reason))
+    try:
+        return str(error).strip()
+    except Exception:  # noqa: BLE001  of the application's `__str__`
+        return ""

@@ -1,0 +1,32 @@
+"""A Celery application with a task for each way in which a run can end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+
+from celery.exceptions import Ignore, Reject
+
+from tests.results_app import app
+
+
+@app.task(bind=True, name="ends", max_retries=1)
+def ends(self, how: str, **more: object) -> None:
+    first = not self.request.retries and not self.request.delivery_info["redelivered"]
+    if how == "retry" and first:
+        raise self.retry(exc=TimeoutError("the bank is slow"), countdown=0)
+    if how == "requeue" and first:
+        raise Reject("later", requeue=True)
+    if how == "die" and first:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if how in ("slow", "hang"):
+        time.sleep(0.2 if how == "slow" else 60)
+    errors = {
+        "fail": KeyError("currency"),
+        "odd": OSError(os.fsdecode(b"caf\xe9") + "x" * 1000),
+        "reject": Reject("no such customer"),
+        "ignore": Ignore(),
+    }
+    if how in errors:
+        raise errors[how]

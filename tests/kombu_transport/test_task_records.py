@@ -1,0 +1,132 @@
+"""Real workers say how each run ended, with all pools and both kinds of acknowledgement."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from celery import Celery
+
+from broker.client import Client, TaskFilter, TaskRun
+from broker.protocol import decode_content
+from tests.celery_worker import Worker
+from tests.cluster import Cluster, eventually
+from tests.entry_points import found_in_this_process, python_path
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
+    with (
+        found_in_this_process(tmp_path_factory.mktemp("installed")),
+        Celery("caller", broker=single.url, set_as_current=False) as app,
+    ):
+        yield app
+
+
+@pytest.fixture(scope="module")
+def client(single: Cluster) -> Iterator[Client]:
+    with Client(single.url) as client:
+        yield client
+
+
+def worker_of(
+    cluster: Cluster, folder: Path, queue: str, pool: str, late: bool, name: str = ""
+) -> Worker:
+    return Worker(
+        cluster.url,
+        folder,
+        name=name or queue,
+        queue=queue,
+        pool=pool,
+        concurrency=1 if pool == "solo" else 2,
+        application="tests.kombu_transport.ending_app",
+        configuration={"task_acks_late": late, "task_default_queue": queue},
+        environment=python_path(folder / "installed"),
+    )
+
+
+def ended(client: Client, queue: str, count: int) -> dict[str, list[TaskRun]]:
+    """The runs of each task id, the oldest first, when there are so many."""
+    wanted = TaskFilter(queue=queue)
+    eventually(lambda: len(list(client.tasks.runs(wanted))) >= count, 30, f"{count} runs")
+    found: dict[str, list[TaskRun]] = {}
+    for run in reversed(list(client.tasks.runs(wanted, tracebacks=True))):
+        found.setdefault(run.task_id, []).append(run)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("pool", "late"),
+    [("solo", False), ("prefork", True), ("prefork", False), ("threads", True), ("gevent", False)],
+)
+def test_each_run_has_its_record(
+    single: Cluster, app: Celery, client: Client, tmp_path: Path, pool: str, late: bool
+) -> None:
+    queue = f"records-{pool}-{late}"
+    expected = {
+        "slow": ["success"],
+        "fail": ["failure"],
+        "odd": ["failure"],
+        "retry": ["retry", "success"],
+        "reject": ["rejected"],
+        "requeue": ["retry", "success"] if late else ["rejected"],
+        "ignore": ["ignored"],
+        "expired": ["revoked"],
+        "unknown": ["rejected"],
+    }
+    if pool == "prefork":
+        expected |= {"die": ["retry", "success"] if late else ["lost"], "hang": ["failure"]}
+    options = {
+        "slow": {"kwargs": {"card": "4111"}, "kwargsrepr": "{'card': '***'}"},
+        "expired": {"expires": 0.001},
+        "hang": {"time_limit": 0.5},
+    }
+    before_ms = time.time() * 1000
+    for how in expected:
+        name = "nobody.knows" if how == "unknown" else "ends"
+        app.send_task(name, (how,), task_id=f"{queue} {how}", queue=queue, **options.get(how, {}))
+    with worker_of(single, tmp_path, queue, pool, late) as worker:
+        worker.wait_ready()
+        runs = ended(client, queue, sum(map(len, expected.values())))
+        assert worker.stop() == 0
+    runs = {id.split()[1]: each for id, each in runs.items()}
+    assert {how: sorted(run.state for run in each) for how, each in runs.items()} == expected
+    (slow,), (failed,) = runs["slow"], runs["fail"]
+    assert (slow.task, slow.worker) == ("ends", f"{queue}@test")
+    assert slow.arguments == "('slow',) {'card': '***'}" and not slow.can_run_again
+    assert before_ms - 1 <= slow.sent_ms <= slow.begun_ms <= slow.ended_ms - 200
+    assert 0.2 <= slow.ran_s < 10 and slow.waited_s > 0
+    assert (failed.error, failed.message) == ("KeyError", "'currency'")
+    assert "raise errors[how]" in failed.traceback
+    assert runs["odd"][0].message.startswith("caf\\udce9xxx")
+    retried = next(run for run in runs["retry"] if run.state == "retry")
+    assert (retried.error, retried.message) == ("TimeoutError", "the bank is slow")
+    assert (runs["unknown"][0].error, runs["expired"][0].message) == ("NotRegistered", "expired")
+    ((_, kept),) = client.tasks.kept(TaskFilter(task_id=failed.task_id))
+    assert decode_content(kept.payload).headers["id"] == failed.task_id
+    eventually(lambda: client.tasks.gone_workers()[:1], 5, "the worker's goodbye")
+    eventually(lambda: client.tasks.gone_workers()[0].worker == f"{queue}@test", 5, "its name")
+    assert client.tasks.gone_workers()[0].goodbye
+
+
+def test_a_lost_task_names_the_worker_that_was_killed_with_it(
+    single: Cluster, app: Celery, client: Client, tmp_path: Path
+) -> None:
+    queue = "records-killed"
+    with worker_of(single, tmp_path, queue, "solo", late=False) as worker:
+        worker.wait_ready()
+        sent = app.send_task("ends", ("hang",), queue=queue)
+        held = lambda: client.browse(queue, state="checked_out").messages  # noqa: E731
+        eventually(lambda: any(each.running for each in held()), 20, "a running task")
+        worker.kill()
+    (tmp_path / "heir").mkdir()
+    with worker_of(single, tmp_path / "heir", queue, "solo", late=False, name="heir"):
+        ((run,),) = ended(client, queue, 1).values()
+    assert (run.state, run.worker, run.error) == ("lost", f"{queue}@test", "WorkerLostError")
+    assert run.can_run_again
+    (gone,) = [each for each in client.tasks.gone_workers() if each.worker == f"{queue}@test"]
+    assert (gone.goodbye, [each.task_id for each in gone.tasks]) == (False, [sent.id])
