@@ -24,6 +24,7 @@ from celery.utils.serialization import get_pickled_exception
 from kombu.utils.encoding import safe_str
 
 from broker.client import Delivery
+from broker.wire.followers import followers_in
 from broker.wire.task_ends import (
     FAILED,
     KEPT_BYTES_MAX,
@@ -87,6 +88,8 @@ def record_run(
     ran_us = UNKNOWN if ran_s is None else max(0, int(ran_s * 1_000_000))
     worker = request.hostname if begun else ""
     end = end_of(request.request_dict, state, delivery.message.sent_ms, worker, ran_us, waited_ms)
+    _, _, links = request._payload
+    end.followers = followers_in(links, end.group_id)
     delivery.end = encode_end(_explained(end, delivery, error, traceback) if error else end)
 
 

@@ -19,6 +19,7 @@ MESSAGE_MAX: Final = 500
 TRACEBACK_MAX: Final = 8192
 KEPT_BYTES_MAX: Final = 64 << 10
 """A task whose message is larger cannot be run again from the history."""
+FOLLOWERS_MAX: Final = 8
 
 UNKNOWN: Final = -1
 """In place of a duration, if the task did not run or nobody knows how long."""
@@ -55,6 +56,21 @@ class KeptMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     payload: Annotated[bytes, Meta(max_length=KEPT_BYTES_MAX)]
 
 
+class Follower(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A task that is sent only after another one has ended: see `followers.py`."""
+
+    task_id: _Name
+    task: _Name
+    header_id: _Name = ""  #: if it is the body of a chord: the group that it waits for
+    group_id: _Name = ""  #: the group of which it is a part
+    group_index: _Number = UNKNOWN
+
+    @property
+    def ids(self) -> tuple[str, str, str]:
+        """The ids by which somebody may ask for it."""
+        return self.task_id, self.header_id, self.group_id
+
+
 class TaskEnd(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """One run of a task."""
 
@@ -75,6 +91,8 @@ class TaskEnd(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     message: Annotated[str, Meta(max_length=MESSAGE_MAX)] = ""  #: of the error, or why it ended
     traceback: Annotated[str, Meta(max_length=TRACEBACK_MAX)] = ""
     kept: KeptMessage | None = None
+    group_index: _Number = UNKNOWN  #: its place in its group, from 0
+    followers: Annotated[tuple[Follower, ...], Meta(max_length=FOLLOWERS_MAX)] = ()
 
 
 encode_end: Final = msgspec.msgpack.Encoder().encode
@@ -102,25 +120,32 @@ def end_of(
 ) -> TaskEnd:
     """Return the record of a run, without an error. headers: of Celery's message, unchecked."""
     get = headers.get
-    id, root_id, retries = _name(get("id")), get("root_id"), get("retries")
+    id, root_id, retries = name_of(get("id")), get("root_id"), get("retries")
     return TaskEnd(
-        _name(get("shadow") or get("task")),
+        name_of(get("shadow") or get("task")),
         id,
         state,
         ran_us,
         waited_ms,
         sent_ms,
-        _name(worker),
+        name_of(worker),
         _arguments(get("argsrepr"), get("kwargsrepr")),
         retries if type(retries) is int and 0 <= retries <= 1 << 53 else 0,
-        _name(get("parent_id")),
-        "" if root_id == id else _name(root_id),
-        _name(get("group")),
-        _name(get("x-key")),
+        name_of(get("parent_id")),
+        "" if root_id == id else name_of(root_id),
+        name_of(get("group")),
+        name_of(get("x-key")),
+        group_index=index_of(get("group_index")),
     )
 
 
-def _name(value: object) -> str:
+def index_of(value: object) -> int:
+    """Return a task's place in its group, from an unchecked value."""
+    return value if type(value) is int and 0 <= value <= 1 << 53 else UNKNOWN
+
+
+def name_of(value: object) -> str:
+    """Return a name or an id that fits into a record, from an unchecked value."""
     if value is None:
         return ""
     if type(value) is str and len(value) <= NAME_MAX and value.isascii():

@@ -1,0 +1,76 @@
+"""Finds the tasks that wait for a task: the rest of its chain, and the body of its chord.
+
+Such a task has an id, which its caller knows, but no message yet. Celery carries its signature in
+the body of the earlier task's message: [args, kwargs, {"chain": [...], "chord": {...}}].
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any, Final
+
+from broker.wire.task_ends import FOLLOWERS_MAX, Follower, index_of, name_of
+
+ENDS: Final = 3
+"""Of a longer list of signatures, only the first and the last so many count."""
+DEPTH_MAX: Final = 8
+FOUND_MAX: Final = 64
+
+
+def followers_in(links: Any, group_id: str) -> tuple[Follower, ...]:
+    """Return the tasks that wait for a task, the next first. Of many, the first and last ones.
+
+    links: the third part of its message's body, unchecked. group_id: the task's own group.
+    """
+    if not isinstance(links, dict) or not (links.get("chain") or links.get("chord")):
+        return ()  # nearly all
+    found: dict[str, Follower] = {}
+    for each in islice(_linked(links, group_id, 0), FOUND_MAX):
+        found.setdefault(each.task_id, each)
+    listed, half = tuple(found.values()), FOLLOWERS_MAX // 2
+    return listed if len(listed) <= FOLLOWERS_MAX else listed[:half] + listed[-half:]
+
+
+def _linked(links: dict[str, Any], group_id: str, depth: int) -> Iterator[Follower]:
+    for signature in reversed(_ends(links.get("chain"))):  # Celery keeps the next one last
+        yield from _signed(signature, "", depth + 1)
+    yield from _signed(links.get("chord"), group_id, depth + 1)
+
+
+def _signed(signature: Any, header_id: str, depth: int) -> Iterator[Follower]:
+    """Yield the tasks of a signature. header_id: of the chord whose body it is."""
+    if not isinstance(signature, dict) or depth > DEPTH_MAX:
+        return
+    options, inner = _table(signature.get("options")), _table(signature.get("kwargs"))
+    id, group_id = name_of(options.get("task_id")), name_of(options.get("group_id"))
+    kind = signature.get("subtask_type")
+    if kind == "chain":
+        for at, step in enumerate(_ends(inner.get("tasks"))):
+            yield from _signed(step, "" if at else header_id, depth + 1)
+    elif kind == "chord":
+        yield from _signed(inner.get("body"), _header_of(inner.get("header")), depth + 1)
+    elif id:
+        index = index_of(options.get("group_index"))
+        yield Follower(id, name_of(signature.get("task")), header_id, group_id, index)
+    yield from _linked(options, group_id, depth)
+
+
+def _header_of(header: Any) -> str:
+    """Return the id of a chord's header, which is a group or a list of its tasks."""
+    if isinstance(header, dict):
+        return name_of(_table(header.get("options")).get("task_id"))
+    tasks = _ends(header)
+    return name_of(_table(_table(tasks[0]).get("options")).get("group_id")) if tasks else ""
+
+
+def _ends(signatures: Any) -> Sequence[Any]:
+    if not isinstance(signatures, list | tuple):
+        return ()
+    if len(signatures) <= 2 * ENDS:
+        return signatures
+    return [*signatures[:ENDS], *signatures[-ENDS:]]
+
+
+def _table(value: Any) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
