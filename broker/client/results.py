@@ -279,6 +279,15 @@ class Results:
             values += some
         return values
 
+    def chord_progress(self, group: str, *, timeout: float | None = None) -> ChordProgress | None:
+        """How far a chord is. This changes nothing, and never gets the claim.
+
+        None: there is no such chord, or a node of an earlier version was asked.
+        """
+        check_key("group", group)
+        answer = self._call(lambda seq: p.GetChordValues(seq, group, SIZE_MAX, True), timeout)
+        return ChordProgress(*answer[2]) if len(answer) > 2 and answer[2] else None
+
     def chord_end(self, group: str, *, timeout: float | None = None) -> None:
         """End a chord, because its values are no longer needed. Later parts change nothing.
 

@@ -130,6 +130,13 @@ class ResultMachine(Machine):
         chord = self._chord(group)
         return chord.ids() if chord is not None else []
 
+    def progress(self, group: bytes) -> Progress | None:
+        """Return how far a chord is, for somebody without its claim; None if there is none."""
+        if (ended := self._get(group)) is not None:
+            return ended.place, ended.place, False, True
+        chord = self._chord(group)
+        return None if chord is None else (len(chord.parts), chord.total or None, False, False)
+
     def ids_between(self, low: int, high: int) -> array[int]:
         """Return the ids of [low, high] whose bodies are needed, ascending."""
         return self._alive.between(low, high)

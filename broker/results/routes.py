@@ -52,6 +52,7 @@ class ChordQuestion(msgspec.Struct, frozen=True, array_like=True):
 
     group: bytes
     start: int
+    progress: bool = False
 
 
 class GetQuestion(msgspec.Struct, frozen=True, array_like=True):
@@ -126,8 +127,8 @@ def result_plan(
     _check_fields(operation, config)
     vhost = caller.vhost
     match operation:
-        case p.GetChordValues(group=name, start=start):
-            question = ChordQuestion(group_digest(vhost, name), start)
+        case p.GetChordValues(group=name, start=start, progress=progress):
+            question = ChordQuestion(group_digest(vhost, name), start, progress)
             return plans.ask(result_shard(vhost, name, config), CHORD_VALUES, question)
         case p.StartChord(group=name) | p.EndChord(group=name):
             digests = {"group": group_digest(vhost, name)}

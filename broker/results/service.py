@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, get_args
 
 from broker.results import routes
-from broker.results.machine import ResultMachine
+from broker.results.machine import Progress, ResultMachine
 from broker.results.watchers import Watchers, WatchingSession
 from broker.sessions.queries import Questions, View
 from broker.sessions.service import Host, Service
@@ -141,8 +141,10 @@ class ResultService(Service):
 
     def _chord_values(
         self, view: View, question: routes.ChordQuestion
-    ) -> tuple[list[bytes], int | None]:
+    ) -> tuple[list[bytes], int | None] | tuple[list[bytes], None, Progress | None]:
         shard, left = self._cluster.shards[view.shard], ANSWER_BYTES
+        if question.progress:
+            return [], None, shard.machine[ResultMachine].progress(question.group)
         ids = shard.machine[ResultMachine].part_ids(question.group)
         values: list[bytes] = []
         for id in ids[question.start : question.start + KEYS_PER_QUESTION]:

@@ -194,6 +194,9 @@ class GetChordValues(OnResult, frozen=True, tag=39):
 
     group: str
     start: int = 0
+    progress: bool = False
+    """Reply no values, but ([], None, progress): as for `StartChord`, or None without a chord.
+    Nodes of earlier versions reply values."""
 
 
 class EndChord(OnResult, frozen=True, tag=40):
