@@ -24,6 +24,7 @@ from kombu.utils.objects import cached_property
 
 from broker.client.session.checks import bounded
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
+from broker.wire.queues import BEAT_DUE
 from kombu_transport.beat_due import due_after, from_us, to_us
 from kombu_transport.beat_election import DOMAIN, BeatElection, BeatState
 from kombu_transport.beat_options import beat_options
@@ -31,10 +32,6 @@ from kombu_transport.beat_records import Record, Records
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 
 logger = get_logger(__name__)
-
-BEAT_DUE = "beat_due"
-"""Header with the due time of the task, in ISO 8601. The task reads it as `self.request.beat_due`.
-"""
 
 WINDOW_MS = 3_600_000
 STANDBY_S = 10.0

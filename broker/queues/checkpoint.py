@@ -16,6 +16,7 @@ from broker.queues.message_attributes import AttributesState, attributes_from, a
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.ready_ids import ready_ids_from
+from broker.queues.unended import ShardEnds
 from broker.shard.contract import Context
 from broker.structures.due_times import DueQueues
 from broker.wire.base import converted
@@ -86,7 +87,11 @@ def queue_state(queue: Queue) -> QueueState:
 
 
 def queue_from(
-    state: QueueState, context: Context, transfers: PendingTransfers, due_queues: DueQueues
+    state: QueueState,
+    context: Context,
+    transfers: PendingTransfers,
+    due_queues: DueQueues,
+    ends: ShardEnds,
 ) -> tuple[Queue, list[Subscription]]:
     """Return the queue and its former consumers, of which the queue itself only knows the
     messages."""
@@ -94,6 +99,7 @@ def queue_from(
         context=context,
         transfers=transfers,
         due_queues=due_queues,
+        ends=ends,
         attributes=attributes_from(state.attributes),
         **{name: getattr(state, name) for name in _ALIKE},
     )

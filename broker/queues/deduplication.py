@@ -2,15 +2,66 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
+from typing import NamedTuple
+from uuid import UUID
 
-from broker.structures.due_times import NEVER, DueTimes
+import msgspec
+
+from broker.structures.due_times import NEVER, DueTimes, due_times_from
+from broker.structures.sorted_ids import SortedPairs
 
 _FORGOTTEN_MAX = 1_000
 """Most old deduplication ids that one step forgets.
 
 This is more than one step adds, so all of them go in time.
 """
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_LOW_BITS = (1 << 64) - 1
+
+
+class FirstCall(NamedTuple):
+    """The task that does the work for all calls with its deduplication id."""
+
+    message: int
+    task_id: str
+
+
+@dataclass(slots=True)
+class FirstCalls:
+    """The first call for each hash that came with a task. With a UUID that takes 48 bytes."""
+
+    messages: SortedPairs = field(default_factory=SortedPairs)
+    highs: SortedPairs = field(default_factory=SortedPairs)  #: the two halves of a UUID
+    lows: SortedPairs = field(default_factory=SortedPairs)
+    others: dict[int, str] = field(default_factory=dict)  #: task ids that are no UUIDs
+    merged: DueTimes = field(default_factory=DueTimes)
+    """The merged calls, until their window is over. A second publish of one is no new call."""
+
+    def add(self, hash: int, first: FirstCall) -> None:
+        self.messages.add(hash, first.message)
+        if _UUID.fullmatch(first.task_id):
+            number = UUID(first.task_id).int
+            self.highs.add(hash, number >> 64)
+            self.lows.add(hash, number & _LOW_BITS)
+        else:
+            self.others[hash] = first.task_id
+
+    def get(self, hash: int) -> FirstCall | None:
+        message = self.messages.second_of(hash)
+        if message is None:
+            return None
+        high, low = self.highs.second_of(hash), self.lows.second_of(hash)
+        if high is None or low is None:
+            return FirstCall(message, self.others[hash])
+        return FirstCall(message, str(UUID(int=high << 64 | low)))
+
+    def remove(self, hash: int) -> None:
+        self.others.pop(hash, None)
+        for pairs in (self.messages, self.highs, self.lows):
+            if (second := pairs.second_of(hash)) is not None:
+                pairs.discard(hash, second)
 
 
 @dataclass(slots=True)
@@ -19,6 +70,7 @@ class SeenIds:
 
     times: DueTimes = field(default_factory=DueTimes)
     """Hash -> time until which a second message with this id is a duplicate."""
+    firsts: FirstCalls = field(default_factory=FirstCalls)
 
     def __len__(self) -> int:
         return len(self.times)
@@ -28,9 +80,53 @@ class SeenIds:
 
         Forget other ids whose time window is over, a bounded number of them.
         """
-        self.times.pop_due(now, _FORGOTTEN_MAX)
+        forgotten = self.times.pop_due(now, _FORGOTTEN_MAX)
+        for old in forgotten if len(self.firsts.messages) else ():
+            self.firsts.remove(old)
+        self.firsts.merged.pop_due(now, _FORGOTTEN_MAX)
         until = self.times.due_of(hash)
         return until is not None and until > now
 
-    def remember(self, hash: int, now: int, window_ms: int) -> None:
+    def remember(self, hash: int, now: int, window_ms: int, first: FirstCall | None = None) -> None:
         self.times.add(hash, min(now + window_ms, NEVER))
+        if len(self.firsts.messages):
+            self.firsts.remove(hash)
+        if first is not None:
+            self.firsts.add(hash, first)
+
+    def merge(self, hash: int, task_id: str, key: int, most: int) -> FirstCall | None:
+        """Return the call into which a duplicate is merged; None if it is no further call.
+
+        key: of the duplicate's task. most: so many merged calls are remembered.
+        """
+        first, until = self.firsts.get(hash), self.times.due_of(hash)
+        merged = self.firsts.merged
+        if first is None or until is None or first.task_id == task_id:
+            return None
+        if merged.due_of(hash ^ key) == until:
+            return None
+        if len(merged) < most:
+            merged.add(hash ^ key, until)
+        return first
+
+
+class FirstCallsState(msgspec.Struct, frozen=True, array_like=True):
+    """The first calls in a checkpoint."""
+
+    pairs: list[tuple[bytes, bytes]]
+    others: list[tuple[int, str]]
+    merged: bytes
+
+
+def first_calls_state(firsts: FirstCalls) -> FirstCallsState | None:
+    if not len(firsts.messages) and not len(firsts.merged):
+        return None
+    pairs = [each.packed() for each in (firsts.messages, firsts.highs, firsts.lows)]
+    return FirstCallsState(pairs, sorted(firsts.others.items()), firsts.merged.packed())
+
+
+def first_calls_from(state: FirstCallsState | None) -> FirstCalls:
+    if state is None:
+        return FirstCalls()
+    messages, highs, lows = (SortedPairs(*each) for each in state.pairs)
+    return FirstCalls(messages, highs, lows, dict(state.others), due_times_from(state.merged))

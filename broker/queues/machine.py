@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
 from broker.errors import Code
+from broker.protocol import headers_of
 from broker.queues.consumers import Subscription, count_in
-from broker.queues.pages import browse, seen, tally
-from broker.queues.queue import Queue
+from broker.queues.pages import browse, held_count, seen, tally
+from broker.queues.queue import ENDINGS, Queue
 from broker.queues.state import SessionHolders, ShardQueues
+from broker.queues.unended import WAITING_MAX, Unended, cause_at
 from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
 from broker.shard.contract import Answer, Apply, Context, Last, Machine, MachineState, Refusal
 from broker.shard.machine import MISROUTED
@@ -19,7 +21,7 @@ from broker.shard.sessions import DoneAnswer as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
-from broker.wire.queues import AWAITED, MessageState, QueueTally, Seen, Transfer
+from broker.wire.queues import AWAITED, DEAD_LETTER, REMOVED, Ending, MessageState, QueueTally, Seen, Transfer
 from broker.wire.settings import (
     KEY_MAX,
     NO_OPTIONS,
@@ -28,6 +30,7 @@ from broker.wire.settings import (
     QueueSettings,
     options_of,
 )
+from broker.wire.task_ends import NAME_MAX
 
 DUE_MAX = 4_000
 """Most messages that one entry processes because they are due."""
@@ -68,6 +71,10 @@ class QueueMachine(Machine):
             c.Configure: self._configure,
             c.Retire: self._retire,
             c.Transferred: self._transferred,
+            c.EndsBegin: self._begin_ends,
+            c.EndsSort: self._change_unended,
+            c.EndsWake: self._change_unended,
+            c.EndsForget: self._change_unended,
         }
 
     # --- time -----------------------------------------------------------------------------
@@ -78,6 +85,8 @@ class QueueMachine(Machine):
 
     def end_entry(self, ids_between: Callable[[int, int], array[int]]) -> None:
         """Forget some keys whose messages are gone."""
+        if self._state.ends.by_name:
+            self._state.ends.tidy()
         if self._state.keys.overgrown:
             self._state.keys.compact(ids_between)
 
@@ -109,7 +118,7 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         if found is None:
             return 0, 0, 0
-        return found.ready, len(found.checked_out), len(found.consumers)
+        return found.ready, held_count(found), len(found.consumers)
 
     def count(self, queue: int, now_ms: int) -> tuple[int, int] | None:
         """Return (ready, consumers) of a queue; None if only a command can tell.
@@ -128,7 +137,38 @@ class QueueMachine(Machine):
     def has_ready(self, queue: int) -> bool:
         """Whether the queue has messages that only wait for a consumer with room."""
         found = self._state.queues.get(queue)
-        return found is not None and found.filled != 0 and not found.settings.paused
+        if found is None:
+            return False
+        if found.filled and not found.settings.paused:
+            return True
+        unended = found.unended if found.ends.by_name else None
+        return unended is not None and bool(unended.waiting or unended.marked)
+
+    def has_workers(self, queue: int) -> bool:
+        """Whether workers of Celery have ever consumed from a queue."""
+        found = self._state.queues.get(queue)
+        return found is not None and found.ends_tasks
+
+    @property
+    def ends_all(self) -> bool:
+        """Whether the shard has applied `EndsBegin`."""
+        return self._state.ends.is_on
+
+    @property
+    def unended(self) -> Mapping[tuple[str, str], Unended]:
+        """The tasks that need an end, by virtual host and name of their queue."""
+        return self._state.ends.by_name
+
+    def find_removed(self, key: int, vhost: str) -> list[tuple[str, int, int, str]]:
+        """Return (queue name, id, `Ending`, detail) of the removed messages with this key."""
+        here = [(name, each) for (host, name), each in self.unended.items() if host == vhost]
+        ids = self._state.keys.find_any((key & ~AWAITED, key | AWAITED)) if here else []
+        return [
+            (name, id, *ending)
+            for id in ids
+            for name, unended in here
+            if (ending := unended.ending_of(id)) is not None
+        ]
 
     def tally(self, queue: int) -> QueueTally:
         """Return how many messages of a queue are in each state; zeros if the queue is not
@@ -216,6 +256,8 @@ class QueueMachine(Machine):
         for queue in self._state.queues.values():
             queue.between(low, high, parts)
         self._state.transfers.between(low, high, parts)
+        for unended in self.unended.values():
+            unended.between(low, high, parts)
         if len(parts) == 1:
             return parts[0]
         # One message may be in several queues.
@@ -226,6 +268,7 @@ class QueueMachine(Machine):
         queues."""
         state = self._state
         queued = sum(queue.count_between(low, high) for queue in state.queues.values())
+        queued += sum(unended.count_between(low, high) for unended in self.unended.values())
         return queued + state.transfers.count_between(low, high)
 
     def checkouts(self, session: int) -> list[tuple[int, int, int]]:
@@ -294,6 +337,7 @@ class QueueMachine(Machine):
             context=self._context,
             transfers=state.transfers,
             due_queues=state.due_queues,
+            ends=state.ends,
         )
         queue.touch()
 
@@ -315,11 +359,48 @@ class QueueMachine(Machine):
         """Remove transfers that have arrived, and take back those for which there is no queue."""
         transfers, queues = self._state.transfers, self._state.queues
         for number in command.done:
-            transfers.remove(number)
+            self._note_dead(transfers.remove(number))
         for number in command.unroutable:
             transfer = transfers.remove(number)
             if transfer is not None and transfer.queue in queues:
                 queues[transfer.queue].take_in(transfer)
+            else:
+                self._note_dead(transfer)
+
+    def _note_dead(self, transfer: Transfer | None) -> None:
+        """Give the task of a message an end, if it has left its queue without a worker."""
+        if transfer is not None and transfer.reason in ENDINGS:
+            cause = cause_at(self._context.now_ms, ENDINGS[transfer.reason], DEAD_LETTER)
+            self._state.ends.note(transfer.vhost, transfer.name, transfer.id, cause)
+
+    def _begin_ends(self, command: c.EndsBegin) -> None:
+        self._state.ends.is_on = True
+
+    def _change_unended(self, command: c.EndsSort | c.EndsWake | c.EndsForget) -> None:
+        vhost, name = command.vhost, command.name
+        unended = self.unended.get((vhost, name))
+        if unended is None:
+            return
+        match command:
+            case c.EndsSort():
+                self._sort(command, unended)
+            case c.EndsWake():
+                for id in command.ids:
+                    unended.wake(id, self._context.now_ms)
+            case c.EndsForget():
+                unended.forget_before(command.before_ms, has_queue=command.has_queue)
+        for queue in self._state.queues.values():
+            if queue.name == name and queue.vhost == vhost:
+                queue.deliver()
+
+    def _sort(self, command: c.EndsSort, unended: Unended) -> None:
+        """Count each of these tasks, unless an earlier command has."""
+        awaited, room = frozenset(command.awaited), WAITING_MAX - len(unended.waiting)
+        for id, end in zip(command.ids, command.ends, strict=False):
+            if unended.sort(id, is_awaited=id in awaited, has_room=room > 0):
+                room -= id in awaited
+                if end:
+                    self._context.ledger.ended(command.vhost, command.name, id, end)
 
     def _enqueue(self, command: c.Enqueue) -> Answer:
         state, options, id = self._state, command.options, self._context.id
@@ -365,20 +446,27 @@ class QueueMachine(Machine):
         options = options_of(command.options) if command.options else NO_OPTIONS
         priority = min(max(command.priority, 0), PRIORITY_MAX)
         id, size = self._context.id, len(command.payload)
+        task_id, others = "", []
         if command.session >= 0:
             if options.dedup_hash is not None:
-                queues = [each for each in queues if not each.has_seen(options.dedup_hash)]
+                others = [each for each in queues if each.has_seen(options.dedup_hash)]
+                queues = [each for each in queues if each not in others]
+                if options.key is not None and self._state.ends.is_on:
+                    task_id = _task_id(command.payload)
             for queue in queues:
                 text = self._refusal(queue, options)
                 if text:
                     if queue.refusal():
                         queue.take_refused(id, priority)
                     return Refusal(Code.RESOURCE_EXHAUSTED, text)
-        if options.key is not None and queues:
+        merged = []
+        if task_id and options.dedup_hash is not None and options.key is not None:
+            merged = [each.merge(options.dedup_hash, task_id, options.key) for each in others]
+        if options.key is not None and (queues or any(merged)):
             self._state.keys.append(id, options.key)
         for queue in queues:
             if command.session >= 0 and options.dedup_hash is not None:
-                queue.remember(options.dedup_hash, options.dedup_ms)
+                queue.remember(options.dedup_hash, options.dedup_ms, task_id)
             ttl_ms = _ttl_ms(options, queue)
             if queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)
@@ -427,7 +515,9 @@ class QueueMachine(Machine):
         ended, checked_out = self._context.ledger.ended, queue.checked_out
         for id, end in dict(zip(command.ids, command.ends, strict=False)).items():
             holder = checked_out.get(id)
-            if end and holder is not None and holder.session == command.session:
+            if not end or holder is None or holder.session != command.session:
+                continue
+            if queue.ending_of(id) < REMOVED:  # otherwise the task has been counted
                 ended(queue.vhost, queue.name, id, end)
 
     def _begin(self, command: c.Settle, queue: Queue) -> None:
@@ -526,9 +616,11 @@ class QueueMachine(Machine):
         ]
         missing.sort(key=lambda item: (*item[:3], item[3].queue))
         for since, _, id, holder, count in missing:
-            ending = self._state.queues[holder.queue].ending_of(id)
+            queue = self._state.queues[holder.queue]
+            removed = None if queue.unended is None else queue.unended.ending_of(id)
+            ending = removed or (queue.ending_of(id), "")
             self._context.effects.append(
-                fx.Deliver(session.id, holder.id, holder.queue, id, count, since, ending)
+                fx.Deliver(session.id, holder.id, holder.queue, id, count, since, *ending)
             )
         self._context.effects += [  # their queues were deleted while the client was away
             fx.ConsumerEnded(session.id, consumer)
@@ -564,7 +656,7 @@ class QueueMachine(Machine):
         queue = self._usable(command.queue)
         if queue is None:
             return MISROUTED
-        return queue.purge()
+        return queue.purge(command.by)
 
     def _count(self, command: c.Count) -> Answer:
         queue = self._usable(command.queue)
@@ -580,7 +672,7 @@ class QueueMachine(Machine):
         ids = tuple(dict.fromkeys(command.ids))
         match command:
             case c.Remove():
-                count = queue.remove_waiting(ids)
+                count = queue.remove_waiting(ids, command.by)
             case c.Wake():
                 count = queue.wake(ids)
             case c.Move():
@@ -595,7 +687,7 @@ class QueueMachine(Machine):
         for queue in self._state.queues.values() if ids or awaited else ():
             if queue.is_bare or command.vhost not in (None, queue.vhost):
                 continue
-            for waited, held in (queue.revoke(ids), queue.void(awaited)):
+            for waited, held in (queue.revoke(ids, command.by), queue.void(awaited)):
                 removed, marked = removed + waited, marked + held
             queue.deliver()
         return removed, marked
@@ -611,6 +703,11 @@ class QueueMachine(Machine):
         if command.if_empty and count:
             text = f"the queue has {count} messages"
             return Refusal(Code.PRECONDITION_FAILED, text)
+        queue.note_waiting(Ending.QUEUE_DELETED, command.by)
+        if (unended := queue.unended) is not None:
+            for id in [id for id in unended.out if id in queue.checked_out]:
+                del unended.out[id]  # its worker ends the task, but cannot settle the message
+                unended.forget(id)
         if command.session:
             self._state.queues[queue.id] = queue.emptied()
         else:
@@ -667,6 +764,13 @@ class QueueMachine(Machine):
                     isinstance(effect, fx.Deliver | fx.MessageFetched) and effect.session == session
                 )
             ]
+
+
+def _task_id(payload: bytes) -> str:
+    """Return the id of the task in a message; "" if it has none."""
+    headers = headers_of(payload)
+    id = headers.get("id")
+    return id if type(id) is str and len(id) <= NAME_MAX and "task" in headers else ""
 
 
 def _ttl_ms(options: MessageOptions, queue: Queue) -> int | None:

@@ -10,7 +10,7 @@ sizes       id -> bytes, for messages that are ready, scheduled or checked out; 
 parked      dead messages that could go nowhere else
 revoked     messages checked out that are dropped if they come back
 voided      message -> `Ending`: it is delivered, so that its task gets an end, and nobody works on
-            it; in any state
+            it; in any state. If workers consume from the queue, it waits in `unended.py` instead
 seen        deduplication ids, see `deduplication.py`
 """
 
@@ -23,7 +23,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from broker.queues.deduplication import SeenIds
+from broker.queues.deduplication import (
+    FirstCallsState,
+    SeenIds,
+    first_calls_from,
+    first_calls_state,
+)
 from broker.queues.delays import ScheduledMessages
 from broker.structures.due_times import NEVER, DueTimes, due_times_from
 from broker.structures.sorted_ids import SortedPairs
@@ -144,6 +149,7 @@ class AttributesState(msgspec.Struct, frozen=True, array_like=True):
     seen: bytes
     voided: list[int] = []
     endings: list[int] = []  #: of the voided messages, in the same order; none: all are revoked
+    firsts: FirstCallsState | None = None
 
 
 def attributes_state(attributes: Attributes | None) -> AttributesState | None:
@@ -170,6 +176,7 @@ def attributes_state(attributes: Attributes | None) -> AttributesState | None:
         seen=attributes.seen.times.packed(),
         voided=voided,
         endings=endings if any(each != _REVOKED for each in endings) else [],
+        firsts=first_calls_state(attributes.seen.firsts),
     )
     return None if state == _NOTHING else state
 
@@ -194,7 +201,7 @@ def attributes_from(state: AttributesState | None) -> Attributes | None:
         voided=dict(
             zip(state.voided, state.endings or len(state.voided) * [_REVOKED], strict=True)
         ),
-        seen=SeenIds(due_times_from(state.seen)),
+        seen=SeenIds(due_times_from(state.seen), first_calls_from(state.firsts)),
     )
     for priority, packed in state.scheduled:
         attributes.scheduled[priority] = due_times_from(packed)

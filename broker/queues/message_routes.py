@@ -62,6 +62,7 @@ class MessagePlans:
         record: QueueRecord,
         place: plans.Place,
         fresh: bool,
+        by: str,
     ) -> plans.Plan:
         """Return a command for the queue's shard. Without ids, this only checks the operation."""
         if isinstance(operation, p.MoveMessages):
@@ -70,7 +71,8 @@ class MessagePlans:
                 return plans.STALE
             if missing:
                 raise plans.OperationRefused(Code.NOT_FOUND, missing)
-        command = command_for(operation, caller, queue=record.id)
+        who = {"by": by} if isinstance(operation, p.RemoveMessages) else {}
+        command = command_for(operation, caller, queue=record.id, **who)
         return (
             [plans.Send(place, encode(command))] if operation.ids else p.Replied(operation.seq, 0)
         )
@@ -81,7 +83,8 @@ class MessagePlans:
         for id in operation.task_ids:
             names.setdefault(task_key(id), []).append(id)
         keys, each = tuple(names), KEYS_PER_QUESTION
-        parts = [wire.FindQuestion(keys[at : at + each]) for at in range(0, len(keys), each)]
+        vhost = caller.vhost if operation.removed else None
+        parts = [wire.FindQuestion(keys[at : at + each], vhost) for at in range(0, len(keys), each)]
         queries = [
             plans.ask(shard, wire.FIND, part)
             for part in parts
@@ -89,21 +92,23 @@ class MessagePlans:
         ]
 
         def join(answers: list[msgspec.Raw]) -> p.AnyAnswer:
-            found = []
-            for answer in answers:
-                for key, queue, id, state in _found.decode(answer):
-                    record = self._topology.queue_by_id(queue)
-                    if record is not None and record.vhost == caller.vhost:
-                        found += [(task, record.name, id, state) for task in names.get(key, ())]
+            found: list[tuple[Any, ...]] = []
+            for row in (row for answer in answers for row in _found.decode(answer)):
+                record, tasks = self._topology.queue_by_id(row.queue), names.get(row.key, ())
+                if row.ending:
+                    where = (row.name, row.id, row.state, row.ending, row.detail)
+                    found += [(task, *where) for task in tasks]
+                elif record is not None and record.vhost == caller.vhost:
+                    found += [(task, record.name, row.id, row.state) for task in tasks]
             return p.Replied(operation.seq, sorted(found))
 
         return plans.Gather(queries, join)
 
-    def revoke(self, caller: plans.Caller, operation: p.RevokeTasks) -> plans.Saga:
+    def revoke(self, caller: plans.Caller, operation: p.RevokeTasks, by: str) -> plans.Saga:
         """Revoke tasks in one shard after the other. A shard does so once, however often it is
         asked."""
         removed = marked = 0
-        command = converted(c.Revoke, operation, caller)
+        command = converted(c.Revoke, operation, caller, by=by)
         for shard in range(1, self._limits.shards):
             result = yield plans.Send(shard, encode(command))
             match result:
@@ -134,9 +139,19 @@ class MessagePlans:
         return bool(self._topology.route(vhost, exchange, key, headers)) or asked
 
 
-_found: msgspec.msgpack.Decoder[list[tuple[int, int, int, str]]] = msgspec.msgpack.Decoder(
-    list[tuple[int, int, int, str]]
-)
+class _Found(msgspec.Struct, frozen=True, array_like=True):
+    """A message in the answer to a `FindQuestion`."""
+
+    key: int
+    queue: int
+    id: int
+    state: str
+    name: str = ""
+    ending: int = 0
+    detail: str = ""
+
+
+_found = msgspec.msgpack.Decoder(list[_Found])
 
 
 def _browse_fault(operation: p.Browse) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from typing import TypeAlias
 
@@ -34,7 +34,8 @@ def browse(queue: Queue, state: MessageState, after: After, limit: int) -> tuple
         case MessageState.SCHEDULED:
             ids = _scheduled(queue, after, limit)
         case MessageState.CHECKED_OUT:
-            ids = _lowest(queue.checked_out, after, limit)
+            out = _removed_out(queue)
+            ids = _lowest((id for id in queue.checked_out if id not in out), after, limit)
         case MessageState.PARKED:
             ids = _lowest({} if queue.attributes is None else queue.attributes.parked, after, limit)
         case MessageState.DEPARTING:
@@ -48,6 +49,8 @@ def seen(queue: Queue, id: int) -> Seen | None:
     """Return this message, whatever its state; None if it is not in this queue."""
     attributes, transfers = queue.attributes, queue.transfers
     if (holder := queue.checked_out.get(id)) is not None:
+        if id in _removed_out(queue):
+            return None
         packed = holder.held[id]
         return Seen(
             id,
@@ -81,6 +84,12 @@ def seen(queue: Queue, id: int) -> Seen | None:
     if (number := transfers.number_of(queue.id, id)) is not None:
         left = transfers.by_number[number]
         return Seen(id, MessageState.DEPARTING, left.priority, left.count, reason=left.reason)
+    if (unended := queue.unended) is not None and (marked := unended.marked.get(id)) is not None:
+        revoked = marked.ending == Ending.REVOKED
+        state = MessageState.READY
+        return Seen(
+            id, state, marked.priority, marked.deliveries, revoked=revoked, lost=not revoked
+        )
     return None
 
 
@@ -89,13 +98,23 @@ def tally(queue: Queue) -> QueueTally:
     return QueueTally(
         ready=queue.ready,
         scheduled=queue.scheduled,
-        checked_out=len(queue.checked_out),
+        checked_out=held_count(queue),
         parked=queue.parked,
         departing=queue.transfers.count(queue.id),
         consumers=len(queue.consumers),
         oldest_id=min((ready_ids.first for ready_ids in queue.by_priority if ready_ids), default=0),
         ready_bytes=None if queue.settings.bytes_max is None else queue.ready_bytes,
+        unended=0 if queue.unended is None else len(queue.unended) + len(queue.unended.out),
     )
+
+
+def held_count(queue: Queue) -> int:
+    """Return how many messages are checked out, without those that were removed."""
+    return len(queue.checked_out) - sum(id in queue.checked_out for id in _removed_out(queue))
+
+
+def _removed_out(queue: Queue) -> Collection[int]:
+    return () if queue.unended is None else queue.unended.out
 
 
 def _ready(queue: Queue, after: After, limit: int) -> list[int]:

@@ -11,6 +11,8 @@
                                                                 --no queue--> PARKED
       there is none                  PARKED when it came back too often, else (nothing)
 
+    a task that leaves without having run, or is only to be ended: see `unended.py`
+
     checked_out   message id -> the consumer that holds it, which knows how often it was delivered
 
 Between two commands, either no message is ready or no consumer has room. There is one exception: if
@@ -24,7 +26,20 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from broker.queues.consumers import COUNT_SHIFT, Rotation, Subscription, count_in
+from broker.queues.deduplication import FirstCall
+from broker.queues.end_delivery import deliver_marked, deliver_removed, settle_removed
 from broker.queues.pending_transfers import PendingTransfers
+from broker.queues.ready_ids import ReadyIds
+from broker.queues.unended import (
+    MERGED_MAX,
+    OUT_MAX,
+    OVERTAKING_MAX,
+    OVERTAKING_MS,
+    Marked,
+    ShardEnds,
+    Unended,
+    cause_at,
+)
 from broker.queues.waiting import (
     PRIORITY_MASK,
     SINCE_SHIFT,
@@ -36,13 +51,15 @@ from broker.shard.contract import Context
 from broker.structures.due_times import NEVER, DueQueues
 from broker.wire.commands import Arguments, Outcome, QueueFlag
 from broker.wire.effects import Deliver, QueueExpired, TransferBegun
-from broker.wire.queues import ENDS_TASKS_LOGGED, Ending, Reason, Transfer
+from broker.wire.queues import ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
 
 _ACK, _DROP, _RELEASE = int(Outcome.ACK), int(Outcome.DROP), int(Outcome.RELEASE)
 _REVOKED, _LOST = int(Ending.REVOKED), int(Ending.LOST)
 _UNDELIVERABLE = int(Ending.UNDELIVERABLE)
 _LATEST = NEVER - 1
+ENDINGS = {Reason.EXPIRED: Ending.EXPIRED, Reason.MAXLEN: Ending.DROPPED}
+"""The reasons of a death that no worker sees, and so no worker ends its task."""
 DEATHS_MAX = 4_000
 """Most messages that one step removes because they expired or exceed the queue's limits.
 
@@ -63,9 +80,10 @@ class Queue(WaitingMessages):
     flags: int
     arguments: Arguments | None
     settings: QueueSettings
-    context: Context  #: this and the next two belong to the machine
+    context: Context  #: this and the next three belong to the machine
     transfers: PendingTransfers
     due_queues: DueQueues
+    ends: ShardEnds
     consumers: dict[tuple[int, int], Subscription] = field(default_factory=dict)
     """By (session, consumer). If one is exclusive, there is no other."""
     checked_out: dict[int, Subscription] = field(default_factory=dict)
@@ -141,11 +159,26 @@ class Queue(WaitingMessages):
             hash, self.context.now_ms
         )
 
-    def remember(self, hash: int, window_ms: int | None) -> None:
-        """Remember the deduplication id of a message that is in the queue now."""
+    def remember(self, hash: int, window_ms: int | None, task_id: str = "") -> None:
+        """Remember the deduplication id of the message that comes, and its task."""
         window_ms = self.settings.dedup_ms if window_ms is None else window_ms
         if window_ms:
-            self.made_attributes().seen.remember(hash, self.context.now_ms, window_ms)
+            first = FirstCall(self.context.id, task_id) if task_id else None
+            self.made_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
+
+    def merge(self, hash: int, task_id: str, key: int) -> bool:
+        """Keep the duplicate that comes, if it is another call than the first; return whether."""
+        context, unended = self.context, self.unended
+        if unended is not None and len(unended.merged) >= MERGED_MAX:
+            return False
+        most = context.limits.dedup_ids_per_queue_max
+        first = self.made_attributes().seen.merge(hash, task_id, key, most)
+        if first is None:
+            return False
+        unended = self.ends.made(self.vhost, self.name)
+        unended.merged[context.id] = first
+        unended.unsorted.add(context.id, cause_at(context.now_ms, Ending.MERGED))
+        return True
 
     def take_refused(self, id: int, priority: int) -> None:
         """Make a refused message a dead letter, if the queue is set to do so."""
@@ -179,7 +212,20 @@ class Queue(WaitingMessages):
     # --- deliveries -----------------------------------------------------------------------
 
     def deliver(self) -> None:
-        """Deliver ready messages, as long as there are any and a consumer has room."""
+        """Deliver ready messages and ends, as long as there are any and a consumer has room."""
+        unended = self.unended if self.ends.by_name else None
+        if unended is None:
+            self._deliver_ready()
+            return
+        deliver_marked(self, unended)
+        if self.filled and self.rotation.first:
+            unended.overtaking -= deliver_removed(self, unended, unended.overtaking)
+            if self.rotation.first and self.context.now_ms >= unended.renewed_ms + OVERTAKING_MS:
+                unended.overtaking, unended.renewed_ms = OVERTAKING_MAX, self.context.now_ms
+            self._deliver_ready()
+        deliver_removed(self, unended, OUT_MAX)
+
+    def _deliver_ready(self) -> None:
         rotation, room = self.rotation, self._removals_left() if self._has_expired() else DEATHS_MAX
         while self.filled and rotation.first:
             if not room and self._has_expired():
@@ -225,7 +271,10 @@ class Queue(WaitingMessages):
             if outcome != _ACK:
                 self._put_back(id, packed, outcome)
             elif attributes is not None:
-                if attributes.voided.get(id) == _UNDELIVERABLE:
+                ending = attributes.voided.get(id, 0)
+                if ending >= REMOVED:
+                    settle_removed(self, id, count_in(packed), _ACK)
+                elif ending == _UNDELIVERABLE:
                     self._dead_letter(
                         id, packed & PRIORITY_MASK, count_in(packed), Reason.DELIVERY_LIMIT
                     )
@@ -285,8 +334,12 @@ class Queue(WaitingMessages):
         """Process a message that a consumer no longer holds: it waits again, or dies."""
         priority, count, expires = packed & PRIORITY_MASK, count_in(packed), None
         if self.attributes is not None:
+            if self.ending_of(id) >= REMOVED:
+                settle_removed(self, id, count, outcome)
+                return
             expires = self.attributes.out.pop(id, None)
             if id in self.attributes.revoked:
+                self._note_removed(id, Ending.WITHDRAWN)
                 self.attributes.forget(id)
                 return
         limit = self.settings.delivery_limit
@@ -295,15 +348,56 @@ class Queue(WaitingMessages):
         elif expires is not None and expires <= self.context.now_ms:
             self._dead_letter(id, priority, count, Reason.EXPIRED)
         elif outcome == _RELEASE:
-            self._make_ready(id, priority, count - 1, expires)
+            self._wait_again(id, priority, count - 1, expires)
         elif limit is not None and count > limit and self.ending_of(id) != _LOST:
             if self.ends_tasks and not self.ending_of(id):
                 self.made_attributes().voided[id] = _UNDELIVERABLE
-                self._make_ready(id, priority, count, None)
+                self._wait_again(id, priority, count, None)
             else:
                 self._dead_letter(id, priority, count, Reason.DELIVERY_LIMIT)
         else:
-            self._make_ready(id, priority, count, expires)
+            self._wait_again(id, priority, count, expires)
+
+    # --- tasks that need an end -----------------------------------------------------------
+
+    @property
+    def unended(self) -> Unended | None:
+        """The tasks that need an end, also those of a deleted queue with this name."""
+        return self.ends.by_name.get((self.vhost, self.name))
+
+    @property
+    def _keeps_marked_apart(self) -> bool:
+        """Whether only workers get a void message. Without any, consumers have to see its mark."""
+        return self.ends.is_on and self.ends_tasks
+
+    def _wait_again(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
+        """Make a message ready, or keep it for a worker if it is void."""
+        if not (self.ending_of(id) and self._keeps_marked_apart):
+            self._make_ready(id, priority, deliveries, expires)
+            return
+        marked = Marked(self.ending_of(id), priority, deliveries, self.context.now_ms)
+        self.made_attributes().forget(id)
+        self.ends.made(self.vhost, self.name).marked[id] = marked
+
+    def _note_removed(self, id: int, ending: Ending, by: str = "") -> None:
+        """Give the task of a message an end. The message is in no list any more, or is parked."""
+        self.ends.note(self.vhost, self.name, id, cause_at(self.context.now_ms, ending, by))
+
+    def note_waiting(self, ending: Ending, by: str) -> None:
+        """Give the ready and scheduled tasks an end. The caller must let go of their lists."""
+        if not self.ends.is_on:
+            return
+        scheduled = () if self.attributes is None else self.attributes.scheduled
+        later = [ReadyIds(each.between(0, _LATEST)) for each in scheduled if each is not None]
+        cause = cause_at(self.context.now_ms, ending, by)
+        for ids in (*self.by_priority, *later):
+            if ids is not None:
+                self.ends.note_all(self.vhost, self.name, ids, cause)
+
+    def _spare(self, id: int, gone: Withdrawn) -> None:
+        """Take back the end of a parked message that somebody sends on its way again."""
+        if gone.parked is not None and (unended := self.unended) is not None:
+            unended.cancel(id)
 
     # --- messages that leave --------------------------------------------------------------
 
@@ -334,13 +428,17 @@ class Queue(WaitingMessages):
             ending = self.attributes.voided.pop(id, None)
             if ending == _UNDELIVERABLE:
                 reason = Reason.DELIVERY_LIMIT
-            elif ending is not None:
-                return  # no consumer is to work on it, here or elsewhere
+            elif ending is not None:  # no consumer is to work on it, here or elsewhere
+                if reason in ENDINGS:
+                    self._note_removed(id, ENDINGS[reason])
+                return
         if settings.dead_exchange is not None:
             gone = Withdrawn(priority, deliveries)
             self._transfer(id, gone, reason, settings.dead_exchange, settings.dead_key)
         elif reason is Reason.DELIVERY_LIMIT:
             self.park(id, priority, deliveries, reason)
+        elif reason in ENDINGS and self.ends.is_on:
+            self._note_removed(id, ENDINGS[reason])
 
     def _transfer(
         self, id: int, gone: Withdrawn, reason: Reason, exchange: str, key: str | None
@@ -367,18 +465,23 @@ class Queue(WaitingMessages):
 
     # --- what somebody asks for -----------------------------------------------------------
 
-    def purge(self) -> int:
-        """Remove the ready and scheduled messages; return how many."""
+    def purge(self, by: str = "") -> int:
+        """Remove the ready and scheduled messages; return how many. by: who asks for it."""
+        self.note_waiting(Ending.PURGED, by)
         return self.clear(self.checked_out)
 
-    def remove_waiting(self, ids: Iterable[int]) -> int:
+    def remove_waiting(self, ids: Iterable[int], by: str = "") -> int:
         """Remove those of these messages that wait; return how many."""
-        count = 0
+        count, unended = 0, self.unended
         for id in ids:
-            if self.withdraw(id) is not None:
-                count += 1
-                if self.attributes is not None:
-                    self.attributes.voided.pop(id, None)
+            gone = self.withdraw(id)
+            if gone is None and (unended is None or unended.marked.pop(id, None) is None):
+                continue
+            count += 1
+            if self.attributes is not None:
+                self.attributes.voided.pop(id, None)
+            if gone is None or gone.parked is None:  # a parked task has its end already
+                self._note_removed(id, Ending.DELETED, by)
         return count
 
     def wake(self, ids: Iterable[int]) -> int:
@@ -392,6 +495,7 @@ class Queue(WaitingMessages):
                 size = attributes.size_of(id)
                 gone = self.withdraw(id)
                 assert gone is not None
+                self._spare(id, gone)
                 woken.append((-gone.priority, id, size, gone))
         for _, id, size, gone in sorted(woken, key=lambda item: item[:2]):
             expires = gone.expires_ms
@@ -414,6 +518,7 @@ class Queue(WaitingMessages):
         for id in ids:
             gone = None if self.ending_of(id) else self.withdraw(id)
             if gone is not None:
+                self._spare(id, gone)
                 self._transfer(id, gone, Reason.MOVED, exchange, key)
         return self.transfers.next - before
 
@@ -434,6 +539,12 @@ class Queue(WaitingMessages):
             if id in self.checked_out:
                 self.made_attributes().out.pop(id, None)  # it must reach a consumer, however late
                 marked += 1
+            elif self._keeps_marked_apart and (gone := self.withdraw(id)) is not None:
+                self._spare(id, gone)
+                self.made_attributes().voided[id] = _REVOKED
+                self._wait_again(id, gone.priority, gone.deliveries, None)
+                waited += 1
+                continue
             elif self.waits(id):
                 self._expedite(id)
                 waited += 1
@@ -451,6 +562,7 @@ class Queue(WaitingMessages):
         size = 0 if self.attributes is None else self.attributes.size_of(id)
         gone = self.withdraw(id)
         assert gone is not None
+        self._spare(id, gone)
         if size:
             self.made_attributes().sizes.add(id, size)
         has_room = self._has_room(1, size)
@@ -466,20 +578,23 @@ class Queue(WaitingMessages):
         it."""
         return 0 if self.attributes is None else self.attributes.voided.get(id, 0)
 
-    def revoke(self, ids: Iterable[int]) -> tuple[int, int]:
+    def revoke(self, ids: Iterable[int], by: str = "") -> tuple[int, int]:
         """Remove messages that wait, and mark those checked out; return how many of each.
 
         A message stays if it is only there for the end of its task.
         """
         removed = marked = 0
         for id in ids:
-            if id not in self.checked_out and self.ending_of(id):
+            ending = self.ending_of(id)
+            if ending >= REMOVED or (ending and id not in self.checked_out):
                 continue
             if id in self.checked_out:
                 self.made_attributes().revoked[id] = None
                 marked += 1
-            elif self.withdraw(id) is not None:
+            elif (gone := self.withdraw(id)) is not None:
                 removed += 1
+                if gone.parked is None:
+                    self._note_removed(id, Ending.WITHDRAWN, by)
         return removed, marked
 
     def take_in(self, transfer: Transfer) -> None:
@@ -487,6 +602,8 @@ class Queue(WaitingMessages):
         id, priority, count = transfer.id, transfer.priority, transfer.count
         if transfer.reason is not Reason.MOVED:
             self.park(id, priority, count, transfer.reason)
+            if transfer.reason in ENDINGS:
+                self._note_removed(id, ENDINGS[transfer.reason])
         elif transfer.parked is not None:
             self.park(id, priority, count, transfer.parked)
         elif transfer.due_ms is not None and transfer.due_ms > self.context.now_ms:
@@ -572,6 +689,7 @@ class Queue(WaitingMessages):
             context=self.context,
             transfers=self.transfers,
             due_queues=self.due_queues,
+            ends=self.ends,
             retired=True,
             ends_tasks=self.ends_tasks,
         )
@@ -678,7 +796,7 @@ class Queue(WaitingMessages):
         for id in sorted(holder.held):
             del self.checked_out[id]
             packed = holder.held[id]
-            if holder.id == WORKER_ID:
+            if holder.id == WORKER_ID and self.ending_of(id) < REMOVED:
                 self._lose(id, packed)
                 continue
             # What this very entry delivered has not reached the session: somebody else has to end
@@ -697,7 +815,7 @@ class Queue(WaitingMessages):
         attributes.revoked.pop(id, None)
         if attributes.voided.get(id) != _UNDELIVERABLE:
             attributes.voided[id] = _LOST
-        self._make_ready(id, packed & PRIORITY_MASK, count_in(packed), None)
+        self._wait_again(id, packed & PRIORITY_MASK, count_in(packed), None)
 
     def former_consumers(self) -> list[Subscription]:
         """Return the holders of messages that are not subscribed (any more), by session and id."""
@@ -745,6 +863,8 @@ class Queue(WaitingMessages):
         if (attributes := self.attributes) is not None:
             assert all(id in self.checked_out for id in (*attributes.out, *attributes.revoked))
             assert all(id in self.checked_out or self.waits(id) for id in attributes.voided)
+            removed = {id for id, ending in attributes.voided.items() if ending >= REMOVED}
+            assert not removed or (self.unended is not None and removed <= self.unended.out.keys())
             assert self.settings.bytes_max is not None or not len(attributes.sizes)
 
 

@@ -29,6 +29,7 @@ from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.base import converted
 from broker.wire.commands import encode, index_of
+from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY
 
 
@@ -43,10 +44,18 @@ class QueueReconciler:
         """Create a queue at its place, before any message is routed to it."""
         shard, topology = self._places.decided(record), self._topology
         if shard is not None:
+            self._begin_ends(shard)
             settings, index = topology.governed(record).settings, topology.policies_index
             shard.submit(
                 converted(c.QueueCreate, record, queue=record.id, settings=settings, topology=index)
             )
+
+    def _begin_ends(self, shard: Shard | MemoryShard) -> None:
+        """Let a shard with queues give all tasks an end, as soon as all nodes can."""
+        if shard.number == MEMORY_SHARD or shard.machine[QueueMachine].ends_all:
+            return
+        if self._cluster.uses(Feature.ALL_ENDS):
+            shard.submit(c.EndsBegin())
 
     def gone(self, queue: int, number: int) -> None:
         """Drop a queue of this shard, because the topology does not have it any more."""
@@ -74,6 +83,8 @@ class QueueReconciler:
         copy.
         """
         queues, newest = shard.machine[QueueMachine], self._cluster.shard_zero.applied
+        if next(queues.queues(), None) is not None:
+            self._begin_ends(shard)
         for queue in list(queues.queues()):
             record = self._topology.queue_by_id(queue)
             is_here = record is not None and self._places.decided(record) is shard

@@ -73,7 +73,7 @@ class QueueRoutes:
             case p.FindTasks():
                 return self._messages.find(caller, operation)
             case p.RevokeTasks():
-                return self._messages.revoke(caller, operation)
+                return self._messages.revoke(caller, operation, self._who(caller))
             case _:
                 return self._on_queue(caller, operation, fresh)
 
@@ -118,17 +118,24 @@ class QueueRoutes:
             raise plans.OperationRefused(Code.RESOURCE_LOCKED, text)
         match operation:
             case p.RemoveMessages() | p.WakeMessages() | p.MoveMessages():
-                return self._messages.select(caller, operation, record, place, fresh)
+                return self._messages.select(
+                    caller, operation, record, place, fresh, self._who(caller)
+                )
             case p.DeclareQueue():
                 question = plans.ask(place, wire.COUNT, wire.CountQuestion(record.id, name))
                 # The shard may not know the queue yet or any more, or may not know the question.
                 return plans.Attempt(question, partial(self._declare, caller, operation))
             case p.DeleteQueue():
-                drop = converted(c.QueueDrop, operation, caller, queue=record.id)
+                drop = converted(
+                    c.QueueDrop, operation, caller, queue=record.id, by=self._who(caller)
+                )
                 remove = converted(c.QueueRemove, operation, caller, queue=record.id)
                 return _delete(
                     plans.Send(place, encode(drop)), plans.Send(plans.TOPOLOGY, encode(remove)), seq
                 )
+            case p.PurgeQueue():
+                command = command_for(operation, caller, queue=record.id, by=self._who(caller))
+                return [plans.Send(place, encode(command))]
             case p.Consume(arguments=arguments) if arguments and not _OF_WORKERS.isdisjoint(
                 arguments
             ):
@@ -138,6 +145,14 @@ class QueueRoutes:
             case _:
                 command = command_for(operation, caller, queue=record.id)
                 return [plans.Send(place, encode(command))]
+
+    def _who(self, caller: plans.Caller) -> str:
+        """Return who removes messages, for the ends of their tasks: the user and the host."""
+        record = self._cluster.registry.get(caller.session)
+        if record is None:
+            return ""
+        said = (record.user, record.client.get("hostname", ""))
+        return "@".join(filter(None, said))[:NAME_MAX]
 
     def _logged(
         self, session: int, arguments: c.Arguments, queue: QueueRecord

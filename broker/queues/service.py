@@ -8,6 +8,7 @@ from typing import Any, get_args
 from broker import protocol as p
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
+from broker.queues.end_sorting import EndSorting
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.queues.places import Places
@@ -50,7 +51,7 @@ class QueueService(Service):
         fx.Retired,
         fx.TransferBegun,
     )
-    commands = (c.Enqueue, c.Settle, c.Transferred)
+    commands = (c.Enqueue, c.Settle, c.Transferred, c.EndsSort, c.EndsWake, c.EndsForget)
 
     def __init__(self, host: Host) -> None:
         self._cluster = cluster = host.cluster
@@ -65,6 +66,7 @@ class QueueService(Service):
         self._views, self.queues = QueueViews(cluster), QueueReconciler(cluster, places)
         self._transfers = TransferSender(cluster, routes, host.reads)
         self._memory_transfers = MemoryTransfers(cluster, routes)
+        self._sorting = EndSorting(cluster)
         self._rates = Rates(cluster.now_ms)
         self._know_ends = False  #: all nodes know `Outcome.BEGUN`
 
@@ -153,6 +155,7 @@ class QueueService(Service):
                 effect.ending,
                 self._know_ends and is_stored,
                 sent_ms,
+                effect.detail,
             ),
         )
 
@@ -182,15 +185,19 @@ class QueueService(Service):
                 counters.dropped += count
             elif command.outcome == c.Outcome.REQUEUE:
                 counters.requeued += count
-        else:
+        elif type(command) is c.Transferred:
             counters.parked += len(command.unroutable)
+        else:
+            self._sorting.applied(entry.shard)
 
     def lead(self, shard: Shard) -> None:
         shard.machine[QueueMachine].take_expired()  # other leaders have counted these
         self.queues.reconcile(shard)
         self._transfers.enter_service(shard)
+        self._sorting.lead(shard)
 
     def follow(self, number: int) -> None:
+        self._sorting.follow(number)
         shard = self._cluster.shards.get(number)
         if shard is not None:  # messages that expired here since the last tick
             self._counters.expired += shard.machine[QueueMachine].take_expired()
@@ -232,6 +239,7 @@ class QueueService(Service):
         self._rates.tick(self._cluster.now_ms)
         self._know_ends = not self._cluster.lacks(Feature.TASK_ENDS)
         self._transfers.tick()
+        self._sorting.tick()
 
     def holds(self, session: int) -> bool:
         """Return whether exclusive queues of the session have messages in this node's memory."""

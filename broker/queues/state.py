@@ -14,6 +14,7 @@ from broker.queues.consumers import (
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.task_keys import KeyLog, keylog_from
+from broker.queues.unended import ShardEnds, ends_from, ends_state
 from broker.shard.contract import Context, MachineState
 from broker.structures.due_times import DueQueues
 
@@ -49,8 +50,12 @@ class ShardQueues:
     transfers: PendingTransfers = field(default_factory=PendingTransfers)
     due_queues: DueQueues = field(default_factory=DueQueues)
     keys: KeyLog = field(default_factory=KeyLog)
+    ends: ShardEnds = field(init=False)
     queues: dict[int, Queue] = field(default_factory=dict)
     sessions: dict[int, SessionHolders] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.ends = ShardEnds(self.keys)
 
     def session(self, id: int) -> SessionHolders:
         """Return the holders of a session.
@@ -91,6 +96,7 @@ class ShardQueues:
             "transfers": list(self.transfers.by_number.values()),
             "next_transfer": self.transfers.next,
             "keys": self.keys.packed(),
+            "ends": ends_state(self.ends),
         }
 
     def save_session(self, session: int) -> dict[str, Any]:
@@ -106,11 +112,14 @@ class ShardQueues:
         self.transfers.load(saved.next_transfer, saved.transfers)
         self.due_queues.clear()
         self.keys = keylog_from(saved.keys) if saved.keys else KeyLog()
+        self.ends = ends_from(saved.ends, self.keys)
         self.queues.clear()
         self.sessions.clear()
         former_consumers: dict[tuple[int, int, int], Subscription] = {}
         for state in _decoder.decode(saved.queues):
-            queue, kept = queue_from(state, self.context, self.transfers, self.due_queues)
+            queue, kept = queue_from(
+                state, self.context, self.transfers, self.due_queues, self.ends
+            )
             self.queues[state.id] = queue
             former_consumers.update(
                 {
@@ -129,6 +138,8 @@ class ShardQueues:
     def check(self) -> None:
         """Assert the invariants that hold between two entries."""
         self.transfers.check()
+        for unended in self.ends.by_name.values():
+            unended.check()
         for queue in self.queues.values():
             queue.check()
             assert not any(map(queue.holds, self.transfers.ids(queue.id)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Collection
 
 from broker.structures.sorted_ids import numbers_from, packed_numbers
@@ -37,6 +38,15 @@ class KeyLog:
         """Add an id with its key. The id must be above all earlier ones."""
         self._ids.append(id)
         self._keys += key.to_bytes(8, "little")
+
+    def has_between(self, low: int, high: int) -> bool:
+        """Whether an id of [low, high] came with a key. Its message may be gone."""
+        ids = self._ids
+        for first, end in ((0, self._kept), (self._read, len(ids))):
+            at = bisect_left(ids, low, first, end)
+            if at < end and ids[at] <= high:
+                return True
+        return False
 
     def find(self, key: int) -> list[int]:
         """Return the ids that came with this key, ascending. Some of these messages may be gone."""

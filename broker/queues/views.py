@@ -81,13 +81,18 @@ class QueueViews:
             if following is None:
                 return page.view(None)
 
-    def find(self, view: View, question: wire.FindQuestion) -> list[tuple[int, int, int, str]]:
-        """(key, queue, message id, state) of each message with one of the keys."""
-        return [
-            (key, queue, id, state.value)
-            for key in question.keys
-            for queue, id, state in view.machine[QueueMachine].find(key)
-        ]
+    def find(self, view: View, question: wire.FindQuestion) -> list[tuple[int | str, ...]]:
+        """(key, queue, message id, state) of each message with one of the keys.
+
+        A removed message has no queue. The name of its queue, its `Ending` and its detail follow.
+        """
+        queues, vhost = view.machine[QueueMachine], question.removed_in
+        found: list[tuple[int | str, ...]] = []
+        for key in question.keys:
+            found += [(key, queue, id, state.value) for queue, id, state in queues.find(key)]
+            removed = () if vhost is None else queues.find_removed(key, vhost)
+            found += [(key, 0, id, wire.ENDING, name, how, why) for name, id, how, why in removed]
+        return found
 
     def count(self, view: View, question: wire.CountQuestion) -> tuple[str, int, int] | Refusal:
         """Return (name, ready, consumers), or a refusal if only a command can tell."""

@@ -120,6 +120,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     access: msgspec.Raw = _NOTHING
     tasks: msgspec.Raw = _NOTHING
     features: int = 0
+    ends: msgspec.Raw = _NOTHING
 
 
 class Machine(Protocol):

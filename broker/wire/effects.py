@@ -28,6 +28,7 @@ class Deliver(NamedTuple):
     #: refuses a consumer whose message has been delivered to another one since
     token: int = 0
     ending: int = 0  #: nobody is to work on the message: an `Ending`
+    detail: str = ""  #: of the ending, see `why_ended`
 
 
 class MessageFetched(NamedTuple):

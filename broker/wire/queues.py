@@ -116,6 +116,7 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     ending: int = 0  #: an `Ending`, for which `revoked` is set too; 0: work on it
     may_begin: bool = False  #: all nodes know `Outcome.BEGUN`
     sent_ms: int = 0  #: Unix time of a task's publish; 0: it is no task, or the node is too old
+    detail: str = ""  #: of the ending, see `why_ended`
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):
@@ -172,6 +173,7 @@ class Fetched(Answer, frozen=True, tag=7):
     ending: ClassVar[int] = 0
     may_begin: ClassVar[bool] = False
     sent_ms: ClassVar[int] = 0
+    detail: ClassVar[str] = ""
     seq: int
     shard: int
     queue: int
@@ -205,6 +207,43 @@ class Ending(IntEnum):
     REVOKED = 1  #: it was revoked, and others wait for the end of its group
     LOST = 2  #: its worker went away after the work had begun
     UNDELIVERABLE = 3  #: it came back too often; afterwards it is a dead letter
+    # The message of these has been removed from its queue, and the broker has made their record.
+    EXPIRED = 4
+    DROPPED = 5  #: by a full queue
+    PURGED = 6
+    DELETED = 7
+    WITHDRAWN = 8  #: it was revoked
+    QUEUE_DELETED = 9
+    MERGED = 10  #: deduplication has merged it into another call
+
+
+REMOVED: Final = int(Ending.EXPIRED)
+"""The lowest `Ending` of a removed message."""
+
+DEAD_LETTER: Final = "dead letter"
+"""The detail of an `Ending` whose message is in other queues now."""
+
+_WHY: Final[Mapping[int, str]] = {
+    Ending.EXPIRED: "expired",
+    Ending.DROPPED: "dropped by a full queue",
+    Ending.PURGED: "purged",
+    Ending.DELETED: "deleted",
+    Ending.WITHDRAWN: "revoked",
+    Ending.QUEUE_DELETED: "deleted with its queue",
+}
+
+
+def why_ended(ending: int, detail: str) -> str:
+    """Return why a message was removed, for people.
+
+    detail: who did it, if anybody; for a merged call, the id of the task that does its work.
+    """
+    if ending == Ending.MERGED:
+        return f"merged into {detail}"
+    why = _WHY.get(ending, "removed")
+    if detail == DEAD_LETTER:
+        return f"{why}, and kept as a dead letter"
+    return f"{why} by {detail}" if detail else why
 
 
 ENDS_TASKS: Final = "x-ends-tasks"
@@ -216,6 +255,15 @@ ENDS_TASKS_LOGGED: Final = "ends-tasks"
 Nodes of earlier releases write `ENDS_TASKS` into the log as it came. It means nothing there,
 because their replicas would not follow it.
 """
+
+ENDS_REMOVED: Final = "x-ends-removed-tasks"
+"""An argument of a worker's consumer: it can also end tasks whose messages were removed.
+
+It means nothing before `EndsBegin`. So nodes of all releases write it into the log as it came.
+"""
+
+BEAT_DUE: Final = "beat_due"
+"""The header with the due time of a periodic task, in ISO 8601: `self.request.beat_due`."""
 
 WORKER: Final = "x-worker"
 """An argument of a consumer: the name of its worker, such as w1@web1."""
@@ -281,6 +329,7 @@ class Purge(ClientCommand, frozen=True, tag=17):
     many."""
 
     queue: int
+    by: str = ""  #: who asks for it, for the ends of tasks
 
 
 class RemoveMessages(ClientOperation, frozen=True, tag=20):
@@ -295,6 +344,7 @@ class Remove(ClientCommand, frozen=True, tag=20):
 
     queue: int
     ids: tuple[int, ...]
+    by: str = ""  #: as in `Purge`
 
 
 class WakeMessages(ClientOperation, frozen=True, tag=21):
@@ -349,6 +399,7 @@ class Revoke(ClientCommand, frozen=True, tag=23):
 
     keys: tuple[int, ...]  #: see `protocol.task_key`
     vhost: str | None = None  #: only in its queues; None: in all
+    by: str = ""  #: as in `Purge`
 
 
 class Browse(ClientOperation, frozen=True, tag=26):
@@ -370,9 +421,16 @@ class FindTasks(ClientOperation, frozen=True, tag=27):
 
     Reply: a list of (task id, queue, message id, state). Only messages published with
     `options["key"]` are found.
+
+    removed: also find removed messages whose tasks have no end yet. Their state is `ENDING`, and
+    their `Ending` and its detail follow.
     """
 
     task_ids: tuple[str, ...]
+    removed: bool = False
+
+
+ENDING: Final = "ending"
 
 
 # --- a queue at its shard -----------------------------------------------------------------
@@ -420,6 +478,7 @@ class QueueDrop(ClientCommand, frozen=True, tag=18):
     queue: int
     if_unused: bool = False
     if_empty: bool = False
+    by: str = ""  #: as in `Purge`
 
 
 class Transferred(Command, frozen=True, tag=35):
@@ -428,6 +487,40 @@ class Transferred(Command, frozen=True, tag=35):
 
     done: tuple[int, ...]  #: numbers of transfers
     unroutable: tuple[int, ...] = ()
+
+
+# --- tasks that need an end: see queues/unended.py ------------------------------------------
+
+
+class EndsBegin(Command, frozen=True, tag=38):
+    """From now on, tasks of the shard whose messages are removed get an end."""
+
+
+class EndsSort(Command, frozen=True, tag=39):
+    """Count removed messages of the queue with this name, and keep some of them for a worker."""
+
+    vhost: str
+    name: str
+    ids: tuple[int, ...]
+    ends: tuple[bytes, ...]  #: for each id an encoded `TaskEnd`, or b""
+    awaited: tuple[int, ...]  #: the ids of the tasks for which somebody may wait
+
+
+class EndsWake(Command, frozen=True, tag=28):
+    """Let workers look for the results of merged calls."""
+
+    vhost: str
+    name: str
+    ids: tuple[int, ...]
+
+
+class EndsForget(Command, frozen=True, tag=29):
+    """Give up the removed tasks that have waited for a worker since before this time."""
+
+    vhost: str
+    name: str
+    before_ms: int
+    has_queue: bool = True  #: otherwise the marked messages go too
 
 
 # --- messages that go to another queue ------------------------------------------------------
@@ -505,6 +598,7 @@ class QueueTally(msgspec.Struct, frozen=True, array_like=True):
     consumers: int = 0
     oldest_id: int = 0  #: of the messages that are ready; 0: none is
     ready_bytes: int | None = None  #: None: not counted, as the queue has no limit in bytes
+    unended: int = 0  #: tasks that only need an end; they are in none of the states
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True):
@@ -659,6 +753,7 @@ class FindQuestion(msgspec.Struct, frozen=True, array_like=True):
     """Ask which messages of the shard have one of these keys."""
 
     keys: tuple[int, ...]
+    removed_in: str | None = None  #: a virtual host: see `FindTasks.removed`
 
 
 _ConsumerOperation: TypeAlias = Consume | CreditConsumer | Cancel | SettleMessages | AttachSession
@@ -669,7 +764,10 @@ QueueOperation: TypeAlias = _ConsumerOperation | _MessageOperation
 _ConsumerCommand: TypeAlias = Subscribe | Credit | Unsubscribe | Fetch | Settle | Attach
 _SelectionCommand: TypeAlias = Purge | Remove | Wake | Move | Revoke
 _QueueCommand: TypeAlias = QueueCreate | Configure | Count | Retire | QueueDrop | Transferred
-MessageCommand: TypeAlias = Enqueue | _ConsumerCommand | _SelectionCommand | _QueueCommand
+_EndsCommand: TypeAlias = EndsBegin | EndsSort | EndsWake | EndsForget
+MessageCommand: TypeAlias = (
+    Enqueue | _ConsumerCommand | _SelectionCommand | _QueueCommand | _EndsCommand
+)
 
 QUEUE_CHANGES: Final[Mapping[type[ClientOperation], type[MessageCommand]]] = {
     Consume: Subscribe,

@@ -90,7 +90,7 @@ def undeliverable_task_runs_again(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def undeliverable_task_is_no_dead_letter(patch: pytest.MonkeyPatch) -> None:
     """A worker has ended a task that came back too often, and nobody can look at the message."""
-    is_dead = "attributes.voided.get(id) == _UNDELIVERABLE"
+    is_dead = "ending == _UNDELIVERABLE"
     edit(patch, Queue, "settle", is_dead, "False")
 
 

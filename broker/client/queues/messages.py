@@ -38,6 +38,16 @@ class Found(NamedTuple):
     state: str
 
 
+class Removed(NamedTuple):
+    """A message that has left its queue, and whose task has no end yet."""
+
+    queue: str
+    id: int
+    state: str  #: always `ENDING`
+    ending: int  #: an `Ending`
+    detail: str  #: see `why_ended`
+
+
 class Revoked(NamedTuple):
     """How many messages of revoked tasks were removed or marked."""
 
@@ -119,6 +129,12 @@ class Messages(Session):
             for task, *where in self.call(lambda seq, ids=part: p.FindTasks(seq, ids), timeout):  # type: ignore[misc]
                 found[task].append(Found(*where))
         return found
+
+    def trace_task(self, task_id: str, *, timeout: float | None = None) -> list[Found | Removed]:
+        """What `find_tasks` finds of a task, and its removed messages that still need an end."""
+        ids = tuple(_checked_ids([task_id]))
+        rows = self.call(lambda seq: p.FindTasks(seq, ids, removed=True), timeout)
+        return [Removed(*row) if row[2] == p.ENDING else Found(*row) for _, *row in rows]
 
     def remove_messages(
         self, queue: str, ids: Iterable[int], *, timeout: float | None = None

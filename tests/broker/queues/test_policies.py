@@ -399,6 +399,7 @@ def test_pauses_end_with_their_queue_and_survive_a_checkpoint(asked: Asked) -> N
 def test_a_queue_is_paused_only_when_all_nodes_know_pauses(asked: Asked) -> None:
     asked.ask(p.DeclareQueue, "q")
     for engine in asked.three_nodes.engines.values():
+        engine.shards[0].machine.features = 0
         for peer in engine._cluster.peers.values():
             peer.features = 2
     assert "upgrade it first" in asked.ask(p.PauseQueue, "q")[1]

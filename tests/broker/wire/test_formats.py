@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["7c96fa6d8fc7f443cb2a5e7d95116ad6", "2449c2c432301a86584142a50e1fd807"]
+HASHES = ["94a61479461dc9c70617b57fbb8915c6", "55812a730535dfa594e7ed2b47b91b1c"]
 
 
 class AnotherGroup(MemoryGroup):

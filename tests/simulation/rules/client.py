@@ -88,12 +88,20 @@ class RulesClient(SimClient):
         # The priority of a consumer is nothing but another order.
         priority = self._chance.choice([0, 0, 0, 5])
         number = len(self._consumers) + 1
-        ends = {ENDS_TASKS: True} if self._can_end.random() < 0.3 else None
+        ends = {ENDS_TASKS: True} if self.peace or self._can_end.random() < 0.3 else None
         consumer = Consumer(
             number, queue, None, str(number), window, priority=priority, arguments=ends
         )
         self._consumers.append(consumer)
         self.core.consuming.consume(Call(), consumer)
+
+    def make_peace(self) -> None:
+        """From now on each of its consumers is a worker that ends tasks."""
+        self.peace = True
+        for consumer in list(self._consumers):
+            if not consumer.arguments and consumer.id in self.core.consuming.consumers:
+                self.core.consuming.cancel(Call(), consumer)
+                self._consume(consumer.queue, consumer.window)
 
     def _vary(self) -> None:
         """Another way of getting at messages: one alone, or a consumer that goes and one that

@@ -310,7 +310,8 @@ class _Step:
             raise Violation("nothing after its settlement", text)
         token = life.token if life is not None else 0
         for effect in handed:
-            self._active(effect)
+            if not getattr(effect, "ending", 0):
+                self._active(effect)
             if effect.session in self.ledger.ended:
                 text = f"message {place} goes to {effect.session}, which is over"
                 raise Violation("one session per checkout", text)
@@ -348,14 +349,19 @@ class _Step:
             waited = (
                 life is not None and life.now.state is State.READY and place[1] not in self.fresh
             )
-            if waited and now.state is State.READY and place not in self.handed:
+            if (
+                waited
+                and now.state is State.READY
+                and not now.is_apart
+                and place not in self.handed
+            ):
                 order = (-now.priority, place[1])
                 first[place[0]] = min(first.get(place[0], order), order)
         for (queue, id), handed in self.handed.items():
             served = self.after.get((queue, id))
             if served is None or served.state is not State.OUT or handed[-1].token != self.index:
                 continue
-            if queue in first and first[queue] < (-served.priority, id):
+            if not served.ending and queue in first and first[queue] < (-served.priority, id):
                 text = f"{id} of queue {queue}, priority {served.priority}, before {first[queue]}"
                 raise Violation("first come, first served", text)
 
@@ -517,7 +523,7 @@ class _Step:
             return self._end(life, "removed")
         if life.key in self.causes.revoked:
             return self._end(life, "revoked")
-        if queue in causes.purged and before.state is not State.PARKED:
+        if queue in causes.purged and before.state is not State.PARKED and not before.is_apart:
             return self._end(life, "purged")
         settings = self.ledger.settings(queue)
         for each in (settings, self.ledger.former.get(queue, settings)):
@@ -579,7 +585,7 @@ class _Step:
     def _limits(self) -> None:
         ready: dict[int, int] = {}
         for (queue, _), now in self.after.items():
-            if now.state is State.READY:
+            if now.state is State.READY and not now.is_apart:
                 ready[queue] = ready.get(queue, 0) + 1
         for queue, count in ready.items():
             settings = self.ledger.settings(queue)

@@ -7,6 +7,7 @@ from typing import NamedTuple, TypeAlias
 
 from broker.queues.consumers import count_in
 from broker.queues.machine import QueueMachine
+from broker.queues.unended import Unended
 from broker.queues.waiting import SINCE_SHIFT
 from broker.shard.machine import ShardMachine
 from broker.wire.queues import Transfer
@@ -35,6 +36,7 @@ class Now(NamedTuple):
     token: int = 0
     transfer: Transfer | None = None
     ending: int = 0  #: why its task only needs an end
+    is_apart: bool = False  #: it is ready only for a worker that ends it
 
 
 def look(machine: ShardMachine) -> dict[Place, Now]:
@@ -46,7 +48,14 @@ def look(machine: ShardMachine) -> dict[Place, Now]:
             for id in ready_ids or ():
                 count, ending = queue.counts.get(id, 0), queue.ending_of(id)
                 found[uid, id] = Now(State.READY, priority, count, ending=ending)
+        unended = queue.unended or Unended()
+        for id, (ending, priority, count, _) in unended.marked.items():
+            found[uid, id] = Now(State.READY, priority, count, ending=ending, is_apart=True)
         for id, holder in queue.checked_out.items():
+            if id in unended.out:  # it has left the queue: see ends.py
+                if (parked := unended.out[id].parked) is not None:
+                    found[uid, id] = Now(State.PARKED, parked.priority, parked.deliveries)
+                continue
             packed = holder.held[id]
             found[uid, id] = Now(
                 State.OUT,

@@ -183,7 +183,7 @@ class RulesScenario(Scenario):
         self.agree_on_time()
         for client in self.clients.values():
             assert isinstance(client, RulesClient)
-            client.peace = True
+            client.make_peace()
 
     def until(self, time_ms: float) -> None:
         super().until(time_ms)

@@ -1,0 +1,97 @@
+"""Hands the tasks that only need an end to workers, and takes them back: see `unended.py`.
+
+Only a consumer that has said that it can end such a task gets one. It needs room in its window, but
+no turn in the rotation: a pause or a single active consumer holds up no end.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from broker.queues.consumers import COUNT_MAX, COUNT_SHIFT, Subscription
+from broker.queues.unended import OUT_MAX, Out, Unended
+from broker.queues.waiting import SINCE_SHIFT
+from broker.wire.effects import Deliver
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome
+
+if TYPE_CHECKING:
+    from broker.queues.queue import Queue
+
+
+def deliver_marked(queue: Queue, unended: Unended) -> None:
+    """Deliver the marked messages, as long as a worker has room."""
+    workers = _with_room(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
+    room = sum(worker.window - len(worker.held) for worker in workers)
+    for id in list(islice(unended.marked, room)):
+        ending, priority, deliveries, _ = unended.marked.pop(id)
+        _check_out(queue, workers, id, priority, deliveries + 1, (ending, ""))
+
+
+def deliver_removed(queue: Queue, unended: Unended, most: int) -> int:
+    """Deliver at most so many removed messages, as long as a worker has room; return how many."""
+    most = min(most, OUT_MAX - len(unended.out))
+    workers = _with_room(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
+    done = 0
+    while workers and unended.waiting and done < most:
+        cause, ids = unended.waiting.smallest()
+        id = ids.first
+        unended.waiting.remove(id)
+        unended.out[id] = Out(cause, queue.made_attributes().parked.pop(id, None))
+        ending = unended.ending_of(id)
+        assert ending is not None
+        _check_out(queue, workers, id, 0, unended.counts.get(id, 0) + 1, ending)
+        done += 1
+    return done
+
+
+def settle_removed(queue: Queue, id: int, count: int, outcome: int) -> None:
+    """Process a removed message that a worker no longer holds. count: its deliveries."""
+    unended = queue.unended
+    assert unended is not None
+    cause, parked = unended.out.pop(id)
+    queue.made_attributes().forget(id)
+    if parked is not None:
+        queue.park(id, *parked)
+    if outcome == Outcome.RELEASE:
+        unended.waiting.add(id, cause)
+    elif outcome == Outcome.REQUEUE:
+        unended.counts[id] = min(count, COUNT_MAX - 1)
+        if id in unended.merged:
+            unended.put_off(id, queue.context.now_ms)
+        else:
+            unended.waiting.add(id, cause)
+    else:
+        unended.forget(id)
+
+
+def _with_room(queue: Queue, *abilities: str) -> list[Subscription]:
+    return [
+        consumer
+        for consumer in queue.consumers.values()
+        if len(consumer.held) < consumer.window
+        and any(map((consumer.arguments or {}).get, abilities))
+    ]
+
+
+def _check_out(
+    queue: Queue,
+    workers: list[Subscription],
+    id: int,
+    priority: int,
+    count: int,
+    ending: tuple[int, str],
+) -> None:
+    """Deliver a message to the worker with the most room. A full one leaves the list."""
+    worker = max(workers, key=lambda each: each.window - len(each.held))
+    index, count = queue.context.index, min(count, COUNT_MAX)
+    worker.held[id] = index << SINCE_SHIFT | count << COUNT_SHIFT | priority
+    queue.checked_out[id] = worker
+    queue.made_attributes().voided[id] = ending[0]
+    queue.context.effects.append(
+        Deliver(worker.session, worker.id, queue.id, id, count, index, *ending)
+    )
+    if len(worker.held) >= worker.window:
+        workers.remove(worker)
+        if worker.waiting:
+            queue.rotation.leave(worker)

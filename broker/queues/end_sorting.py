@@ -1,0 +1,212 @@
+"""What a shard's leader does for tasks that need an end: see `unended.py`.
+
+    unsorted messages                             EndsSort: their records, and who may be awaited
+    merged calls whose first call has left        EndsWake
+    no worker came for a day, or the disk is full EndsForget
+
+A shard has one of these commands under way, and a node proposes one in a tick. So a purge of a
+million tasks costs the node a small part of its time, for some minutes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from broker.cluster.cluster import Cluster
+from broker.metadata.records import QueueRecord
+from broker.protocol import Content, ProtocolError, decode_content, headers_of
+from broker.queues.machine import QueueMachine
+from broker.queues.unended import HOUR_MS, Cause, Unended
+from broker.shard.shard import Shard
+from broker.wire import commands as c
+from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, why_ended
+from broker.wire.task_ends import MESSAGE_MAX, EndState, cut, encode_end, end_of
+
+SORTED_MAX: Final = 250
+"""Most messages in one `EndsSort` or `EndsWake`."""
+READ_MAX: Final = 4 << 20
+"""Bytes that are read for one `EndsSort`, about."""
+LOOKED_MAX: Final = 1000
+"""Most merged calls of a shard that one tick looks at."""
+KEPT_MS: Final = 24 * HOUR_MS
+"""How long a removed task waits for a worker: as long as Celery keeps a result by default."""
+_NO_CALLBACKS: Final = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
+"""The end of a task's body in JSON, if nothing follows the task."""
+
+
+@dataclass(slots=True)
+class _Led:
+    """What this node keeps for a shard while it leads it."""
+
+    shard: Shard
+    is_busy: bool = False  #: a command is under way
+    names: list[tuple[str, str]] = field(default_factory=list)  #: queues left in this round
+    following: dict[tuple[str, str], list[int]] = field(default_factory=dict)
+    """The merged calls that are left in this round, for each queue."""
+
+
+class EndSorting:
+    """Proposes the commands for the shards that this node leads."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._led: dict[int, _Led] = {}
+
+    def lead(self, shard: Shard) -> None:
+        self._led[shard.number] = _Led(shard)
+
+    def follow(self, number: int) -> None:
+        self._led.pop(number, None)
+
+    def applied(self, number: int) -> None:
+        """Note that a shard has applied one of these commands."""
+        if (led := self._led.get(number)) is not None:
+            led.is_busy = False
+
+    def tick(self) -> None:
+        """Propose one command. The shards take turns, and so do their queues."""
+        for number, led in self._led.items():
+            if led.is_busy or not led.shard.in_service:
+                continue
+            if (command := self._next(led)) is not None:
+                led.is_busy = True
+                led.shard.submit(command)
+                self._led[number] = self._led.pop(number)
+                return
+
+    def _next(self, led: _Led) -> c.AnyCommand | None:
+        by_name = led.shard.machine[QueueMachine].unended
+        if not led.names:
+            led.names = list(by_name)
+            led.following = {name: ids for name, ids in led.following.items() if name in by_name}
+        looked = 0
+        while led.names and looked < LOOKED_MAX:
+            name = led.names.pop()
+            if (unended := by_name.get(name)) is None:
+                continue
+            looked += 1 + len(unended.following)
+            command = self._wake(led, name, unended) or self._forget(led.shard, name, unended)
+            if command is not None or unended.unsorted:
+                return command or self._sort(led.shard, name, unended)
+        return None
+
+    def _wake(self, led: _Led, name: tuple[str, str], unended: Unended) -> c.EndsWake | None:
+        if not unended.following:
+            return None
+        left = led.following[name] = led.following.get(name) or list(reversed(unended.following))
+        queues, record = led.shard.machine[QueueMachine], self._cluster.topology.queue_named(*name)
+        due: list[int] = []
+        for _ in range(min(len(left), LOOKED_MAX)):
+            id = left.pop()
+            again_ms = unended.following.get(id)
+            if again_ms is None or again_ms > self._cluster.unix_ms:
+                continue
+            if record is None or not queues.holds(record.id, unended.merged[id].message):
+                due.append(id)
+                if len(due) == SORTED_MAX:
+                    break
+        return c.EndsWake(*name, tuple(due)) if due else None
+
+    def _forget(self, shard: Shard, name: tuple[str, str], unended: Unended) -> c.EndsForget | None:
+        now_ms = self._cluster.unix_ms
+        if self._cluster.no_room and unended.waiting:
+            return c.EndsForget(*name, max(each.until_ms for each, _ in unended.waiting.groups))
+        has_queue = self._cluster.topology.queue_named(*name) is not None
+        oldest_ms = unended.oldest_ms(has_queue=has_queue)
+        if oldest_ms is None or oldest_ms > now_ms - KEPT_MS:
+            return None
+        return c.EndsForget(*name, now_ms - KEPT_MS, has_queue)
+
+    def _sort(self, shard: Shard, name: tuple[str, str], unended: Unended) -> c.EndsSort:
+        cause, group = unended.unsorted.smallest()
+        record = self._cluster.topology.queue_named(*name)
+        ids: list[int] = []
+        ends: list[bytes] = []
+        awaited: list[int] = []
+        read_max, size = shard.bytes_read + READ_MAX, 0
+        for id in group.after(-1, SORTED_MAX):
+            message = shard.message(id)
+            task = _task_in(message.payload)
+            ids.append(id)
+            if task is None or not self._needs_end(shard, record, cause, message, task):
+                ends.append(b"")
+            else:
+                detail = unended.merged[id].task_id if id in unended.merged else cause.by
+                ends.append(_record(task, cause.ending, detail, shard.time_of(id)))
+                if _may_be_awaited(task):
+                    awaited.append(id)
+            size += len(message.payload)
+            if shard.bytes_read + size >= read_max:
+                break
+        return c.EndsSort(*name, tuple(ids), tuple(ends), tuple(awaited))
+
+    def _needs_end(
+        self,
+        shard: Shard,
+        record: QueueRecord | None,
+        cause: Cause,
+        message: c.Enqueue,
+        task: Content,
+    ) -> bool:
+        """Whether a removed task has had no end before, and will get none elsewhere."""
+        queues, headers = shard.machine[QueueMachine], task.headers
+        if cause.ending == Ending.MERGED:
+            return BEAT_DUE not in headers  # two schedulers have sent the same call
+        has_workers = record is not None and queues.has_workers(record.id)
+        if DEATHS in headers and not has_workers:
+            return False  # a dead letter, whose task ended when it died
+        if cause.by != DEAD_LETTER or record is None or not queues.knows(record.id):
+            return True
+        is_over = cause.ending == Ending.EXPIRED and headers.get("expires") is not None
+        if not is_over and not has_workers:
+            return False  # a queue that delays tasks
+        settings, _ = queues.settings(record.id)
+        if settings.dead_exchange is None:
+            return True
+        key = message.routing_key if settings.dead_key is None else settings.dead_key
+        targets = self._cluster.topology.route(
+            record.vhost, settings.dead_exchange, key, partial(headers_of, message.payload)
+        )
+        records = [self._cluster.topology.queue_by_id(queue) for _, queue in targets or ()]
+        return not any(self._goes_on(each, is_over=is_over) for each in records if each is not None)
+
+    def _goes_on(self, target: QueueRecord, *, is_over: bool) -> bool:
+        """Whether a dead letter in this queue may reach a worker by itself.
+
+        is_over: by its `expires` the task cannot run any more, so only a worker's end counts.
+        """
+        shard = self._cluster.shards.get(target.shard)
+        if shard is None:  # this node cannot know, and a task that runs must not be called revoked
+            return not is_over
+        queues = shard.machine[QueueMachine]
+        if queues.has_workers(target.id):
+            return True
+        settings = self._cluster.topology.governed(target).settings
+        passes_on = settings.dead_exchange is not None and settings.ttl_ms is not None
+        return not is_over and (passes_on or queues.counts(target.id)[2] > 0)
+
+
+def _task_in(payload: bytes) -> Content | None:
+    """Return the content of a message, if it is a task of Celery."""
+    try:
+        content = decode_content(payload)
+    except ProtocolError:
+        return None
+    is_task = isinstance(content.headers.get("task"), str) and "id" in content.headers
+    return content if is_task else None
+
+
+def _may_be_awaited(task: Content) -> bool:
+    """Whether a task may have a result, callbacks or a group. Only a worker reads other bodies."""
+    headers = task.headers
+    is_alone = headers.get("ignore_result") is True and headers.get("group") is None
+    return not (is_alone and task.body.endswith(_NO_CALLBACKS))
+
+
+def _record(task: Content, ending: int, detail: str, sent_ms: int) -> bytes:
+    state = EndState.MERGED if ending == Ending.MERGED else EndState.REVOKED
+    end = end_of(task.headers, state, sent_ms)
+    end.message = cut(why_ended(ending, detail), MESSAGE_MAX)
+    return encode_end(end)

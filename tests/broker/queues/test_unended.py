@@ -1,0 +1,348 @@
+"""Tasks that leave their queue without having run: who gets them to end them, and their records."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import pytest
+
+from broker import protocol as p
+from broker.queues import end_sorting, machine, queue
+from broker.queues.machine import QueueMachine
+from broker.queues.unended import HOUR_MS, OUT_MAX, OVERTAKING_MAX
+from broker.wire import commands as c
+from broker.wire.commands import Outcome
+from broker.wire.features import Feature
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, Ending, QueueTally
+from tests.broker.queues.test_machine import machine as new_machine
+from tests.broker.tasks.working import Worker, Working
+
+ALONE = b'[[], {}, {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
+NEW = {ENDS_TASKS: True, ENDS_REMOVED: True}
+DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+WHO = "guest@web1"
+
+
+class Shop:
+    """Three nodes with a queue "q", and a session that sends tasks and removes them."""
+
+    def __init__(self, arguments: dict[str, Any] | None = None) -> None:
+        self.cluster = Working()
+        self.ann = self.cluster.worker(queues=())
+        self.ask(p.DeclareQueue, "q", arguments=arguments)
+
+    def ask(self, kind: Any, *values: Any, **named: Any) -> Any:
+        return self.ann.call(lambda seq: kind(seq, *values, **named))
+
+    def send(self, *ids: str, body: bytes = ALONE, options: Any = (), **headers: Any) -> None:
+        def publish(id: str) -> p.Publish:
+            content = p.Content({}, {"task": "shop.pay", "id": id, **headers}, body)
+            said = {"key": p.task_key(id, awaited="group" in headers), **dict(options)}
+            return p.Publish(self.ann.next(), "", "q", False, 0, said, p.encode_content(content))
+
+        self.ann.say(*map(publish, ids))
+        self.cluster.settle()
+
+    def consumer(self, arguments: Any = NEW, window: int = 1000, name: str = "q") -> Worker:
+        party = self.cluster.worker("n2", queues=())
+        party.call(lambda seq: p.Consume(seq, 1, name, window, arguments=arguments))
+        return party
+
+    def leave(self, party: Worker) -> None:
+        party.say(p.Goodbye())
+        self.cluster.run(3)
+
+    def got(self, party: Worker, outcome: int | None = Outcome.ACK) -> list[tuple[str, int, str]]:
+        """(task, ending, detail) of what comes within a short time."""
+        self.cluster.run(6)
+        self.last = party.deliveries()
+        party.heard.clear()
+        if self.last and outcome is not None:
+            party.settle(self.last, outcome)
+        return [(p.headers_of(m.payload)["id"], m.ending, m.detail) for m in self.last]
+
+    def history(self) -> list[tuple[str, str, str]]:
+        self.cluster.run(6)
+        runs = self.ann.tasks.history(limit=1000, within=None).runs
+        return sorted((run.task_id, run.state, run.message) for run in runs)
+
+    @property
+    def queues(self) -> QueueMachine:
+        return self.cluster.led(1).machine[QueueMachine]
+
+    def tally(self) -> QueueTally:
+        record = self.cluster.engines["n1"]._cluster.topology.queue_named("/", "q")
+        return self.queues.tally(record.id)
+
+    def bodies(self) -> int:
+        """How many messages the log has to keep. All replicas and their checkpoints agree."""
+        self.cluster.run(6)
+        machines = [engine.shards[1].machine for engine in self.cluster.engines.values()]
+        (state,) = {each.snapshot() for each in machines}
+        for each in machines[:1]:
+            each.restore(state)
+            each.check()
+            assert each.snapshot() == state
+        return len(self.queues.ids_between(0, 1 << 62))
+
+
+def message_id(shop: Shop, task: str) -> int:
+    return shop.ask(p.FindTasks, (task,))[0][2]
+
+
+REMOVALS = {
+    "purge": (lambda s: s.ask(p.PurgeQueue, "q"), Ending.PURGED, f"purged by {WHO}"),
+    "delete": (
+        lambda s: s.ask(p.RemoveMessages, "q", (message_id(s, "a"),)),
+        Ending.DELETED,
+        f"deleted by {WHO}",
+    ),
+    "revoke": (
+        lambda s: s.ask(p.RevokeTasks, (p.task_key("a"),)),
+        Ending.WITHDRAWN,
+        f"revoked by {WHO}",
+    ),
+    "delete the queue": (
+        lambda s: (s.ask(p.DeleteQueue, "q"), s.ask(p.DeclareQueue, "q")),
+        Ending.QUEUE_DELETED,
+        f"deleted with its queue by {WHO}",
+    ),
+}
+
+
+@pytest.mark.parametrize("is_scheduled", [False, True])
+@pytest.mark.parametrize("how", REMOVALS)
+def test_a_removed_task_is_counted_and_waits_for_the_first_worker(how, is_scheduled) -> None:
+    remove, ending, why = REMOVALS[how]
+    shop = Shop()
+    shop.send("a", options={"not_before_ms": shop.cluster.unix_ms + HOUR_MS * is_scheduled})
+    remove(shop)
+    assert shop.history() == [("a", "revoked", why)]
+    assert shop.tally() == QueueTally(unended=1) and shop.bodies() == 1
+    assert shop.ask(p.FindTasks, ("a",)) == []
+    assert shop.ask(p.FindTasks, ("a",), True)[0][3:] == ["ending", ending, WHO]
+    worker = shop.consumer()
+    assert shop.got(worker, None) == [("a", ending, WHO)]
+    assert shop.tally() == QueueTally(consumers=1, unended=1) and shop.bodies() == 1
+    worker.settle(shop.last, ends=[b"\x93\xa1t\xa1a\x04"])
+    assert shop.bodies() == 0 and len(shop.history()) == 1
+
+
+def test_tasks_that_expire_or_are_dropped_take_no_place_in_the_queue() -> None:
+    shop = Shop({"x-max-length": 1})
+    shop.send("old", options={"ttl_ms": 0})
+    shop.send("first", "second")
+    assert shop.history() == [
+        ("first", "revoked", "dropped by a full queue"),
+        ("old", "revoked", "expired"),
+    ]
+    assert (shop.tally().ready, shop.tally().unended) == (1, 2)
+    assert sorted(shop.got(shop.consumer())) == [
+        ("first", Ending.DROPPED, ""),
+        ("old", Ending.EXPIRED, ""),
+        ("second", 0, ""),
+    ]
+
+
+def test_only_a_worker_that_can_end_a_task_gets_it() -> None:
+    shop = Shop()
+    first = shop.consumer()
+    shop.send("lost")
+    shop.got(first, Outcome.BEGUN)
+    shop.leave(first)
+    shop.send("purged")
+    shop.send("member", group="g")
+    shop.ask(p.RevokeTasks, (p.task_key("member"),))
+    assert shop.ask(p.PurgeQueue, "q") == 1
+    assert shop.got(shop.consumer(None)) == []
+    assert shop.ask(p.FetchMessage, "q") is None and shop.tally().ready == 0
+    assert shop.bodies() == 3
+    earlier = shop.consumer({ENDS_TASKS: True})
+    assert shop.got(earlier) == [("lost", Ending.LOST, ""), ("member", Ending.REVOKED, "")]
+    assert shop.got(shop.consumer()) == [("purged", Ending.PURGED, WHO)]
+
+
+def test_a_paused_queue_delivers_ends() -> None:
+    shop = Shop()
+    worker = shop.consumer()
+    shop.ask(p.PauseQueue, "q")
+    shop.send("a")
+    shop.ask(p.PurgeQueue, "q")
+    shop.send("b")
+    assert shop.got(worker) == [("a", Ending.PURGED, WHO)]
+
+
+def test_an_end_outlives_its_worker_and_the_leader() -> None:
+    shop = Shop()
+    shop.send("a")
+    shop.ask(p.PurgeQueue, "q")
+    shop.cluster.transfer(shop.cluster.followers()[0])
+    first = shop.consumer()
+    assert shop.got(first, None) == [("a", Ending.PURGED, WHO)]
+    first.call(lambda seq: p.AttachSession(seq, 1, ()))
+    assert shop.got(first, None) == [("a", Ending.PURGED, WHO)]
+    shop.leave(first)
+    assert shop.got(shop.consumer()) == [("a", Ending.PURGED, WHO)]
+    assert len(shop.history()) == 1 and shop.bodies() == 0
+
+
+def test_what_nobody_can_wait_for_is_only_counted() -> None:
+    shop = Shop()
+    shop.send("alone", ignore_result=True)
+    shop.send("linked", ignore_result=True, body=ALONE.replace(b'"chain": null', b'"chain": [1]'))
+    shop.send("member", ignore_result=True, group="g")
+    for options in (None, {"key": 1}):
+        shop.ask(p.Publish, "", "q", False, 0, options, b"no task")
+    assert shop.ask(p.PurgeQueue, "q") == 5
+    assert [id for id, *_ in shop.history()] == ["alone", "linked", "member"]
+    assert [id for id, *_ in shop.got(shop.consumer())] == ["linked", "member"]
+    assert shop.bodies() == 0
+
+
+def test_ends_and_ready_tasks_do_not_starve_each_other() -> None:
+    shop = Shop()
+    shop.send(*map(str, range(400)))
+    shop.ask(p.PurgeQueue, "q")
+    shop.send(*(f"new{n}" for n in range(500)))
+    shop.cluster.run(6)
+    worker = shop.consumer(window=200)
+    endings = [ending for _, ending, _ in shop.got(worker, None)]
+    assert endings == [Ending.PURGED] * OVERTAKING_MAX + [0] * (200 - OVERTAKING_MAX)
+    assert sum(bool(ending) for _, ending, _ in shop.got(shop.consumer())) == (
+        OUT_MAX - OVERTAKING_MAX
+    )
+
+
+def test_the_ends_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "WAITING_MAX", 2)
+    shop = Shop()
+    shop.send("a", "b", "c")
+    shop.ask(p.PurgeQueue, "q")
+    assert len(shop.history()) == 3 and shop.bodies() == 2
+    shop.cluster.later(end_sorting.KEPT_MS - HOUR_MS)
+    assert shop.bodies() == 2
+    shop.cluster.later(2 * HOUR_MS)
+    assert shop.bodies() == 0
+
+
+def test_a_purge_makes_room_on_a_full_disk() -> None:
+    shop = Shop()
+    shop.send("a")
+    shop.cluster.engines[shop.cluster.leader_of(1)].refuse_messages("the disk is full")
+    shop.ask(p.PurgeQueue, "q")
+    assert shop.bodies() == 0
+
+
+# --- dead letters -------------------------------------------------------------------------
+
+
+def with_dead_letters() -> Shop:
+    """A queue whose worker is away."""
+    shop = Shop(DEAD)
+    shop.leave(shop.consumer())
+    return shop
+
+
+def test_a_dead_letter_gets_one_end_and_stays() -> None:
+    shop = with_dead_letters()
+    shop.ask(p.DeclareQueue, "dead")
+    shop.send("a", options={"ttl_ms": 0})
+    assert shop.history() == [("a", "revoked", "expired, and kept as a dead letter")]
+    assert shop.got(shop.consumer()) == [("a", Ending.EXPIRED, "dead letter")]
+    assert shop.ask(p.PurgeQueue, "dead") == 1
+    assert len(shop.history()) == 1 and shop.bodies() == 0
+
+
+@pytest.mark.parametrize("arguments", [NEW, None])
+def test_a_dead_letter_that_somebody_will_run_gets_no_end(arguments) -> None:
+    shop = with_dead_letters()
+    shop.ask(p.DeclareQueue, "dead")
+    other = shop.consumer(arguments, name="dead")
+    shop.send("a", options={"ttl_ms": 0})
+    assert shop.got(other) == [("a", 0, "")]
+    assert shop.history() == [] and shop.bodies() == 0
+
+
+@pytest.mark.parametrize(("headers", "ends"), [({}, 0), ({"expires": "2020-01-01"}, 1)])
+def test_a_queue_without_workers_only_delays_its_tasks(headers, ends) -> None:
+    shop = Shop(DEAD)
+    shop.ask(p.DeclareQueue, "dead")
+    shop.send("a", options={"ttl_ms": 0}, **headers)
+    assert len(shop.history()) == ends
+
+
+def test_a_parked_task_gets_an_end_unless_it_is_woken_before() -> None:
+    shop = with_dead_letters()
+    shop.send("a", "b", options={"ttl_ms": 0})
+    assert len(shop.history()) == 2 == shop.tally().parked
+    shop.ask(p.WakeMessages, "q", (message_id(shop, "b"),))
+    worker = shop.consumer()
+    assert shop.got(worker, None) == [("a", Ending.EXPIRED, ""), ("b", 0, "")]
+    assert shop.bodies() == 2
+    worker.settle(shop.last)
+    assert shop.tally() == QueueTally(parked=1, consumers=1)
+
+
+# --- merged calls -------------------------------------------------------------------------
+
+SAME = {"dedup_id": "page-17"}
+
+
+@pytest.mark.parametrize("first", ["a", str(uuid.UUID(int=17 << 70 | 5))])
+def test_a_merged_call_waits_until_the_first_has_left(first: str) -> None:
+    shop = Shop()
+    shop.send(first, options=SAME)
+    assert shop.bodies() == 1
+    shop.send(first, "z", "z", options=SAME)
+    shop.send("beat", options=SAME, beat_due="2026-01-01")
+    assert shop.history() == [("z", "merged", f"merged into {first}")]
+    assert shop.tally().ready == 1 and shop.bodies() == 2
+    worker = shop.consumer()
+    assert shop.got(worker, Outcome.BEGUN) == [(first, 0, "")]
+    running = shop.last
+    assert shop.got(worker) == []
+    worker.settle(running, Outcome.ENDED)
+    assert shop.got(worker, Outcome.REQUEUE) == [("z", Ending.MERGED, first)]
+    assert worker.deliveries() == [] and shop.bodies() == 1
+    assert shop.got(worker) == [("z", Ending.MERGED, first)]
+    assert shop.last[0].count == 2 and shop.bodies() == 0
+
+
+def test_a_call_is_merged_into_the_first_of_its_own_window(monkeypatch) -> None:
+    monkeypatch.setattr(queue, "MERGED_MAX", 1)
+    shop = Shop({"x-deduplication-window": 1000})
+    shop.send("a", options=SAME)
+    shop.cluster.later(2000)
+    shop.send("b", "c", "beyond the limit", options=SAME)
+    assert shop.history() == [("c", "merged", "merged into b")]
+
+
+# --- the log ------------------------------------------------------------------------------
+
+
+def test_no_task_gets_an_end_while_a_node_lacks_the_feature(monkeypatch) -> None:
+    lacks = lambda self, feature: "too old" if feature >= Feature.ALL_ENDS else ""  # noqa: E731
+    with monkeypatch.context() as earlier:
+        earlier.setattr("broker.cluster.cluster.Cluster.lacks", lacks)
+        shop = Shop()
+        shop.send("a", "b", options=SAME)
+        shop.ask(p.PurgeQueue, "q")
+        shop.send("c")
+        assert shop.history() == [] and shop.bodies() == 1
+    shop.cluster.run_until(lambda: shop.queues.ends_all)
+    shop.ask(p.PurgeQueue, "q")
+    assert [id for id, *_ in shop.history()] == ["c"]
+
+
+def test_two_leaders_that_sort_the_same_task_count_it_once() -> None:
+    shard = new_machine()
+    counted: list[int] = []
+    shard._context.ledger = type("Ledger", (), {"ended": lambda *told: counted.append(told[3])})()
+    shard.apply(1, 1, [c.EndsBegin(), c.QueueCreate(1, 0, None, vhost="/", name="q")])
+    ids = (c.command_id(2, 0), c.command_id(2, 1))
+    sent = [c.Enqueue(7, n, 0, (1,), "", "", 0, {"key": n}, b"") for n in (1, 2)]
+    shard.apply(2, 2, [*sent, c.Purge(7, 3, 0, 1)])
+    sort = c.EndsSort("/", "q", ids, (b"1", b"2"), ids[:1])
+    shard.apply(3, 3, [sort, sort])
+    assert counted == list(ids)
