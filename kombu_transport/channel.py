@@ -30,6 +30,7 @@ from broker.client import Client, Consumer, Delivery, Outcome
 from broker.errors import Code, NoRoute, RaftMQError
 from broker.protocol import Content
 from broker.wire.queues import FAILED_TASKS, MessageState
+from broker.wire.tasks import TaskFilter
 from kombu_transport.batch import PublishBatch
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translated
 from kombu_transport.message import Message, encode_message, to_content
@@ -589,6 +590,24 @@ class Channel(StdChannel):
             and each.queue != FAILED_TASKS
             for each in found
         )
+
+    def is_back(self, delivery_tag: int, task_id: str) -> bool:
+        """Whether the queue of a removed message has a living message of its task."""
+        queue, _ = self.place_of(delivery_tag)
+        found = self._ask(self._broker.find_tasks, [task_id])[task_id]
+        return any(each.queue == queue and each.state != MessageState.PARKED for each in found)
+
+    def is_under_way(self, task_id: str) -> bool:
+        """Whether a task waits, runs, or is still to be ended."""
+        return self.is_reported(task_id) or any(
+            each.state != MessageState.PARKED and each.queue != FAILED_TASKS
+            for each in self._ask(self._broker.trace_task, task_id)
+        )
+
+    def last_state(self, task_id: str) -> str:
+        """Return how the last run of a task has ended; "" if the history does not say it soon."""
+        page = self._ask(self._broker.tasks.history, TaskFilter(task_id=task_id), limit=1)
+        return str(page.runs[0].state) if page.runs else ""
 
     def is_reported(self, task_id: str) -> bool:
         """Whether a worker that is connected reports that it runs this task."""

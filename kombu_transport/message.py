@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
+import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -21,6 +22,7 @@ from kombu.message import Message as KombuMessage
 
 from broker.client import Delivery
 from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
+from broker.wire.queues import REMOVED
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
 from kombu_transport.revocation import tell_worker
@@ -35,6 +37,9 @@ _AMQP = (
 FENCING_TOKEN = "fencing_token"
 OFTEN = 10
 """A worker warns of a task after each further group of this many deliveries."""
+AGAIN_S = 5.0
+"""Seconds until the next attempt to end a task: the result backend is down, or the task still runs
+in a worker that was cut off."""
 
 _TEXTS = frozenset({str})
 _TEXT = frozenset({"utf-8", "UTF-8", "utf8", "us-ascii", "ascii"})
@@ -74,10 +79,12 @@ class Message(KombuMessage):
             headers[FENCING_TOKEN] = delivery.message.token
             if delivery.message.revoked:
                 self.ending = delivery.message.ending
-                tell_worker(headers["id"])
+                if self.ending < REMOVED:  # a removed task may still come as a dead letter
+                    tell_worker(headers["id"])
             if delivery.message.early and channel.connection.is_worker:
                 headers["eta"] = None  # a worker would wait for it
-            if not delivery.message.count % OFTEN and channel.connection.is_worker:
+            is_often = not delivery.message.count % OFTEN and self.ending < REMOVED
+            if is_often and channel.connection.is_worker:
                 logger.warning(
                     "task %s[%s] was delivered %d times. It may crash its workers. A delivery "
                     "limit stops such tasks: raftmq policy set returns '' delivery-limit=20",
@@ -105,6 +112,11 @@ class Message(KombuMessage):
                 self.body = raw.decode(encoding)
             except UnicodeDecodeError:
                 pass  # the encoding is wrong, so the body stays bytes
+
+    @property
+    def is_task(self) -> bool:
+        """Whether its headers name a task of Celery."""
+        return all(isinstance(self.headers.get(name), str) for name in ("task", "id"))
 
     def begin(self) -> None:
         """Tell the broker that a worker runs the task, which is to run only once. Call `end` later.
@@ -156,6 +168,16 @@ class Message(KombuMessage):
     def has_successor(self) -> bool:
         """Whether the broker has another message of the same task that is not dead: a retry."""
         return bool(self.channel.has_successor(self.delivery_tag, self.headers["id"]))
+
+    def is_back_in_its_queue(self) -> bool:
+        """Whether somebody has sent the dead letter of this removed message back."""
+        return bool(self.channel.is_back(self.delivery_tag, self.headers["id"]))
+
+    def release_later(self) -> None:
+        """Return the message after a while. Its worker may get it then, or another one."""
+        timer = threading.Timer(AGAIN_S, self.release)
+        timer.daemon = True
+        timer.start()
 
     def release(self) -> None:
         """Return the message to its queue, as if it had not been delivered. Do nothing if the

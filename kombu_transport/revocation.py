@@ -5,8 +5,8 @@ removes the waiting messages of the task, so that no worker that starts later ru
 transport recognizes the control message when a program sends it. The message itself is sent as
 usual.
 
-The message of a task in a group is not removed. The broker marks it and delivers it at once. The
-worker then reports the task as revoked, so that, for example, a chord gets its result.
+A worker gets the message once more, with a mark, and reports the task as revoked. So `get()`
+returns and a chord gets its result, even if no worker has heard the control message.
 """
 
 from __future__ import annotations

@@ -15,24 +15,24 @@ from __future__ import annotations
 
 import functools
 import logging
-import threading
 from collections.abc import Callable
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
 from celery import signals, states
-from celery.backends.rpc import RPCBackend
 from celery.exceptions import TimeLimitExceeded
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
-from broker.wire.queues import DEATHS, ENDS_TASKS, WORKER, Ending
+from broker.wire.queues import DEATHS, Ending
 from broker.wire.task_ends import EndState
 from kombu_transport.failed_tasks import KeepsFailure, keep
 from kombu_transport.message import Message
+from kombu_transport.removed_tasks import stored_meta
 from kombu_transport.task_records import error_in, record_run, state_after
-from kombu_transport.task_requests import extend_requests
+from kombu_transport.task_requests import extend_requests, extended
+from kombu_transport.worker_consumer import WorkerConsumer
 
 logger = logging.getLogger(__name__)
 
@@ -41,18 +41,15 @@ _TEXTS = {
     Ending.UNDELIVERABLE: "The task came back more often than the queue's delivery limit allows.",
 }
 _UNTOLD = "Its worker went away before it could say more: see the result."
-AGAIN_S = 5.0
-"""Seconds until the next attempt to end a task: the result backend is down, or the task still runs
-in a worker that was cut off."""
 
 
 def follow_tasks(app: Any, worker: str = "") -> None:
     """Let the requests of all tasks of a worker's application tell the broker what they do, and its
     consumers that they can end tasks. worker: its name."""
     extend_requests(app, FollowedRequest)
-    said = {ENDS_TASKS: True, WORKER: worker} if worker else {ENDS_TASKS: True}
-    for queue in app.amqp.queues.consume_from.values():
-        queue.consumer_arguments = {**(queue.consumer_arguments or {}), **said}
+    kind = extended(app.amqp.Consumer, WorkerConsumer)
+    said = {"request_part": FollowedRequest, "worker_name": worker}
+    app.amqp.Consumer = type(kind.__name__, (kind,), said)
 
 
 def _then_end(on_success: Callable[..., None]) -> Callable[..., None]:
@@ -93,7 +90,7 @@ class FollowedRequest(Request):
             self.end_lost()
         except Exception:  # of any result backend; it would end the worker, and then the next
             logger.exception("Cannot end the lost task %s[%s] yet", self.name, self.id)
-            _return_later(self._message)
+            self._message.release_later()
         return True
 
     def end_lost(self) -> None:
@@ -106,7 +103,7 @@ class FollowedRequest(Request):
             record_run(self, state, error="" if state is EndState.SUCCESS else _UNTOLD)
         elif self._message.ending == Ending.LOST and self._message.channel.is_reported(self.id):
             logger.info("Task %s[%s] still runs in another worker", self.name, self.id)
-            _return_later(self._message)
+            self._message.release_later()
             return
         else:
             _fail(self)
@@ -170,13 +167,6 @@ class FollowedRequest(Request):
             self._message.end()
 
 
-def _return_later(message: Message) -> None:
-    """Return a message to its queue after a while. Its worker may get it then, or another one."""
-    timer = threading.Timer(AGAIN_S, message.release)
-    timer.daemon = True
-    timer.start()
-
-
 def _running_here(request: Any) -> Any:
     """Return the request with which this worker runs the same task since before it was cut off."""
     for other in tuple(worker_state.active_requests):
@@ -195,20 +185,16 @@ def _earlier_end(request: Any) -> EndState | None:
         if request._message.has_successor():
             return EndState.RETRY
         state = _stored_state(request)  # the retry may have ended meanwhile
-    if state == states.FAILURE and DEATHS in request._message.headers:
-        return None  # somebody has sent a failed task again: the failure is from before
+    if state in states.PROPAGATE_STATES and DEATHS in request._message.headers:
+        return None  # somebody has sent a dead letter back: that end is from before
     return EndState[state] if state in states.READY_STATES else None
 
 
 def _stored_state(request: Any) -> str:
     """Return the state in the result backend; PENDING if there is none, or no backend."""
-    # With `rpc://` only the caller can read a result.
-    if request.ignore_result or isinstance(request.task.backend, RPCBackend):
+    if request.ignore_result:
         return str(states.PENDING)
-    try:
-        return str(request.task.backend.get_task_meta(request.id)["status"])
-    except (NotImplementedError, AttributeError):
-        return str(states.PENDING)
+    return str(stored_meta(request, request.id)["status"])
 
 
 def _fail(request: Any) -> None:

@@ -12,10 +12,10 @@ def extend_requests(app: Any, part: type) -> None:
     """Give the requests of all tasks of a worker's application this part, a subclass of Celery's
     `Request`. Call it before the worker receives tasks."""
     for task in app.tasks.values():
-        task.Request = _extended(symbol_by_name(task.Request), part)
+        task.Request = extended(symbol_by_name(task.Request), part)
 
 
 @cache
-def _extended(kind: type, part: type) -> type:
-    """kind: Celery's class, or one of the application."""
+def extended(kind: type, part: type) -> type:
+    """Return a class with this part. kind: Celery's class, or one of the application."""
     return kind if issubclass(kind, part) else type(kind.__name__, (part, kind), {})

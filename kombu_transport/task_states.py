@@ -7,6 +7,9 @@ the task's message is in the broker
     checked out                        -> CHECKED_OUT  by `worker` since `since`; or STARTED
     its worker went away               -> LOST         until another worker has ended the task
     dead                               -> DEAD         because of `reason`
+its message was removed, and no worker has ended the task yet
+    expired, purged, revoked, ...      -> REVOKED      because of `reason`
+    by deduplication                   -> MERGED       `reason` names the call that does its work
 the result backend has another state   -> that state: STARTED, RETRY, ...
 neither knows the task                 -> UNKNOWN
 """
@@ -20,6 +23,8 @@ import msgspec
 from celery import states
 
 from broker.client import Client, MessageView
+from broker.client.queues.messages import Removed
+from broker.wire.queues import Ending, why_ended
 from kombu_transport.app_client import client_of
 
 QUEUED: Final = "QUEUED"
@@ -27,6 +32,7 @@ SCHEDULED: Final = "SCHEDULED"
 CHECKED_OUT: Final = "CHECKED_OUT"
 DEAD: Final = "DEAD"
 LOST: Final = "LOST"
+MERGED: Final = "MERGED"
 UNKNOWN: Final = "UNKNOWN"
 
 _STATES = {
@@ -55,7 +61,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     worker: str = ""  #: the worker that holds it, or host:pid if the worker does not report
     since: datetime | None = None  #: since when the worker holds it
     deliveries: int = 0  #: deliveries so far
-    reason: str = ""  #: why the message is dead
+    reason: str = ""  #: why the message is dead, or was removed
 
 
 def task_state(app: Any, task_id: str) -> TaskState:
@@ -67,7 +73,9 @@ def task_state(app: Any, task_id: str) -> TaskState:
     seen, worker, result_state = None, "", states.PENDING
     with client_of(app) as client:
         for _ in range(ATTEMPTS):
-            found = client.find_tasks([task_id])[task_id]
+            traced = client.trace_task(task_id)
+            removed = [one for one in traced if isinstance(one, Removed)]
+            found = [one for one in traced if not isinstance(one, Removed)]
             found.sort(key=lambda one: list(_STATES).index(one.state))
             seen = client.message(found[0].queue, found[0].id) if found else None
             worker = _worker_of(client, seen) if seen is not None else ""
@@ -75,6 +83,15 @@ def task_state(app: Any, task_id: str) -> TaskState:
             result_state = _result_state(app, task_id)
             if seen is not None or not found or result_state in states.READY_STATES:
                 break
+    is_idle = seen is None or seen.state == "parked" or bool(seen.deaths and not seen.holder)
+    if removed and is_idle and result_state not in states.READY_STATES:
+        return TaskState(
+            id=task_id,
+            state=MERGED if removed[0].ending == Ending.MERGED else states.REVOKED,
+            result_state=result_state,
+            queue=removed[0].queue,
+            reason=why_ended(removed[0].ending, removed[0].detail),
+        )
     if seen is None or result_state in states.READY_STATES:
         known = result_state != states.PENDING
         return TaskState(
@@ -83,6 +100,8 @@ def task_state(app: Any, task_id: str) -> TaskState:
     state = _STATES[seen.state]
     if seen.lost:
         state = LOST
+    elif seen.revoked:
+        state = states.REVOKED
     if state == CHECKED_OUT and (seen.running or result_state == states.STARTED):
         state = states.STARTED
     return TaskState(

@@ -21,7 +21,16 @@ from broker.shard.sessions import DoneAnswer as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
-from broker.wire.queues import AWAITED, DEAD_LETTER, REMOVED, Ending, MessageState, QueueTally, Seen, Transfer
+from broker.wire.queues import (
+    AWAITED,
+    DEAD_LETTER,
+    REMOVED,
+    Ending,
+    MessageState,
+    QueueTally,
+    Seen,
+    Transfer,
+)
 from broker.wire.settings import (
     KEY_MAX,
     NO_OPTIONS,

@@ -1,0 +1,218 @@
+"""Callers hear of tasks that never run: removed from their queue, merged, unknown or unreadable."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, chain, chord
+from celery.exceptions import ChordError, InvalidTaskError, NotRegistered, TaskRevokedError
+from kombu import Queue
+
+from broker.client import Client
+from broker.wire.tasks import TaskFilter
+from kombu_transport import task_state
+from tests import results_app as tasks
+from tests.celery_worker import Worker, lines_of
+from tests.cluster import Cluster, eventually
+from tests.entry_points import found_in_this_process
+from tests.kombu_transport.test_results import at, worker_of
+from tests.kombu_transport.test_results_kill import EARLY, POOLS, early
+from tests.kombu_transport.test_task_ends_here import begin_and_leave
+
+pytestmark = pytest.mark.slow
+
+END_S = 15.0
+QUEUE = "removed"
+
+
+@pytest.fixture(scope="module")
+def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
+    with found_in_this_process(tmp_path_factory.mktemp("installed")), at(single.url) as app:
+        yield app
+
+
+@pytest.fixture
+def client(single: Cluster) -> Iterator[Client]:
+    with Client(single.url) as client:
+        yield client
+
+
+def use(app: Celery, queue: str) -> None:
+    app.conf.task_default_queue = queue
+    app.__dict__.pop("amqp", None)
+
+
+def same() -> dict[str, Any]:
+    return {"headers": {"x-deduplication-id": uuid.uuid4().hex}}
+
+
+def runs(client: Client, result: Any) -> list[tuple[str, str]]:
+    found = client.tasks.history(TaskFilter(task_id=result.id), within=None).runs
+    return [(run.state, run.message) for run in found]
+
+
+def raised(result: Any, kind: type[BaseException], text: str) -> None:
+    error = result.get(timeout=END_S, propagate=False)
+    assert isinstance(error, kind) and text in str(error), repr(error)
+
+
+@pytest.mark.parametrize(("pool", "size"), POOLS)
+def test_the_first_worker_ends_what_left_the_queue_before_it_came(
+    single: Cluster, app: Celery, client: Client, tmp_path: Path, pool: str, size: int
+) -> None:
+    path, queue = tmp_path / "lines", f"removed-{pool}"
+    use(app, queue)
+    told = tasks.note_failure.s(str(path))
+    purged = tasks.add.apply_async((1, 1), link_error=told, countdown=600)
+    followed = chain(tasks.add.s(1, 1), tasks.add.s(1))()
+    joined = chord([tasks.add.s(1, 1), tasks.add.s(2, 2)], tasks.total.s())()
+    assert app.control.purge() == 4
+    expired = tasks.add.apply_async((1, 1), link_error=told, expiration=0.001)
+    deleted, revoked = (tasks.add.apply_async((1, 1), link_error=told) for _ in range(2))
+    client.remove_messages(queue, [client.find_tasks([deleted.id])[deleted.id][0].id])
+    revoked.revoke()
+    once = same()
+    first = tasks.add.apply_async((20, 22), **once)
+    merged = chain(tasks.add.s(0, 0).set(**once), tasks.add.s(1))()
+
+    state = task_state(app, purged.id)
+    assert (state.state, state.result_state, state.queue) == ("REVOKED", "PENDING", queue)
+    assert state.reason.startswith("purged by guest@")
+    state = task_state(app, merged.parent.id)
+    assert (state.state, state.reason) == ("MERGED", f"merged into {first.id}")
+    eventually(lambda: single.queue(queue).ready == 1, 5, "only the first call")
+
+    with early(single, tmp_path, app, queue, pool=pool, concurrency=size) as worker:
+        worker.wait_ready()
+        ends = [(purged, "purged by"), (expired, "expired"), (deleted, "deleted by")]
+        for result, why in [*ends, (revoked, "revoked by")]:
+            raised(result, TaskRevokedError, why)
+            assert result.state == "REVOKED"
+            assert runs(client, result) == [("revoked", str(result.result))]
+        raised(followed, TaskRevokedError, "purged by")
+        raised(joined, ChordError, "purged by")
+        assert merged.get(timeout=END_S) == 43
+        assert runs(client, merged.parent) == [("merged", f"merged into {first.id}")]
+        eventually(lambda: len(lines_of(path)) >= len(ends), 5, "calls of link_error")
+        assert sorted(line[1] for line in lines_of(path)) == ["deleted", "expired", "purged"]
+
+
+def test_another_result_backend_gets_the_ends(single: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "results").mkdir()
+    settings = {"result_backend": f"file://{tmp_path}/results", "task_default_queue": "filed"}
+    with Celery("filed", broker=single.url, set_as_current=False) as app:
+        app.conf.update(settings)
+        purged = app.send_task(tasks.add.name, (1, 1))
+        app.control.purge()
+        once = same()
+        _, merged = (app.send_task(tasks.add.name, (n, n), **once) for n in (2, 3))
+        worker = worker_of(single.url, tmp_path, "filed", configuration={**EARLY, **settings})
+        with worker:
+            raised(purged, TaskRevokedError, "purged by")
+            assert merged.get(timeout=END_S, interval=0.05) == 4
+    assert len(list((tmp_path / "results").iterdir())) == 3
+
+
+class TestWithAWorker:
+    @pytest.fixture(scope="class", autouse=True)
+    def worker(self, single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Worker]:
+        folder = tmp_path_factory.mktemp("worker")
+        with early(single, folder, app, QUEUE, concurrency=2) as worker:
+            worker.wait_ready()
+            yield worker
+
+    def test_a_merged_call_waits_for_the_run_and_its_retry(self, tmp_path: Path) -> None:
+        path, gate, once, again = tmp_path / "lines", tmp_path / "gate", same(), same()
+        tasks.hold.apply_async((str(path), 7, str(gate)), **once)
+        parts = [tasks.hold.s(str(path), 8, str(gate)).set(**once), tasks.add.s(1, 1)]
+        joined = chord(parts, tasks.total.s())()
+        _, retried = (tasks.flaky.apply_async((str(tmp_path / "runs"),), **again) for _ in "12")
+        assert retried.get(timeout=END_S) == "done"
+        assert not joined.ready()
+        gate.touch()
+        assert joined.get(timeout=END_S) == 9
+        assert lines_of(path) == [["7"], ["7"]]
+
+    def test_a_merged_call_fails_with_the_run(self, tmp_path: Path) -> None:
+        path, once = tmp_path / "lines", same()
+        tasks.fail.apply_async(("no money",), **once).get(timeout=END_S, propagate=False)
+        merged = tasks.fail.apply_async(("?",), link_error=tasks.note_failure.s(str(path)), **once)
+        raised(merged, tasks.OwnError, "no money")
+        eventually(lambda: len(lines_of(path)) == 1, 5, "a call of link_error")
+
+    def test_a_merged_call_whose_run_has_no_result(self, tmp_path: Path) -> None:
+        path, once = tmp_path / "lines", same()
+        tasks.add.apply_async((1, 1), ignore_result=True, **once)
+        linked = tasks.note.si(str(path), "went on")
+        tasks.add.apply_async((1, 1), ignore_result=True, link=linked, **once)
+        wants_it = tasks.add.apply_async((1, 1), **once)
+        raised(wants_it, TaskRevokedError, "ended as success but has no stored result")
+        eventually(lambda: lines_of(path) == [["went", "on"]], END_S, "the callback")
+
+    def test_a_full_and_paused_queue_ends_what_it_drops(self, client: Client) -> None:
+        client.set_policy("short", f"^{QUEUE}$", {"max-length": 1, "paused": True})
+        try:
+            dropped, kept = tasks.add.delay(1, 1), tasks.add.delay(2, 2)
+            raised(dropped, TaskRevokedError, "dropped by a full queue")
+        finally:
+            client.delete_policy("short")
+        assert kept.get(timeout=END_S) == 4
+
+    def test_a_dead_letter_is_revoked_and_can_still_run(self, client: Client) -> None:
+        client.declare_queue("letters")
+        dead = {"dead-letter-exchange": "", "dead-letter-routing-key": "letters", "paused": True}
+        client.set_policy("dead", f"^{QUEUE}$", dead)
+        try:
+            late = tasks.add.apply_async((1, 1), expires=0.2)
+            slow = tasks.add.apply_async((2, 2), expiration=0.001)
+            for result in (late, slow):
+                raised(result, TaskRevokedError, "expired, and kept as a dead letter")
+        finally:
+            client.delete_policy("dead")
+        (letter,) = client.find_tasks([slow.id])[slow.id]
+        client.move_messages("letters", [letter.id], "", QUEUE)
+        eventually(lambda: len(runs(client, slow)) == 2, END_S, "a run")
+        assert slow.backend.get_task_meta(slow.id, cache=False)["result"] == 4
+
+    def test_a_task_that_no_worker_knows_fails_its_chord(self, app: Celery, tmp_path: Path) -> None:
+        path = tmp_path / "lines"
+        joined = chord([app.signature("nobody.knows"), tasks.add.s(1, 1)], tasks.total.s())()
+        alone = app.send_task("nobody.knows", link_error=tasks.note_failure.s(str(path)))
+        raised(joined, ChordError, "NotRegistered")
+        raised(alone, NotRegistered, "nobody.knows")
+        eventually(lambda: [line[0] for line in lines_of(path)] == ["NotRegistered"], 5, "errback")
+
+    def test_a_task_that_no_worker_can_read_fails(self, app: Celery, client: Client) -> None:
+        refused = tasks.add.apply_async((1, 1), serializer="pickle")
+        raised(refused, InvalidTaskError, "pickle")
+        broken = app.AsyncResult(str(uuid.uuid4()))
+        with app.producer_or_acquire() as producer:
+            headers = {"task": tasks.add.name, "id": broken.id}
+            producer.publish("[", QUEUE, headers=headers, content_type="application/json")
+        raised(broken, InvalidTaskError, "cannot read it")
+        for result in (refused, broken):
+            eventually(lambda r=result: [s for s, _ in runs(client, r)] == ["rejected"], 5, "a row")
+        parts = [tasks.add.s(1, 1).set(serializer="pickle"), tasks.slow.s(0.5, 1)]
+        raised(chord(parts, tasks.total.s())(), ChordError, "InvalidTaskError")
+
+    def test_an_added_queue_ends_tasks_that_the_worker_does_not_know(
+        self, single: Cluster, app: Celery, client: Client
+    ) -> None:
+        added = Queue("added", routing_key="added")
+        lost = app.send_task("nobody.knows", queue=added)
+        begin_and_leave(single, "added")
+        purged = app.send_task("nobody.knows", queue=added, serializer="pickle", countdown=600)
+        client.remove_messages("added", [client.find_tasks([purged.id])[purged.id][0].id])
+        app.control.add_consumer("added", exchange=QUEUE, routing_key="added", reply=True)
+        raised(lost, Exception, "went away")
+        raised(purged, TaskRevokedError, "deleted by")
+
+    def test_a_worker_ends_the_tasks_of_its_deleted_queue(self, client: Client) -> None:
+        """It connects again, and declares the queue."""
+        waiting = tasks.add.apply_async((1, 1), countdown=600)
+        client.delete_queue(QUEUE)
+        raised(waiting, TaskRevokedError, "deleted with its queue by")
