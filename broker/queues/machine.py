@@ -384,6 +384,9 @@ class QueueMachine(Machine):
 
     def _begin_ends(self, command: c.EndsBegin) -> None:
         self._state.ends.is_on = True
+        for queue in self._state.queues.values():
+            for consumer in queue.consumers.values():  # it may have come before the upgrade
+                queue.note_worker(consumer)
 
     def _change_unended(self, command: c.EndsSort | c.EndsWake | c.EndsForget) -> None:
         vhost, name = command.vhost, command.name

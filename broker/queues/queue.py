@@ -51,7 +51,7 @@ from broker.shard.contract import Context
 from broker.structures.due_times import NEVER, DueQueues
 from broker.wire.commands import Arguments, Outcome, QueueFlag
 from broker.wire.effects import Deliver, QueueExpired, TransferBegun
-from broker.wire.queues import ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
 
 _ACK, _DROP, _RELEASE = int(Outcome.ACK), int(Outcome.DROP), int(Outcome.RELEASE)
@@ -759,14 +759,19 @@ class Queue(WaitingMessages):
         assert not self.taken and not (consumer.exclusive and self.consumers)
         self.consumers[key] = consumer
         self.used = True
-        if consumer.arguments is not None and consumer.arguments.get(ENDS_TASKS_LOGGED):
-            self.ends_tasks = True
+        self.note_worker(consumer)
         self.touch()
         rotation = self.rotation
         if rotation.single and rotation.active is None:
             rotation.appoint(self.consumers.values())
         else:
             self.set_window(consumer, consumer.window)
+
+    def note_worker(self, consumer: Subscription) -> None:
+        """Remember that the queue has workers, if this consumer is one."""
+        said = consumer.arguments or {}
+        if said.get(ENDS_TASKS_LOGGED) or (self.ends.is_on and said.get(ENDS_REMOVED)):
+            self.ends_tasks = True
 
     def set_window(self, consumer: Subscription, window: int) -> None:
         """Change the window of a consumer. Call `deliver` afterwards.

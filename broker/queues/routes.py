@@ -151,6 +151,8 @@ class QueueRoutes:
         record = self._cluster.registry.get(caller.session)
         if record is None:
             return ""
+        if record.client.get("name") == "http":  # a node's own client
+            return f"{record.user} over HTTP"[:NAME_MAX]
         said = (record.user, record.client.get("hostname", ""))
         return "@".join(filter(None, said))[:NAME_MAX]
 

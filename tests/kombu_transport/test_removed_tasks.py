@@ -117,14 +117,15 @@ def test_another_result_backend_gets_the_ends(single: Cluster, tmp_path: Path) -
     assert len(list((tmp_path / "results").iterdir())) == 3
 
 
-class TestWithAWorker:
-    @pytest.fixture(scope="class", autouse=True)
-    def worker(self, single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Worker]:
-        folder = tmp_path_factory.mktemp("worker")
-        with early(single, folder, app, QUEUE, concurrency=2) as worker:
-            worker.wait_ready()
-            yield worker
+@pytest.fixture(scope="class")
+def running(single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Worker]:
+    with early(single, tmp_path_factory.mktemp("worker"), app, QUEUE, concurrency=2) as worker:
+        worker.wait_ready()
+        yield worker
 
+
+@pytest.mark.usefixtures("running")
+class TestWithAWorker:
     def test_a_merged_call_waits_for_the_run_and_its_retry(self, tmp_path: Path) -> None:
         path, gate, once, again = tmp_path / "lines", tmp_path / "gate", same(), same()
         tasks.hold.apply_async((str(path), 7, str(gate)), **once)
@@ -182,7 +183,7 @@ class TestWithAWorker:
         path = tmp_path / "lines"
         joined = chord([app.signature("nobody.knows"), tasks.add.s(1, 1)], tasks.total.s())()
         alone = app.send_task("nobody.knows", link_error=tasks.note_failure.s(str(path)))
-        raised(joined, ChordError, "NotRegistered")
+        raised(joined, ChordError, "nobody.knows")
         raised(alone, NotRegistered, "nobody.knows")
         eventually(lambda: [line[0] for line in lines_of(path)] == ["NotRegistered"], 5, "errback")
 
