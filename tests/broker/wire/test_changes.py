@@ -21,7 +21,7 @@ NAMES = {"queue", "key", "group", "part"}
 @pytest.mark.parametrize(("operation", "command"), COMMANDS.items())
 def test_a_command_gets_each_field_from_its_operation_or_the_session(operation, command) -> None:
     mine, given = {*operation.__struct_fields__}, {"session", "floor", "vhost"}
-    wanted = {*command.__struct_fields__} - {"crowded", "by"}  # these are added by a node
+    wanted = {*command.__struct_fields__} - {"crowded"} - ({"by"} - mine)  # a node adds these
     assert wanted <= mine | given | NAMES
     # The place is chosen by these alone, or is part of what replaces a name.
     assert mine - wanted <= {"shard", "cache", "domain", "name"}
