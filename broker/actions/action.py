@@ -10,6 +10,9 @@ the command, the others are options; `fields.py` names the exceptions. Over HTTP
 path, the query or the body. The docstring is the help of the command. Its first paragraph also
 describes the path, so it names no options.
 
+`__post_init__` raises `ConfigError` for a value that is not valid: the command then ends before it
+connects, and HTTP answers 400. An action that may take long says how far it is: see `progress.py`.
+
 A `ReadAction` changes nothing: it is a GET over HTTP, and its command can be repeated. What a node
 does by itself is a `NodeAction`, see `nodes.py`.
 """
@@ -133,10 +136,21 @@ class ReadAction(Action):
     role: ClassVar[Role] = Role.MONITOR
     ends_if_missing: ClassVar[bool] = False
     """The command ends with an error if there is no such thing, and prints no `null` as JSON."""
+    shared_s: ClassVar[float] = 0.0
+    """Over HTTP, all who ask the same within so many seconds get one answer. It must not depend on
+    who asks."""
+
+    def act_in_command(self, client: Client) -> Any:
+        """Return the answer for the command, which may take longer than a request should."""
+        return self.act(client)
 
     def text(self, answer: Any) -> str:
         """Return the answer for people."""
         raise NotImplementedError
+
+    def note(self, client: Client, answer: Any) -> str:
+        """Return what people should know beside the answer. It goes to standard error."""
+        return ""
 
     def rows(self, answer: Any) -> Iterable[object] | None:
         """Return the lines of `-o jsonl`. None: the items of a list, or the answer alone."""

@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from broker.actions import (
+    again,
     bindings,
     caches,
+    deploys,
     exchanges,
+    history,
     locks,
     messages,
     nodes,
@@ -16,6 +19,7 @@ from broker.actions import (
     sessions,
     tasks,
     users,
+    workers,
 )
 from broker.actions.action import Action, Definition
 
@@ -26,6 +30,10 @@ OF_CLIENTS: Final[tuple[type[Action], ...]] = (
     *policies.ACTIONS,
     *messages.ACTIONS,
     *tasks.ACTIONS,
+    *history.ACTIONS,
+    *again.ACTIONS,
+    *deploys.ACTIONS,
+    *workers.ACTIONS,
     *locks.ACTIONS,
     *caches.ACTIONS,
     *sessions.ACTIONS,

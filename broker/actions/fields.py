@@ -16,7 +16,7 @@ class InCommand(NamedTuple):
 
     name: str = ""  #: of the argument; "": that of the field
     metavar: str = ""  #: of the value in the help; "": made from the name
-    is_option: bool = False  #: an option, although the field has no default
+    is_option: bool = False  #: an option, although the field has no default or is a tuple
     is_only_http: bool = False  #: the command does not have the field
     is_only_command: bool = False  #: HTTP does not have the field
 

@@ -11,7 +11,9 @@
     raftmq publish       publish a message
     raftmq get           take messages out of a queue
     raftmq message       show and change single messages
-    raftmq task          find the message of a Celery task, or revoke the task
+    raftmq task          search the history of Celery's tasks; show, send, revoke or repeat tasks
+    raftmq worker        list the workers that went away, with the tasks that they lost
+    raftmq deploy        mark and list the deploys of an application
     raftmq session       list the connected programs and what they hold, or end a session
     raftmq exchange      list and change exchanges and bindings
     raftmq lock          list the holders and the waiters of locks, or break a lock
@@ -49,6 +51,7 @@ from broker.cli.completion import COMPLETE, completion, serve_bash
 from broker.cli.contexts import context
 from broker.cli.definitions import definitions
 from broker.cli.demo import demo
+from broker.cli.deploys import deploy
 from broker.cli.dev import dev
 from broker.cli.doctor import doctor
 from broker.cli.early_options import OPTIONS, move_options
@@ -69,6 +72,7 @@ from broker.cli.status import status
 from broker.cli.tasks import task
 from broker.cli.top import top
 from broker.cli.users import user
+from broker.cli.workers import worker
 from broker.errors import ConfigError
 from broker.version import __version__
 
@@ -152,6 +156,10 @@ def cli(**_: object) -> None:
 
     \b
     Questions:
+      What fails since the deploy?       raftmq task failures --since deploy
+      What became of order 4711?         raftmq task history 4711
+      Which tasks are slow?              raftmq task numbers --sort slow
+      Which worker died, and with what?  raftmq worker gone
       Why does nothing arrive?           raftmq queue show QUEUE
       Who holds this message?            raftmq queue browse QUEUE --state checked_out
       Is it safe to stop this node?      raftmq cluster check-stop NODE
@@ -178,6 +186,8 @@ for _command in (
         get,
         message,
         task,
+        worker,
+        deploy,
         session,
         exchange,
         lock,

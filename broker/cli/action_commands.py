@@ -8,7 +8,8 @@ An action that only reads has no question, and can be repeated with --watch.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, Literal, get_args, get_origin
 
 import click
@@ -18,11 +19,13 @@ from msgspec import Meta
 from broker.actions.action import Action, Arguments, Definition, ReadAction, Settings
 from broker.actions.catalogue import actions_of
 from broker.actions.fields import parts_of
+from broker.actions.progress import told_to
 from broker.cli.completion import exchange_names, node_names, queue_names
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, tell, url_option
 from broker.cli.named_values import arguments_from, settings_from
 from broker.cli.output import RepeatableCommand
+from broker.cli.progress import ProgressLine
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
@@ -37,10 +40,14 @@ COMPLETIONS: Final = {
 
 
 def add_actions(group: click.Group) -> None:
-    """Add the commands of all actions that begin with the name of the group."""
+    """Add the commands of all actions that begin with the name of the group.
+
+    A command that the group has already stays: it does more than its action.
+    """
     for action in actions_of(group.name or ""):
         verb = action.command.split()[1]
-        group.add_command(_command(action, verb), verb)
+        if verb not in group.commands:
+            group.add_command(_command(action, verb), verb)
 
 
 def _command(action: type[Action], verb: str) -> click.Command:
@@ -55,7 +62,7 @@ def _command(action: type[Action], verb: str) -> click.Command:
         if isinstance(wanted, ReadAction):
             _show(wanted, url, as_json)
         else:
-            _run(wanted, url, as_json, dry_run=dry_run, yes=yes)
+            run_action(wanted, url, as_json, dry_run=dry_run, yes=yes)
 
     parts = parameters(action)
     if action.can_be_planned():
@@ -69,22 +76,34 @@ def _command(action: type[Action], verb: str) -> click.Command:
 
 
 def _show(action: ReadAction, url: str, as_json: bool) -> None:
-    with connected(url) as client:
-        answer = action.act(client)
+    with connected(url) as client, progress_of_actions():
+        answer = action.act_in_command(client)
         fault = f"{action.missing(client)}; {action.hint()}" if answer is None else ""
+        note = "" if fault or as_json else action.note(client, answer)
     if fault and action.ends_if_missing:
         raise click.ClickException(fault)
     if fault and not as_json:
         click.echo(fault, err=True)
     else:
         tell(answer, as_json, lambda: action.text(answer), action.rows(answer))
+    if note:
+        click.echo(note, err=True)
     if fault:
         raise SystemExit(1)
 
 
-def _run(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: bool) -> None:
+@contextmanager
+def progress_of_actions() -> Iterator[None]:
+    """Show how far the actions in this block are, if they take long."""
+    with ProgressLine() as line, told_to(line):
+        yield
+
+
+def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: bool) -> None:
+    """Plan an action, ask, do it, and print its report."""
     with connected(url) as client:
-        plan = action.plan(client)
+        with progress_of_actions():
+            plan = action.plan(client)
         if plan is not None and plan.is_needless:
             tell({**plan.shown, "dry_run": dry_run}, as_json, plan.text)
             return
@@ -95,7 +114,8 @@ def _run(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: bool) -
         if plan is not None and action.asks and not plan.is_harmless:
             question = f"{plan.text[:1].upper()}{plan.text[1:]}?"
             confirm(question, yes=yes, alone=not action.asks_scripts)
-        answer = action.act(client)
+        with progress_of_actions():
+            answer = action.act(client)
         known = None if plan is None else plan.report
         report = known or action.report(client, answer)
     shown = report.shown if plan is None else {**plan.shown, **report.shown, "dry_run": False}
@@ -121,7 +141,7 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
     if in_command.is_only_http:
         return None
     called, metavar = in_command.name or field.name, in_command.metavar or None
-    flag = f"--{field.name.replace('_', '-')}"
+    flag = f"--{field.encode_name.replace('_', '-')}"
     if field.type == Arguments:
         return click.option(
             "--argument",
@@ -132,6 +152,10 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
         )
     if field.type == Settings:
         return click.argument(field.name, nargs=-1, required=True, metavar="SETTING=VALUE...|JSON")
+    if kind == tuple[int, ...] and in_command.is_option:
+        return click.option(
+            flag, field.name, callback=_numbers, metavar=metavar, help=meta.description
+        )
     if get_origin(kind) is tuple:
         one, least, _ = parts_of(get_args(kind)[0])
         word = field.name.removesuffix("s").upper()
@@ -164,7 +188,7 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
     return click.option(
         flag,
         field.name,
-        type=kind,
+        type=_number(meta) if kind is int and meta.ge is not None else kind,
         default=field.default,
         metavar=metavar,
         show_default=kind is int,
@@ -172,5 +196,15 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
     )
 
 
+def _numbers(context: click.Context, _: click.Parameter, text: str | None) -> tuple[int, ...]:
+    """Return the value of an option that has numbers with commas."""
+    words = (text or "").strip("[]").replace(",", " ").split()
+    if not all(word.isascii() and word.isdigit() and len(word) <= 19 for word in words):
+        raise click.BadParameter("write whole numbers with commas, as in 7,0,12")
+    return tuple(map(int, words))
+
+
 def _number(meta: Meta) -> click.IntRange:
-    return click.IntRange(1 if meta.ge is None else int(meta.ge))
+    return click.IntRange(
+        1 if meta.ge is None else int(meta.ge), None if meta.le is None else int(meta.le)
+    )

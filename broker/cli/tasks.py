@@ -1,4 +1,4 @@
-"""`raftmq task ...`: finds, sends and revokes Celery's tasks, and shows their results."""
+"""`raftmq task ...`: finds, shows, sends and repeats Celery's tasks. The rest are actions."""
 
 from __future__ import annotations
 
@@ -10,18 +10,22 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 import msgspec
 
+from broker.actions.again import RunAgain
 from broker.actions.messages_as_text import note_of
+from broker.actions.run_filters import quoted
 from broker.actions.tasks import RESULT_KEY
-from broker.cli.action_commands import add_actions
+from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
+from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
 from broker.cli.output import Group, RepeatableCommand
+from broker.cli.task_as_text import loss_text, task_text
 from broker.errors import AccessRefused
-from broker.tables import Cell, fields, table
+from broker.tables import table
 from broker.wire.queues import STATE_TEXTS
-from broker.wire.status import moment_text, printable
+from broker.wire.status import moment_text
 
 if TYPE_CHECKING:
-    from broker.client import Client
+    from broker.client import Client, MessageView
     from broker.client.queues.messages import Found
     from broker.http.tasks import NewTask, TaskView
 
@@ -29,11 +33,13 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 NOTES_MAX: Final = 20
 """Most messages whose holders are shown, because each needs a request."""
+SEARCHED_MAX: Final = 100
+"""Most tasks that `find` looks up in the history, because each needs a search."""
 
 
 @click.group("task", cls=Group)
 def task() -> None:
-    """Find, send and revoke tasks, and show their results."""
+    """Search the history of tasks; show, send, revoke and repeat tasks."""
 
 
 ids_argument = click.argument("ids", nargs=-1, required=True, metavar="TASK_ID...")
@@ -49,7 +55,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
     Exit code 1 if one has no message: it has ended, was revoked, or was never sent here. `raftmq
     task show` has the result.
     """
-    with connected(url) as client:
+    with connected(url) as client, progress_of_actions():
         found = client.find_tasks(ids)
         missing = [id for id, places in found.items() if not places]
         ended = _ended(client, missing)
@@ -64,12 +70,12 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         ]
         lines = [{"task_id": id, **place._asdict()} for id, place in seen]
         tell(plain, as_json, lambda: table(heads, cells), lines)
-    for id, status in ended.items():
+    for id, (status, how) in ended.items():
         # On standard error also with --json: there, a task without messages has always been [].
         name, more = shlex.quote(id), ""
-        if status == "FAILURE":
+        if status in ("FAILURE", "REJECTED", "LOST"):
             more = f"; `raftmq task again {name}` runs it again, `raftmq task show {name}` says why"
-        click.echo(f"in no queue any more: {id}, its result is {status}{more}", err=True)
+        click.echo(f"in no queue any more: {id}, {how}{more}", err=True)
     unknown = [id for id in missing if id not in ended]
     if unknown and not as_json:
         click.echo(f"not found in any queue: {', '.join(unknown)}", err=True)
@@ -83,19 +89,38 @@ def _notes(client: Client, places: list[Found]) -> list[str]:
         views = [client.message(place.queue, place.id, preview=0) for place in places]
     except AccessRefused:
         return []
-    return [note_of(view) if view is not None else "" for view in views]
+    return ["" if view is None else _note(client, view) for view in views]
 
 
-def _ended(client: Client, ids: list[str]) -> dict[str, str]:
-    """Return task id -> state, for tasks with a result that the user may see."""
-    from broker.http.tasks import result_of
+def _note(client: Client, view: MessageView) -> str:
+    from broker.client.tasks.past import lost_with
+    from broker.http.tasks import TaskLoss
+
+    gone = lost_with(client, [(view.queue, view.id)]) if view.lost else None
+    return note_of(view) if gone is None else loss_text(TaskLoss(gone.worker, gone.at_ms))
+
+
+def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
+    """Return task id -> its state and a text, for tasks whose result or run the user may see."""
+    from broker.http.tasks import result_of, view_of, with_past
 
     try:
         values = client.results.get_many(f"{RESULT_KEY}{id}" for id in ids)
     except AccessRefused:
         return {}
-    results = zip(ids, map(result_of, values), strict=True)
-    return {id: result.status for id, result in results if result is not None}
+    ended = {}
+    for number, (id, result) in enumerate(zip(ids, map(result_of, values), strict=True)):
+        view = view_of(id, [], None, result)
+        if number < SEARCHED_MAX and view.state != "SUCCESS":
+            view = with_past(client, view, None)
+        if view.lost is not None:
+            ended[id] = view.state, f"it was {loss_text(view.lost)}"
+        elif result is not None:
+            ended[id] = result.status, f"its result is {result.status}"
+        elif view.runs:
+            at = moment_text(view.runs[0].ended_ms)
+            ended[id] = view.state, f"it ended as {view.state} at {at}"
+    return ended
 
 
 @task.command("show", cls=RepeatableCommand)
@@ -104,89 +129,66 @@ def _ended(client: Client, ids: list[str]) -> dict[str, str]:
 def show(id: str, url: str, as_json: bool) -> None:
     """Show a task: its state, its result, and the traceback if it failed.
 
-    Exit code 1 if nothing is known of it. The result is there if the Celery application has the
-    result backend of RaftMQ, and its name and arguments with result_extended=True.
+    Exit code 1 if nothing is known of it. Its name, arguments, runs and traceback come from the
+    history. The result is there if the Celery application has the result backend of RaftMQ.
     """
-    from broker.http.tasks import STATES, TaskPlace, result_of, view_of
-
-    with connected(url) as client:
-        found = [TaskPlace(*place) for place in client.find_tasks([id])[id]]
-        found.sort(key=lambda place: list(STATES).index(place.state))
-        message = None
-        with suppress(AccessRefused):
-            message = client.message(found[0].queue, found[0].id, preview=0) if found else None
-        # The result comes last: if the task has ended meanwhile, it is there.
-        result = None
-        with suppress(AccessRefused):
-            result = result_of(client.results.get(f"{RESULT_KEY}{id}"))
-    seen = view_of(id, found, message, result)
+    with connected(url) as client, progress_of_actions():
+        seen = _seen(client, id, client.find_tasks([id])[id])
     tell(seen, as_json, lambda: task_text(seen))
     if seen.state == "UNKNOWN":
         raise SystemExit(1)
 
 
-def task_text(seen: TaskView) -> str:
-    """Return what is known about a task, for people."""
-    result = seen.result
-    known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", seen.state)]
-    known += [("message", f"{place.id} of queue {place.queue}") for place in seen.found]
-    known += [
-        ("worker", seen.worker or None),
-        ("since", None if seen.since_ms is None else moment_text(seen.since_ms)),
-        ("due", None if seen.due_ms is None else moment_text(seen.due_ms)),
-    ]
-    if result is None:
-        return "\n".join(fields(known))
-    known += [
-        ("task", result.name),
-        ("arguments", None if result.args is None else _json(result.args)),
-        ("by name", _json(result.kwargs) if result.kwargs else None),
-        ("ended", result.date_done),
-        ("retries", result.retries or None),
-    ]
-    if result.traceback is None:
-        known.append(("result", _json(result.result)))
-        return "\n".join(fields(known))
-    # Its last line is the error. Line by line: a terminal must not obey what a task has said.
-    trace = map(printable, result.traceback.rstrip().splitlines())
-    return "\n".join([*fields(known), "", *trace])
+def _seen(client: Client, id: str, places: list[Found]) -> TaskView:
+    """Return all that the user may know of a task. places: of its messages."""
+    from broker.http.tasks import STATES, TaskPlace, is_first_attempt, result_of, view_of, with_past
 
-
-def _json(value: object) -> str:
-    return msgspec.json.encode(value).decode()
-
-
-@task.command("again")
-@click.argument("id", metavar="TASK_ID")
-@click.option(
-    "--queue",
-    default="",
-    help="The queue for the new task. By default the task runs where it ran before.",
-)
-@options(url_option, json_option)
-def again(id: str, queue: str, url: str, as_json: bool) -> None:
-    """Run a finished task again, for example a failed one, and print its new id.
-
-    Its name and arguments come from its result: the Celery application needs the result backend
-    of RaftMQ and result_extended=True.
-    """
-    from broker.http.tasks import TaskTarget, again_of, queue_for, result_of, target_of
-
-    with connected(url) as client:
+    found = [TaskPlace(*place) for place in places]
+    found.sort(key=lambda place: list(STATES).index(place.state))
+    message = None
+    with suppress(AccessRefused):
+        message = client.message(found[0].queue, found[0].id, preview=0) if found else None
+    # The result and the history come last: if the task has ended meanwhile, they have it.
+    result = None
+    with suppress(AccessRefused):
         result = result_of(client.results.get(f"{RESULT_KEY}{id}"))
-        task = again_of(id, result)
-        target = target_of(result, queue)
-        if target is None:
-            vhost = client.address.vhost
-            exchanges, bindings, queues = (
-                [each for each in client.inspect(what) if each["vhost"] == vhost]
-                for what in ("exchanges", "bindings", "queues")
-            )
-            kinds = {each["name"]: each["kind"] for each in exchanges}
-            has_queue = task.queue in {each["name"] for each in queues}
-            target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
-        new = _send(client, task, target)
-    tell({"task_id": new, "queue": target.routing_key}, as_json, new)
+    view = view_of(id, found, message, result)
+    return view if is_first_attempt(view, message) else with_past(client, view, message)
+
+
+@task.command("again", help=RunAgain.help())
+@click.argument("id", metavar="[TASK_ID]", required=False)
+@options(*parameters(RunAgain))
+@click.option(
+    "--force",
+    is_flag=True,
+    help="With a TASK_ID: also if it was sent again before, or has succeeded since.",
+)
+@options(dry_run_option, yes_option, url_option, json_option)
+def again(
+    id: str | None, force: bool, dry_run: bool, yes: bool, url: str, as_json: bool, **filters: str
+) -> None:
+    if id is None:
+        if force:
+            raise click.UsageError("--force is for one task: give its TASK_ID")
+        run_action(RunAgain(**filters), url, as_json, dry_run=dry_run, yes=yes)  # type: ignore[arg-type]
+        return
+    from broker.http.task_again import Again, send_again
+
+    how = Again(queue=filters.pop("queue"), force=force)
+    if any(filters.values()):
+        raise click.UsageError("give a TASK_ID or filters, not both; --text searches for words")
+    if dry_run:
+        raise click.UsageError(f"--dry-run is for filters: write --task-id {quoted(id)}")
+    with connected(url) as client, progress_of_actions():
+        new = send_again(client, id, how, "raftmq")
+    tell(new._asdict(), as_json, new.task_id)
+    if new.already and not as_json:
+        click.echo(
+            "this failed run was sent again before, so nothing was sent now: "
+            f"`raftmq task show {new.task_id}` shows the new task, and --force sends another",
+            err=True,
+        )
 
 
 @task.command("send")
@@ -229,16 +231,12 @@ def send(
     tell({"task_id": id, "queue": queue}, as_json, id)
 
 
-def _send(client: Client, task: NewTask, target: tuple[str, str] | None = None) -> str:
-    """Send a task, and return its id.
-
-    target: the exchange and the routing key; None: the task's queue.
-    """
+def _send(client: Client, task: NewTask) -> str:
+    """Send a task, and return its id."""
     from broker.http.tasks import message_of
 
     id, content, how = message_of(task, "raftmq")
-    exchange, key = target or ("", task.queue)
-    client.publish(content, exchange, key, mandatory=True, priority=task.priority, options=how)
+    client.publish(content, "", task.queue, mandatory=True, priority=task.priority, options=how)
     return id
 
 

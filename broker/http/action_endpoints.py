@@ -12,12 +12,17 @@ from aiohttp import web
 from broker.actions.action import Action, ReadAction
 from broker.actions.fields import parts_of
 from broker.actions.nodes import LeaderChange, NodeAction, NodeChange
+from broker.client.tasks.numbers import TaskNumbers
+from broker.client.tasks.runs import RunPage
 from broker.http.answers import or_not_found
-from broker.http.endpoints import ID_MAX, TEXT, YES, Body, Endpoint, Field, number
+from broker.http.endpoints import ID_MAX, IDS, TEXT, YES, Body, Endpoint, Field, number
 from broker.http.node_pages import NodePages
 from broker.http.page_clients import PageClient
+from broker.http.shared_answers import SharedAnswers
 
-_IN_QUERY: Final[dict[type, Field]] = {str: TEXT, bool: YES}
+_IN_QUERY: Final[dict[Any, Field]] = {str: TEXT, bool: YES, tuple[int, ...]: IDS}
+_LATE: Final = {"Client": PageClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
+"""The types that actions name without importing them, so that commands start faster."""
 _NUMBER: Final = number(ID_MAX)
 _NODE: Final = Body(NodeChange, "send the name of a node")
 _LEADER: Final = Body(LeaderChange, "send node, and shards to transfer")
@@ -41,10 +46,17 @@ def endpoint(
     numbers = [each.name for each in in_path if parts_of(each.type).kind is int]
     for name in numbers:
         path = path.replace(f"{{{name}}}", rf"{{{name}:\d+}}")
+    names = {each.encode_name: each.name for each in told}
+    shared_s = action.shared_s if issubclass(action, ReadAction) else 0.0
+    shared = SharedAnswers(shared_s) if shared_s else None
 
     def act(client: PageClient, body: msgspec.Struct | None = None, **given: Any) -> Any:
+        given = {names.get(name, name): value for name, value in given.items()}
         given |= {name: _NUMBER.read(name, given[name]) for name in numbers}
         wanted = action(**given, **({} if body is None else msgspec.structs.asdict(body)))
+        if shared is not None:
+            question = client.address.vhost, msgspec.json.encode(wanted)
+            return shared.get(question, lambda: msgspec.json.encode(wanted.act(client)))
         done = wanted.act(client)
         if done is None and isinstance(wanted, ReadAction):
             return or_not_found(done, wanted.missing(client))
@@ -55,7 +67,7 @@ def endpoint(
     if action.asks_for_vhost:
         query["vhost"] = TEXT
     if action.method in ("GET", "DELETE"):
-        query |= {each.name: _IN_QUERY[parts_of(each.type).kind] for each in sent}
+        query |= {each.encode_name: _in_query(each) for each in sent}
     elif sent:
         body = Body(_body_type(action, sent), needed=_needed(sent))
     answer = answer or (act if issubclass(action, ReadAction) else after(act))
@@ -70,6 +82,13 @@ def endpoint(
         view=_view(action),
         about=action.help(),
     )
+
+
+def _in_query(field: msgspec.structs.FieldInfo) -> Field:
+    kind, meta, _ = parts_of(field.type)
+    if kind is int:
+        return number(int(meta.le or ID_MAX), int(meta.ge or 0))
+    return _IN_QUERY[kind]
 
 
 def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:
@@ -93,7 +112,7 @@ def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:
 
 def _view(action: type[Action]) -> Any:
     """Return the type of the answer. Without one there is an error, and no null."""
-    view = get_type_hints(action.act, localns={"Client": PageClient})["return"]
+    view = get_type_hints(action.act, localns=_LATE)["return"]
     return next((kind for kind in get_args(view) if NoneType in get_args(view)), view)
 
 
@@ -105,6 +124,7 @@ def _body_type(action: type[Action], fields: list[msgspec.structs.FieldInfo]) ->
             (each.name, each.type) if each.required else (each.name, each.type, _default(each))
             for each in sorted(fields, key=lambda each: not each.required)
         ],
+        rename={each.name: each.encode_name for each in fields},
         frozen=True,
         forbid_unknown_fields=True,
     )

@@ -22,6 +22,7 @@ from broker.http import (
     message_groups,
     messages,
     node_pages,
+    task_again,
     tasks,
     topology,
     users,
@@ -285,10 +286,12 @@ def _of_tasks(cluster: ClusterPages) -> tuple[Endpoint, ...]:
             "/tasks/{id}/again",
             "runTaskAgain",
             APP,
-            tasks.run_again,
-            body=Body(tasks.Again),
+            task_again.run_again,
+            body=Body(task_again.Again),
         ),
         *_made(cluster, "task"),
+        *_made(cluster, "deploy"),
+        *_made(cluster, "worker"),
     )
 
 

@@ -2,7 +2,7 @@
 
 POST /tasks --> its message waits --> a worker runs it --> its result, if the application has
                                                            the result backend raftmq://
-POST /tasks/{id}/again  sends a new message, with the name and the arguments from the result
+GET /tasks/{id}  its messages, its result, and its runs from the history
 """
 
 from __future__ import annotations
@@ -17,14 +17,16 @@ from uuid import uuid4
 import msgspec
 from msgspec import Meta
 
+from broker.actions.progress import searching
 from broker.actions.tasks import RESULT_KEY
-from broker.client import Content
+from broker.client import Client, Content, TaskRun
+from broker.client.tasks.past import lost_with, past_of
 from broker.errors import AccessRefused, Code, NotFound, Refused
 from broker.http.answers import BadRequest
 from broker.http.new_messages import Name, Priority, Seconds, asked, published
 from broker.http.page_clients import PageClient
 from broker.metadata.topics import matches, words_of
-from broker.protocol import Browse, DeclareQueue, FindTasks, Inspect, task_key
+from broker.protocol import Browse, FindTasks, task_key
 from broker.wire.queues import MessageView, PageView
 from broker.wire.results import GetResults
 
@@ -34,6 +36,8 @@ ETA_LEAD_MS: Final = 5000
 same lead."""
 SHOWN: Final = 1024
 """Maximum length of the arguments in the logs of workers, in characters."""
+SEARCHES_MAX: Final = 2
+"""Searches for single tasks in the history that run at the same time. Others wait."""
 ENDED: Final = ("SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED")
 
 STATES: Final = {
@@ -70,17 +74,11 @@ class NewTask(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     vhost: Name = "/"
 
 
-class SentTask(msgspec.Struct, frozen=True):
+class SentTask(msgspec.Struct, frozen=True, omit_defaults=True):
     """A task that is in its queue."""
 
     task_id: str
-
-
-class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where to run a task again."""
-
-    vhost: Name = "/"
-    queue: Name = ""  #: the queue for the new message; "": where the task was sent before
+    already: bool = False  #: of a task that runs again: it was sent before, and not once more
 
 
 class TaskPlace(msgspec.Struct, frozen=True):
@@ -118,17 +116,28 @@ class TaskTarget(NamedTuple):
     routing_key: str
 
 
+class TaskLoss(msgspec.Struct, frozen=True):
+    """The worker with which a task was lost."""
+
+    worker: str  #: "": not known
+    at_ms: int  #: when the worker went away, or else when the task was ended
+
+
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a task, its messages and its result."""
+    """The state of a task, its messages, its result and its runs."""
 
     task_id: str
     found: list[TaskPlace]  #: its messages
     state: str
-    """The state in the result, or QUEUED, SCHEDULED, CHECKED_OUT, DEAD, UNKNOWN."""
+    """The state in the result or the history, or QUEUED, SCHEDULED, CHECKED_OUT, LOST, DEAD,
+    UNKNOWN."""
     worker: str = ""  #: the worker that has the task, or had it last
     since_ms: int | None = None  #: when that worker received the task
     due_ms: int | None = None  #: when a scheduled task runs
     result: TaskResult | None = None  #: null: there is no result, or the user may not see it
+    runs: list[TaskRun] = []  #: from the history, the newest first; for the role app
+    lost: TaskLoss | None = None  #: null: it was not lost with a worker
+    again_id: str = ""  #: the task that was sent in its place after it failed
 
 
 _read_result = msgspec.json.Decoder(TaskResult)
@@ -188,38 +197,6 @@ def message_of(body: NewTask, origin: str) -> tuple[str, Content, dict[str, Any]
     links = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
     payload = msgspec.json.encode([body.args, body.kwargs, links])
     return task_id, Content(properties, headers, payload), options
-
-
-async def run_again(client: PageClient, id: str, body: Again) -> SentTask:
-    """Run a finished task again.
-
-    The new task has another id.
-    """
-    result = await _result(client, id)
-    task = again_of(id, result)
-    task_id, content, options = message_of(task, "http")
-    target = target_of(result, body.queue)
-    if target is None:
-        kinds = {each["name"]: each["kind"] for each in await _listed(client, "exchanges")}
-        bindings = await _listed(client, "bindings")
-        has_queue = await _has_queue(client, task.queue)
-        target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
-    await published(client, content, *target, task.priority, options)
-    return SentTask(task_id)
-
-
-async def _listed(client: PageClient, what: str) -> list[dict[str, Any]]:
-    """Return the exchanges or bindings of the client's virtual host."""
-    listed = await asked(client, lambda seq: Inspect(seq, what))
-    return [each for each in listed if each["vhost"] == client.address.vhost]
-
-
-async def _has_queue(client: PageClient, name: str) -> bool:
-    try:
-        await asked(client, lambda seq: DeclareQueue(seq, name, passive=True))
-    except NotFound:
-        return False
-    return True
 
 
 def target_of(result: TaskResult | None, queue: str) -> TaskTarget | None:
@@ -290,9 +267,10 @@ class TaskPages:
     def __init__(self, worker: Callable[[int], str]) -> None:
         """worker: returns the name of the Celery worker with a session. It runs in a thread."""
         self._worker = worker
+        self._searches = asyncio.Semaphore(SEARCHES_MAX)
 
     async def show(self, client: PageClient, id: str) -> TaskView:
-        """The state of a Celery task, its messages and its result."""
+        """The state of a Celery task, its messages, its result and its runs."""
         found = [TaskPlace(*row[1:]) for row in await asked(client, lambda s: FindTasks(s, (id,)))]
         found.sort(key=lambda place: list(STATES).index(place.state))
         seen = await _message(client, found[0]) if found else None
@@ -301,7 +279,37 @@ class TaskPages:
         holder, worker = seen.holder if seen is not None else None, ""
         if holder is not None:
             worker = await asyncio.to_thread(self._worker, holder.session)
-        return view_of(id, found, seen, result, worker)
+        view = view_of(id, found, seen, result, worker)
+        if is_first_attempt(view, seen):
+            return view
+        async with self._searches:
+            return await asyncio.to_thread(with_past, client, view, seen)
+
+
+def is_first_attempt(view: TaskView, seen: MessageView | None) -> bool:
+    """Whether a task waits or runs for the first time, so that the history has nothing of it."""
+    if seen is None or seen.lost or seen.deaths or seen.headers.get("retries"):
+        return False
+    return seen.deliveries <= (seen.holder is not None) and view.state not in ENDED
+
+
+def with_past(client: Client, view: TaskView, seen: MessageView | None) -> TaskView:
+    """Add what the history and the gone workers say of a task. seen: its first message."""
+    past = past_of(client, view.task_id, searching)
+    state, last, lost = view.state, past.last, None
+    if last is not None and not view.found and state not in ENDED:
+        state = last.state.upper() if past.end is not None or state == "UNKNOWN" else state
+    if view.found and state not in ENDED and (seen is None or seen.lost):
+        gone = lost_with(client, [(place.queue, place.id) for place in view.found])
+        lost = None if gone is None else TaskLoss(gone.worker, gone.at_ms)
+        state = "LOST" if lost is not None or seen is not None else state
+    elif last is not None and last.state == "lost" and state != "SUCCESS":
+        gone = lost_with(client, task_id=view.task_id)
+        lost = TaskLoss(last.worker, last.ended_ms if gone is None else gone.at_ms)
+    worker = (lost and lost.worker) or view.worker or (last and last.worker) or ""
+    return msgspec.structs.replace(
+        view, state=state, worker=worker, runs=list(past.runs), lost=lost, again_id=past.again_id
+    )
 
 
 def view_of(

@@ -16,11 +16,16 @@ from broker.actions.catalogue import OF_CLIENTS
 from broker.cli import action_commands, cli
 from broker.client.queues.messages import Found, Revoked
 from broker.client.queues.topology import Policy, QueueInfo
+from broker.client.tasks.numbers import numbers_of
+from broker.client.tasks.runs import RunPage
+from broker.tasks.causes import failure_of
 from broker.wire.access import UserView
 from broker.wire.cache import CachedView, CacheView, DirectoryView
 from broker.wire.locks import LockPage, LockView
 from broker.wire.queues import MessageView
 from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, SessionStatus
+from broker.wire.task_ends import EndState, TaskEnd
+from broker.wire.tasks import Deploy, EndedTask, GoneWorker, HistorySize
 
 QUEUE = QueueStatus(
     vhost="/",
@@ -69,6 +74,8 @@ EXCHANGE = ExchangeStatus(
 )
 POLICY = PolicyStatus(vhost="/", name="p", pattern="", apply_to="all", priority=0, settings={})
 SESSION = SessionStatus(id=7, vhost="/", user="u", node="n1", epoch=1, client={}, connected=True)
+FAILURE = EndedTask(1, "/", "q", TaskEnd("pay", "t", EndState.FAILURE))
+GONE = GoneWorker(worker="w1", host="web1", pid="1", vhost="/", session=7, since_ms=0)
 SEEN = {"queues": QUEUE, "sessions": SESSION, "exchanges": EXCHANGE, "policies": POLICY}
 
 BINDING = {"queue", "exchange", "routing_key"}
@@ -109,6 +116,30 @@ KEYS = {
     "task revoke t --dry-run": {"removed", "marked", "dry_run"},
     "task forget t --yes": {"task_id", "dry_run"},
     "task forget t --dry-run": {"task_id", "dry_run"},
+    "task history": {"runs", "next", "left"},
+    "task failures": {
+        "task",
+        "cause",
+        "error",
+        "message",
+        "count",
+        "first_ms",
+        "last_ms",
+        "example_id",
+    },
+    "task numbers": {"since_ms", "now_ms", "step_ms", "total", "tasks", "steps"},
+    "task history-size": {"keep_ms", "bytes_max", "tasks", "bytes", "oldest_ms"},
+    "task history-limits --keep 1d": {"keep_ms", "bytes_max", "dry_run"},
+    "task again --since 1h --dry-run": {
+        *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
+        *("tasks", "since_ms", "until_ms", "dry_run"),
+    },
+    "deploy mark v1": {"name", "at_ms"},
+    "deploy list": {"name", "at_ms", "vhost", "note"},
+    "worker gone": {
+        *("worker", "host", "pid", "vhost", "session", "since_ms", "at_ms", "goodbye", "reason"),
+        *("returned", "lost", "tasks"),
+    },
     "cache stats": {"caches", "totals"},
     "cache show k --cache c": {
         "cache",
@@ -193,6 +224,17 @@ class Cluster:
         show=lambda key, cache: CachedView(cache=cache, key=key, shard=1, node="n1", version=1),
     )
     results = SimpleNamespace(get=lambda key: b"{}", delete=lambda key: True)
+    tasks = SimpleNamespace(
+        history=lambda wanted, **how: RunPage(runs=[], next=None),
+        kept=lambda wanted, **how: [],
+        failures=lambda wanted, **how: [failure_of(FAILURE)],
+        numbers=lambda since_ms, **how: numbers_of([], since_ms=0, now_ms=0, **how),
+        size=HistorySize,
+        keep=lambda **limits: None,
+        mark_deploy=lambda name, **how: 1,
+        deploys=lambda: [Deploy(name="v1", at_ms=1, vhost="/")],
+        gone_workers=lambda: [GONE],
+    )
     locks = SimpleNamespace(list=lambda **how: LockPage(locks=[]), show=lambda *which: LOCK)
 
     def cache(self, name: str) -> Any:

@@ -106,8 +106,12 @@ async def asked(client: TestClient, route: Endpoint, auth: dict[str, str]) -> in
     path = re.sub(r"{(\w+)[^}]*}", lambda found: FILLED[found[1]], route.path)
     query = {"vhost": "shop"} if "vhost" in (route.query or ()) else None
     body = BODY if "/cluster/" in path else {}
-    if path.startswith("/tasks"):
-        more = {"/tasks": {"task": "a"}, "/tasks/revoke": {"task_ids": ["a"]}}.get(path, {})
+    if path.startswith(("/tasks", "/history", "/deploys")):
+        more = {
+            "/tasks": {"task": "a"},
+            "/tasks/revoke": {"task_ids": ["a"]},
+            "/deploys": {"name": "v1"},
+        }.get(path, {})
         body = {"vhost": "shop", **more}
     sent = {} if route.method == "GET" else {"json": body}
     async with client.request(route.method, path, params=query, headers=auth, **sent) as answer:

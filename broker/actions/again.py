@@ -1,0 +1,149 @@
+"""Runs the failed tasks again that meet some filters."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+
+from broker.actions.action import Plan, Report
+from broker.actions.fields import ONLY_HTTP
+from broker.actions.history_as_text import counted
+from broker.actions.progress import say
+from broker.actions.run_filters import RunFilters, quoted
+from broker.errors import ConfigError
+from broker.wire.access import Role
+from broker.wire.status import printable
+
+if TYPE_CHECKING:
+    from broker.client import Client
+    from broker.client.tasks.again import Selection
+
+LISTED_MAX: Final = 100
+NAMES_SHOWN: Final = 3
+
+
+class RerunTask(msgspec.Struct, frozen=True):
+    """A failed task, and the one that runs in its place."""
+
+    task_id: str
+    new_id: str
+
+
+class RerunView(msgspec.Struct, frozen=True, kw_only=True):
+    """What became of the failed runs that meet the filters. Each is in one of the first five."""
+
+    sent: int  #: with `dry_run`: so many would be sent
+    already: int  #: they were sent again before, or their id ran again or is in a queue
+    succeeded: int  #: a task with the same id has succeeded since
+    without_message: int  #: the history does not have their message: it was too large
+    without_queue: int  #: their queue does not exist any more
+    lost: int  #: of those that are sent: they were lost, and may have done some of their work
+    names: dict[str, int]  #: those that are sent, by task name
+    tasks: list[RerunTask]  #: the first 100 that are sent
+    since_ms: int
+    until_ms: int
+    """With these as `since` and `until`, a request after a dry run sends no other tasks."""
+    dry_run: bool
+
+
+class RunAgain(RunFilters, kw_only=True):
+    """Run failed tasks again, each once, with the messages that the history has kept.
+
+    Choose them with filters, or name one TASK_ID. Each new task goes to the queue in which the old
+    one failed. It has a new id, the old task as its parent, all its retries, its chain and its
+    callbacks. A run that was sent again before, or whose task has succeeded since, is left out.
+
+    With a TASK_ID the command does not ask, and prints the new id. A task that has not failed
+    needs the result backend of RaftMQ and result_extended=True.
+    """
+
+    command = "task again"
+    method = "POST"
+    path = "/history/again"
+    role = Role.APP
+    asks = True
+    operation_name = "runTasksAgain"
+    body_name = "RerunChoice"
+    record = "run tasks again"
+    counted = ("sent",)
+
+    vhost: Annotated[str, ONLY_HTTP] = "/"
+    dry_run: Annotated[bool, ONLY_HTTP] = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not self.filters():
+            raise ConfigError(
+                "choose the tasks with a filter such as since, task or error; the state 'failed' "
+                "chooses all failed tasks in the history"
+            )
+        if not self.are_failed():
+            raise ConfigError("state: only failed tasks can run again: failure, rejected and lost")
+
+    def _chosen(self, client: Client) -> Selection:
+        from broker.client.tasks.again import choose
+
+        return choose(client, self.wanted(client), say)
+
+    def plan(self, client: Client) -> Plan:
+        seen = _view(self._chosen(client), dry_run=True)
+        shown, others = msgspec.structs.asdict(seen), _left_out(seen)
+        if not seen.sent:
+            text = f"nothing to run again: {others or 'no failed task meets this'}"
+            return Plan(text, shown, is_needless=True)
+        # Tasks that fail while the command waits for an answer are not what somebody agrees to.
+        self.since, self.until = str(seen.since_ms), str(seen.until_ms)
+        names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
+        notes = [", ".join(names[:NAMES_SHOWN]) + (", ..." if names[NAMES_SHOWN:] else "")]
+        if seen.lost:
+            notes.append(f"{seen.lost:,} lost with a worker, and perhaps done in part")
+        if others:
+            notes.append(f"left out: {others}")
+        return Plan(f"run {counted(seen.sent, 'task')} again ({'; '.join(notes)})", shown)
+
+    def act(self, client: Client) -> RerunView:
+        from broker.client.tasks.again import send
+
+        chosen = self._chosen(client)
+        if not self.dry_run:
+            send(client, chosen, say)
+        return _view(chosen, dry_run=self.dry_run)
+
+    def report(self, client: Client, answer: RerunView) -> Report:
+        others = _left_out(answer)
+        text = f"sent {counted(answer.sent, 'task')} again"
+        text += f"; left out: {others}" if others else ""
+        if answer.sent:
+            name = f" --task {quoted(*answer.names)}" if len(answer.names) == 1 else ""
+            text += f"\n`raftmq task history{name}` shows how they end"
+        return Report(text, msgspec.structs.asdict(answer))
+
+
+def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
+    from broker.client.tasks.again import Verdict
+
+    counts, sent = chosen.counts(), chosen.runs(Verdict.SENT)
+    return RerunView(
+        **{verdict.value: counts[verdict] for verdict in Verdict},
+        lost=sum(run.is_lost for run in sent),
+        names=dict(Counter(run.task for run in sent).most_common()),
+        tasks=[RerunTask(run.task_id, run.new_id) for run in sent[:LISTED_MAX]],
+        since_ms=chosen.wanted.since_ms,
+        until_ms=chosen.wanted.until_ms,
+        dry_run=dry_run,
+    )
+
+
+def _left_out(seen: RerunView) -> str:
+    reasons = (
+        (seen.already, "sent again before"),
+        (seen.succeeded, "succeeded since"),
+        (seen.without_message, "without a message in the history"),
+        (seen.without_queue, "whose queue is gone"),
+    )
+    return ", ".join(f"{count:,} {why}" for count, why in reasons if count)
+
+
+ACTIONS: Final = (RunAgain,)

@@ -1,0 +1,80 @@
+"""Marks and lists the deploys of an application."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec import Meta
+
+from broker.actions.action import Action, ReadAction, Report
+from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.actions.moments import check_moment, moment_ms, now_ms
+from broker.tables import Columns, table_of
+from broker.wire.access import Role
+from broker.wire.status import age_text, moment_text, printable
+from broker.wire.tasks import Deploy
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+DEPLOYS: Final[Columns] = {
+    "DEPLOY": lambda each: each.name,
+    "AT": lambda each: moment_text(each.at_ms),
+    "AGO": lambda each: age_text(max(0, now_ms() - each.at_ms) / 1000),
+    "NOTE": lambda each: each.note or None,
+}
+
+
+class MarkDeploy(Action):
+    """Note that a new version of the application runs from now on.
+
+    NAME is a commit or a version. Charts get a line at this time, and `--since deploy` means it.
+    The same name again within ten minutes is the same deploy, so each machine may run the command.
+    """
+
+    command = "deploy mark"
+    method = "POST"
+    path = "/deploys"
+    role = Role.APP
+    body_name = "NewDeploy"
+
+    name: Annotated[str, Meta(description="A commit or a version.")]
+    note: Annotated[str, Meta(description="What is new, for people.")] = ""
+    at: Annotated[
+        str,
+        Meta(description="When it was, if not now: 10m, 13:05, 2030-01-31T08:00Z or Unix ms."),
+        InCommand(metavar="TIME"),
+    ] = ""
+    vhost: Annotated[str, ONLY_HTTP] = "/"
+
+    def __post_init__(self) -> None:
+        check_moment("at", self.at)
+
+    def act(self, client: Client) -> Deploy:
+        name, at_ms = self.name.strip(), moment_ms(client, "at", self.at) or 0
+        at_ms = client.tasks.mark_deploy(name, note=self.note, at_ms=at_ms)
+        return Deploy(name=name, at_ms=at_ms, vhost=client.address.vhost, note=self.note)
+
+    def report(self, client: Client, answer: Deploy) -> Report:
+        text = f"deploy '{printable(answer.name)}' is marked at {moment_text(answer.at_ms)}"
+        return Report(text, {"name": answer.name, "at_ms": answer.at_ms})
+
+
+class ListDeploys(ReadAction):
+    """List the deploys that were marked, the newest first."""
+
+    command = "deploy list"
+    path = "/deploys"
+    operation_name = "listDeploys"
+    asks_for_vhost = True
+
+    def act(self, client: Client) -> list[Deploy]:
+        return client.tasks.deploys()
+
+    def text(self, answer: list[Deploy]) -> str:
+        if not answer:
+            return "no deploy is marked; `raftmq deploy mark NAME` marks one"
+        return table_of(answer, DEPLOYS)
+
+
+ACTIONS: Final = (MarkDeploy, ListDeploys)

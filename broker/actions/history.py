@@ -1,0 +1,324 @@
+"""Searches the history of tasks, counts its failures and runs, and sets its limits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Annotated, Final, Literal
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from broker.actions import history_as_text as as_text
+from broker.actions.action import Action, Plan, ReadAction, Report
+from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, InCommand
+from broker.actions.moments import check_moment, now_ms
+from broker.actions.progress import say, searching
+from broker.actions.run_filters import RunFilters, Since, TaskName, Until, quoted, span_of
+from broker.errors import ConfigError
+from broker.wire import tasks as wire
+from broker.wire.access import Role
+from broker.wire.status import excerpt
+from broker.wire.tasks import FailureCause, HistorySize, TaskFilter
+
+if TYPE_CHECKING:
+    from broker.client import Client
+    from broker.client.tasks.numbers import TaskNumbers
+    from broker.client.tasks.runs import RunPage
+
+OFF: Final = "off"
+
+
+class _Search(RunFilters, ReadAction, kw_only=True):
+    """A look at runs. Its command also takes the words to search for as arguments."""
+
+    role = Role.APP
+    asks_for_vhost = True
+
+    words: Annotated[tuple[str, ...], ONLY_COMMAND] = ()
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
+
+
+class ListRuns(_Search, kw_only=True):
+    """Search the history of tasks: the runs that have ended, the newest first.
+
+    WORDS are whole words of a task's name, arguments, worker or error, or an id. So `raftmq task
+    history 4711` shows what became of order 4711. `raftmq task show` has all about one task.
+    """
+
+    command = "task history"
+    path = "/history"
+    operation_name = "searchHistory"
+
+    after: Annotated[
+        tuple[int, ...],
+        Meta(description="Where to go on: `next` of the page before."),
+        InCommand(is_option=True, metavar="NEXT"),
+    ] = ()
+    limit: Annotated[int, Meta(ge=1, le=wire.RECORDS_MAX, description="Most runs to show.")] = 50
+    tracebacks: Annotated[bool, Meta(description="Also show the tracebacks of failed runs.")] = (
+        False
+    )
+
+    def act(self, client: Client) -> RunPage:
+        return self._page(client, self.wanted(client), self.after, self.limit)
+
+    def act_in_command(self, client: Client) -> RunPage:
+        wanted = self.wanted(client)
+        page = self._page(client, wanted, self.after, self.limit)
+        while page.next is not None and len(page.runs) < self.limit:
+            searching(page.left)
+            more = self._page(client, wanted, page.next, self.limit - len(page.runs))
+            page = replace(more, runs=page.runs + more.runs)
+        return page
+
+    def _page(
+        self, client: Client, wanted: TaskFilter, after: tuple[int, ...], limit: int
+    ) -> RunPage:
+        return client.tasks.history(wanted, after=after, limit=limit, tracebacks=self.tracebacks)
+
+    def text(self, answer: RunPage) -> str:
+        if not answer.runs:
+            return "no run meets this" if self.filters() or self.after else "the history is empty"
+        lines = [as_text.runs_text(answer.runs)]
+        if answer.next is not None:
+            after = ",".join(map(str, answer.next))
+            lines += ["", f"Older runs: raftmq task history{self.options()} --after {after}"]
+        return "\n".join(lines)
+
+    def note(self, client: Client, answer: RunPage) -> str:
+        return "" if answer.runs else _extent(client)
+
+    def rows(self, answer: RunPage) -> Iterable[object]:
+        return answer.runs
+
+
+class ListFailures(_Search, kw_only=True):
+    """Count the failed tasks by their cause, the most frequent first.
+
+    A cause is the error and its message, with # in place of numbers and ids. Failed tasks are those
+    in the states failure, rejected and lost; `--state retry` counts the causes of retries.
+    """
+
+    command = "task failures"
+    path = "/history/failures"
+    operation_name = "listFailures"
+    shared_s = 1.0
+
+    limit: Annotated[
+        int, Meta(ge=1, description="Most causes in the table; JSON has all."), ONLY_COMMAND
+    ] = 20
+
+    def act(self, client: Client) -> list[FailureCause]:
+        return client.tasks.failures(self.wanted(client), progress=searching)
+
+    def text(self, answer: list[FailureCause]) -> str:
+        if not answer:
+            return "no failed task meets this" if self.filters() else "no task has failed"
+        first = answer[0]
+        same = self.options(task=first.task, cause=first.cause)
+        lines = [as_text.causes_text(answer, self.limit), "", "Of the first cause:"]
+        lines.append(f"  see one         raftmq task show {quoted(first.example_id)}")
+        if self.state:
+            lines.append(f"  list them       raftmq task history{same}")
+        else:
+            lines.append(f"  list them       raftmq task history{same} --state failed")
+        if self.are_failed():
+            lines.append(f"  run them again  raftmq task again{same}")
+        return "\n".join(lines)
+
+    def note(self, client: Client, answer: list[FailureCause]) -> str:
+        return "" if answer else _extent(client)
+
+
+def _extent(client: Client) -> str:
+    """Return how far the history goes back, for somebody who has found nothing."""
+    return as_text.extent_text(client.tasks.size())
+
+
+class ShowNumbers(ReadAction, kw_only=True):
+    """Count the runs of each task name, with their failures, run times and waiting times.
+
+    Without --since, these are the numbers of the last hour; they go back a week at most. `--sort
+    slow` shows which tasks are slow, and `--sort busy` which keep the workers busy. Counts are
+    exact; medians and the times within which 95 % end are exact to an eighth.
+    """
+
+    command = "task numbers"
+    path = "/history/numbers"
+    operation_name = "countRuns"
+    asks_for_vhost = True
+    shared_s = 1.5
+
+    since: Since = ""
+    until: Until = ""
+    step: Annotated[
+        str,
+        Meta(
+            description="The length of a step in JSON: a multiple of 10s within the last hour, "
+            "else of 5m. By default the shortest."
+        ),
+        InCommand(metavar="TIME"),
+    ] = ""
+    task: TaskName = ""
+    sort: Annotated[
+        Literal["runs", "failed", "slow", "busy", "waited", "name"],
+        Meta(description="What comes first."),
+        ONLY_COMMAND,
+    ] = "runs"
+
+    def __post_init__(self) -> None:
+        check_moment("since", self.since)
+        check_moment("until", self.until)
+        self._step_ms()
+
+    def _step_ms(self) -> int | None:
+        if not self.step.strip():
+            return None
+        step_ms = _duration_ms("step", self.step)
+        if not 0 < step_ms <= wire.SPANS_MS[wire.COARSE_MS] or step_ms % wire.FINE_MS:
+            raise ConfigError(f"step '{excerpt(self.step)}' is no multiple of 10s, up to 7d")
+        return step_ms
+
+    def act(self, client: Client) -> TaskNumbers:
+        since_ms, until_ms = span_of(client, self.since, self.until)
+        step_ms, hour_ms = self._step_ms(), wire.SPANS_MS[wire.FINE_MS]
+        if since_ms is None and until_ms:
+            since_ms = until_ms - hour_ms
+        is_old = since_ms is not None and since_ms < now_ms() - hour_ms - wire.FINE_MS
+        if is_old and step_ms and step_ms % wire.COARSE_MS:
+            raise ConfigError(
+                f"step '{excerpt(self.step)}' must be a multiple of 5m, for more than the last hour"
+            )
+        say("adding up the numbers")
+        task = self.task.strip()
+        return client.tasks.numbers(since_ms, until_ms=until_ms, step_ms=step_ms, task=task)
+
+    def act_in_command(self, client: Client) -> TaskNumbers:
+        numbers = self.act(client)
+        return replace(numbers, tasks=sorted(numbers.tasks, key=as_text.ORDERS[self.sort]))
+
+    def text(self, answer: TaskNumbers) -> str:
+        return as_text.numbers_text(answer, until=self.until.strip())
+
+    def rows(self, answer: TaskNumbers) -> Iterable[object]:
+        return answer.tasks
+
+
+class ShowHistorySize(ReadAction):
+    """Show how much the history of tasks has, in all virtual hosts, and its limits."""
+
+    command = "task history-size"
+    path = "/history/size"
+    operation_name = "getHistorySize"
+    asks_for_vhost = True
+
+    def act(self, client: Client) -> HistorySize:
+        return client.tasks.size()
+
+    def text(self, answer: HistorySize) -> str:
+        return as_text.size_text(answer)
+
+
+class SetHistoryLimits(Action):
+    """Set how long the cluster keeps the history of tasks, and how large it may be.
+
+    The oldest runs are deleted first, within seconds. The command asks if the new limits delete
+    runs now. The numbers of tasks do not depend on these limits.
+    """
+
+    command = "task history-limits"
+    method = "PUT"
+    path = "/history/limits"
+    role = Role.ADMIN
+    asks = True
+    operation_name = "setHistoryLimits"
+    body_name = "NewHistoryLimits"
+    record = "keep history"
+
+    keep: Annotated[
+        str,
+        Meta(description="For how long, as in 30d; off keeps no history."),
+        InCommand(metavar="TIME"),
+    ] = ""
+    size: Annotated[
+        str,
+        Meta(description="The most on the disk of each node, from 1MiB to 16GiB."),
+        InCommand(metavar="SIZE"),
+    ] = ""
+    vhost: Annotated[str, Meta(description="Any: the limits are those of all."), ONLY_HTTP] = "/"
+
+    def __post_init__(self) -> None:
+        if self._limits() == (None, None):
+            raise ConfigError("keep, size: give at least one, as in 30d and 2GiB")
+
+    def _limits(self) -> tuple[int | None, int | None]:
+        keep, size = self.keep.strip(), self.size.strip()
+        return _keep_ms(keep) if keep else None, _bytes_max(size) if size else None
+
+    def plan(self, client: Client) -> Plan:
+        (keep_ms, bytes_max), now = self._limits(), client.tasks.size()
+        then = replace(
+            now,
+            keep_ms=now.keep_ms if keep_ms is None else keep_ms,
+            bytes_max=bytes_max or now.bytes_max,
+        )
+        shown = {"keep_ms": then.keep_ms, "bytes_max": then.bytes_max}
+        if not then.keep_ms:
+            text = f"switch the history off, which deletes its {now.tasks:,} runs"
+            return Plan(text, shown, is_harmless=not now.tasks)
+        is_old = now.oldest_ms is not None and now.oldest_ms < now_ms() - then.keep_ms
+        deletes = is_old or now.bytes > then.bytes_max
+        text = f"keep the history {as_text.limits_text(then)}"
+        loss = ", which deletes its oldest runs" if deletes else ""
+        return Plan(text + loss, shown, is_harmless=not deletes)
+
+    def act(self, client: Client) -> HistorySize:
+        keep_ms, bytes_max = self._limits()
+        client.tasks.keep(keep_ms=keep_ms, bytes_max=bytes_max)
+        return client.tasks.size()
+
+    def report(self, client: Client, answer: HistorySize) -> Report:
+        if not answer.keep_ms:
+            return Report(as_text.IS_OFF)
+        return Report(f"the history is kept {as_text.limits_text(answer)}")
+
+
+def _duration_ms(field: str, text: str) -> int:
+    # Imported here, because commands that do not need the client start faster without it.
+    from broker.client.session.durations import duration
+
+    try:
+        return round(duration(text) * 1000)
+    except (ValueError, OverflowError):
+        raise ConfigError(
+            f"{field} '{excerpt(text)}' is no duration: write 90s, 15m, 2h or 30d"
+        ) from None
+
+
+def _keep_ms(text: str) -> int:
+    if text.lower() in (OFF, "0"):
+        return 0
+    if text.replace(".", "").isdigit():  # who writes 30 may mean days, and would lose all
+        raise ConfigError(f"keep '{excerpt(text)}' has no unit: write 12h, 30d or {OFF}")
+    keep_ms = _duration_ms("keep", text)
+    if keep_ms > wire.HISTORY_MS_MAX:
+        raise ConfigError(f"keep '{excerpt(text)}' exceeds {wire.HISTORY_MS_MAX // wire.DAY_MS}d")
+    return keep_ms
+
+
+def _bytes_max(text: str) -> int:
+    from broker.client.session.durations import size
+
+    try:
+        bytes_max = size(text)
+    except (ValueError, OverflowError):
+        raise ConfigError(f"size '{excerpt(text)}' is no size: write 500MB or 2GiB") from None
+    if not wire.HISTORY_BYTES_LEAST <= bytes_max <= wire.HISTORY_BYTES_MAX:
+        raise ConfigError(f"size '{excerpt(text)}' is not between 1MiB and 16GiB")
+    return bytes_max
+
+
+ACTIONS: Final = (ListRuns, ListFailures, ShowNumbers, ShowHistorySize, SetHistoryLimits)

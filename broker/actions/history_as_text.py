@@ -1,0 +1,187 @@
+"""The history of tasks and their numbers, for people."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from broker.actions.moments import now_ms
+from broker.tables import Columns, fields, table_of
+from broker.wire.status import moment_text, printable
+from broker.wire.tasks import DAY_MS, FailureCause, HistorySize
+
+if TYPE_CHECKING:
+    from broker.client.tasks.numbers import Figures, TaskFigures, TaskNumbers
+    from broker.client.tasks.runs import TaskRun
+
+CELL_MAX: Final = 60
+"""Characters of arguments or of an error in a table."""
+IS_OFF: Final = "the history is off; `raftmq task history-limits --keep 7d` switches it on"
+
+
+def clock_text(unix_ms: int) -> str:
+    """Return a time in UTC, without the zone, and without the day if that is today."""
+    text = moment_text(unix_ms).removesuffix(" UTC")
+    return text.partition(" ")[2] if unix_ms // DAY_MS == now_ms() // DAY_MS else text
+
+
+def seconds_text(seconds: float | None) -> str | None:
+    """Return a run time or a waiting time: 0.4ms, 12ms, 2.1s, 95s, 12m, 3.5h."""
+    if seconds is None:
+        return None
+    units = (("h", 3600, 7200), ("m", 60, 120), ("s", 1, 0.9995), ("ms", 0.001, 0))
+    unit, length = next((unit, length) for unit, length, least in units if seconds >= least)
+    number = seconds / length
+    return f"{number:.{int(number < 9.95)}f}".removesuffix(".0") + unit
+
+
+def counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
+def why_text(run: TaskRun) -> str:
+    """Return the error of a run with its message, or why it ended without running."""
+    return ": ".join(filter(None, (run.error, run.message.partition("\n")[0])))
+
+
+def traceback_lines(traceback: str) -> list[str]:
+    """Return a traceback line by line: a terminal must not obey what a task has said."""
+    return [printable(line) for line in traceback.rstrip().splitlines()]
+
+
+def _short(text: str) -> str | None:
+    return (text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…") or None
+
+
+# --- runs and failures --------------------------------------------------------------------
+
+RUNS: Final[Columns] = {
+    "ENDED (UTC)": lambda run: clock_text(run.ended_ms),
+    "TASK": lambda run: run.task,
+    "STATE": lambda run: run.state,
+    "ARGUMENTS": lambda run: _short(run.arguments),
+    "WHY": lambda run: _short(why_text(run)),
+    "TASK ID": lambda run: run.task_id,
+    "RAN": lambda run: seconds_text(run.ran_s),
+    "WAITED": lambda run: seconds_text(run.waited_s),
+    "WORKER": lambda run: run.worker or None,
+}
+
+
+def runs_text(runs: Sequence[TaskRun]) -> str:
+    """Return a table of runs, and below it the tracebacks that they have."""
+    lines = [table_of(runs, RUNS, kept=3)]
+    for run in runs:
+        if run.traceback:
+            head = printable(f"{run.task} {run.task_id} at {moment_text(run.ended_ms)}:")
+            lines += ["", head, *traceback_lines(run.traceback)]
+    return "\n".join(lines)
+
+
+CAUSES: Final[Columns] = {
+    "RUNS": lambda cause: cause.count,
+    "TASK": lambda cause: cause.task,
+    "CAUSE": lambda cause: cause.cause,
+    "FIRST (UTC)": lambda cause: clock_text(cause.first_ms),
+    "LAST": lambda cause: clock_text(cause.last_ms),
+    "EXAMPLE": lambda cause: cause.example_id,
+}
+
+
+def causes_text(causes: Sequence[FailureCause], limit: int) -> str:
+    """Return a table of the first causes, and how many more there are."""
+    text, rest = table_of(causes[:limit], CAUSES, kept=3), causes[limit:]
+    if not rest:
+        return text
+    runs = counted(sum(cause.count for cause in rest), "run")
+    return f"{text}\n... and {counted(len(rest), 'more cause')} with {runs}; --limit shows more"
+
+
+# --- numbers ------------------------------------------------------------------------------
+
+ORDERS: Final[Mapping[str, Callable[[TaskFigures], Any]]] = {
+    "runs": lambda each: -each.runs,
+    "failed": lambda each: -each.failed,
+    "slow": lambda each: -(each.ran_p95_s or 0),
+    "busy": lambda each: -each.ran_total_s,
+    "waited": lambda each: -(each.waited_p95_s or 0),
+    "name": lambda each: each.task,
+}
+
+
+def _share(figures: Figures) -> str | None:
+    """Return how many of the runs failed. Neither 0% nor 100% is the result of rounding."""
+    if not figures.failed:
+        return None
+    percent = 100 * figures.failed / figures.runs
+    if percent < 1:
+        return "<1%"
+    return ">99%" if 99 < percent < 100 else f"{percent:.0f}%"
+
+
+NUMBERS: Final[Columns] = {
+    "TASK": lambda each: each.task,
+    "RUNS": lambda each: each.runs,
+    "FAILED": lambda each: each.failed,
+    "SHARE": _share,
+    "RAN": lambda each: seconds_text(each.ran_median_s),
+    "RAN 95%": lambda each: seconds_text(each.ran_p95_s),
+    "BUSY": lambda each: seconds_text(each.ran_total_s),
+    "WAITED": lambda each: seconds_text(each.waited_median_s),
+    "WAITED 95%": lambda each: seconds_text(each.waited_p95_s),
+    "RETRIES": lambda each: each.states.get("retry", 0),
+    "LOST": lambda each: each.states.get("lost", 0),
+    "LAST ERROR": lambda each: each.last_failure and (each.last_failure.error or None),
+}
+
+
+def numbers_text(numbers: TaskNumbers, until: str) -> str:
+    """Return the sums, and a table with a line for each task name. until: as it was asked for."""
+    span = f"since {moment_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
+    total = numbers.total
+    if not total.runs:
+        return f"no such task has ended {span}"
+    failed = f"{total.failed:,} failed ({_share(total)})" if total.failed else "none failed"
+    return f"{counted(total.runs, 'run')} {span}; {failed}\n\n{table_of(numbers.tasks, NUMBERS)}"
+
+
+# --- size and limits ----------------------------------------------------------------------
+
+
+def _bytes_text(count: int) -> str:
+    units = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 0))
+    unit, size = next(each for each in units if count >= each[1])
+    return f"{count / (size or 1):.1f}".removesuffix(".0") + f" {unit}"
+
+
+def _keep_text(keep_ms: int) -> str:
+    units = (("day", DAY_MS), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000))
+    whole = (counted(keep_ms // length, unit) for unit, length in units if not keep_ms % length)
+    return next(whole, f"{keep_ms} ms")
+
+
+def limits_text(size: HistorySize) -> str:
+    return f"for {_keep_text(size.keep_ms)}, up to {_bytes_text(size.bytes_max)} on each node"
+
+
+def size_text(size: HistorySize) -> str:
+    if not size.keep_ms:
+        return IS_OFF
+    lines = fields(
+        [
+            ("runs", f"{size.tasks:,}"),
+            ("oldest", None if size.oldest_ms is None else moment_text(size.oldest_ms)),
+            ("size", _bytes_text(size.bytes)),
+            ("kept", limits_text(size)),
+        ]
+    )
+    return "\n".join(lines)
+
+
+def extent_text(size: HistorySize) -> str:
+    """Return which runs the history can have."""
+    if not size.keep_ms:
+        return IS_OFF
+    if size.oldest_ms is None:
+        return "Celery workers write the history when a task ends, if they use this version"
+    return f"the history has the tasks that ended since {moment_text(size.oldest_ms)}"

@@ -1,0 +1,114 @@
+"""Reads a moment as people write it: `2h`, `13:05`, `yesterday`, `2030-01-31T08:00Z`, `deploy`.
+
+A time without a zone is UTC, as all times that commands print.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from datetime import datetime, timedelta, timezone
+from typing import TYPE_CHECKING, Final
+
+from broker.errors import ConfigError, NotFound
+from broker.wire.status import excerpt
+from broker.wire.tasks import DAY_MS
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+FORMS: Final = "write 2h, 13:05, today, 2030-01-31T08:00Z, Unix time in ms, deploy or deploy:NAME"
+DEPLOY: Final = "deploy"
+UNIX_S_LEAST: Final = 10**9
+UNIX_MS_LEAST: Final = 10**11
+"""From these numbers on, digits are a Unix time in seconds, or in milliseconds."""
+UNIX_MS_MAX: Final = 253_402_300_800_000  #: the year 10000
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_DAYS_AGO: Final = {"today": 0, "yesterday": 1}
+_CALENDAR: Final = re.compile(
+    r"(?P<day>\d{4}-\d\d-\d\d|today|yesterday)?[t ]?"
+    r"(?:(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<part>\d{1,9}))?)?"
+    # In a query, a `+` that was not escaped arrives as a blank.
+    r"(?: ?(?:z|utc)| ?(?P<sign>[-+ ])(?P<hours>[01]\d|2[0-3])(?::?(?P<minutes>[0-5]\d))?)?)?",
+    re.ASCII,
+)
+
+
+def check_moment(field: str, text: str) -> None:
+    """Raise `ConfigError` unless the text is empty or a moment."""
+    if text.strip() and _deploy_in(text) is None:
+        unix_ms_of(field, text, now_ms())
+
+
+def moment_ms(client: Client, field: str, text: str) -> int | None:
+    """Return the Unix time that a text means; None if it is empty.
+
+    Raise `NotFound` if it names a deploy that nobody has marked.
+    """
+    if not text.strip():
+        return None
+    name = _deploy_in(text)
+    if name is None:
+        return unix_ms_of(field, text, now_ms())
+    for deploy in client.tasks.deploys():
+        if name in ("", deploy.name):
+            return deploy.at_ms
+    if name:
+        which = f"there is no deploy '{excerpt(name)}'"
+        raise NotFound(f"{field}: {which}; `raftmq deploy list` lists the deploys")
+    raise NotFound(f"{field}: no deploy is marked yet; `raftmq deploy mark NAME` marks one")
+
+
+def now_ms() -> int:
+    return int(time.time() * 1000)
+
+
+def _deploy_in(text: str) -> str | None:
+    """Return the name of the deploy that a text means; "": the last one; None: it means none."""
+    word, _, name = text.strip().partition(":")
+    return name.strip() if word.lower() == DEPLOY else None
+
+
+def unix_ms_of(field: str, text: str, now_ms: int) -> int:
+    """Return the Unix time that a text means at this time. Raise `ConfigError` if it is no time."""
+    try:
+        found = _read(" ".join(text.split()), now_ms)
+    except (ValueError, OverflowError):
+        found = UNIX_MS_MAX
+    if found >= UNIX_MS_MAX:
+        raise ConfigError(f"{field} '{excerpt(text)}' is no time: {FORMS}")
+    return max(found, 0)
+
+
+def _read(text: str, now_ms: int) -> int:
+    # Imported here, because commands that do not need the client start faster without it.
+    from broker.client.session.durations import duration
+
+    if text.lower() == "now":
+        return now_ms
+    if re.fullmatch(r"\d+(\.\d+)?", text, re.ASCII):
+        number = float(text)
+        if 0 < number < UNIX_S_LEAST:
+            raise ValueError("it may be a year, an hour or a number of seconds")
+        return int(number if number >= UNIX_MS_LEAST else number * 1000)
+    if found := _CALENDAR.fullmatch(text.lower()):
+        return _by_calendar(found, now_ms)
+    return now_ms - int(duration(text.removeprefix("-").removesuffix(" ago")) * 1000)
+
+
+def _by_calendar(found: re.Match[str], now_ms: int) -> int:
+    """Return the Unix time. A time of day alone is the last one that has passed."""
+    if not found["day"] and not found["hour"]:
+        raise ValueError("neither a day nor a time")
+    offset = timedelta(hours=int(found["hours"] or 0), minutes=int(found["minutes"] or 0))
+    zone = timezone(-offset if found["sign"] == "-" else offset)
+    day = found["day"] or "today"
+    if day in _DAYS_AGO:
+        date = datetime.fromtimestamp(now_ms / 1000, zone) - timedelta(days=_DAYS_AGO[day])
+    else:
+        date = datetime.fromisoformat(day)
+    hour, minute, second = (int(found[name] or 0) for name in ("hour", "minute", "second"))
+    at = datetime(date.year, date.month, date.day, hour, minute, second, tzinfo=zone)
+    at_ms = (at - _EPOCH) // timedelta(milliseconds=1) + int(f"{found['part'] or ''}000"[:3])
+    return at_ms - DAY_MS if at_ms > now_ms and not found["day"] else at_ms

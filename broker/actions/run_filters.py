@@ -1,0 +1,150 @@
+"""The fields that choose runs from the history. They are the same in every command and path."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from broker.actions.action import Action
+from broker.actions.fields import InCommand
+from broker.actions.moments import check_moment, moment_ms
+from broker.errors import ConfigError
+from broker.wire.status import excerpt, moment_text, printable
+from broker.wire.task_ends import FAILED, STATE_NAMES, EndState
+from broker.wire.tasks import TaskFilter
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+STATES: Final = {
+    "failed": FAILED,
+    **{name: (EndState(number),) for number, name in enumerate(STATE_NAMES)},
+}
+_ALSO: Final = {"succeeded": "success", "retried": "retry", "failures": "failure"}
+
+_TIME: Final = InCommand(metavar="TIME")
+_NAME: Final = InCommand(metavar="NAME")
+_ID: Final = InCommand(metavar="ID")
+
+Since = Annotated[
+    str,
+    Meta(
+        description="From this time on: 2h, 13:05, today, 2030-01-31T08:00Z, Unix time in ms, "
+        "deploy (the last one) or deploy:3f2a1c. A time without a zone is UTC."
+    ),
+    _TIME,
+]
+Until = Annotated[str, Meta(description="Before this time, in the same forms."), _TIME]
+TaskName = Annotated[
+    str,
+    Meta(description="The task's name, or its end behind a dot; * stands for any text."),
+    _NAME,
+]
+
+
+class RunFilters(Action, kw_only=True):
+    """An action on the runs that meet all filters that are given."""
+
+    since: Since = ""
+    until: Until = ""
+    state: Annotated[
+        str,
+        Meta(
+            description=f"Some of {', '.join(STATE_NAMES)}, with commas. failed means failure, "
+            "rejected and lost."
+        ),
+        InCommand(metavar="STATES"),
+    ] = ""
+    task: TaskName = ""
+    queue: Annotated[str, Meta(description="The queue that had the task."), _NAME] = ""
+    worker: Annotated[str, Meta(description="The worker, as in w1@web1."), _NAME] = ""
+    key: Annotated[str, Meta(description="The task's header x-key."), InCommand(metavar="KEY")] = ""
+    error: Annotated[str, Meta(description="The exception's class, as in KeyError."), _NAME] = ""
+    cause: Annotated[str, Meta(description="A cause, as the list of failures has it.")] = ""
+    containing: Annotated[
+        str,
+        Meta(description="Whole words of the name, arguments, worker, key or error; or an id."),
+        InCommand(metavar="WORDS"),
+    ] = msgspec.field(default="", name="text")
+    task_id: Annotated[str, Meta(description="The runs of this task."), _ID] = ""
+    root_id: Annotated[str, Meta(description="This task, and all that followed from it."), _ID] = ""
+    group_id: Annotated[str, Meta(description="The tasks of this group or chord."), _ID] = ""
+
+    def __post_init__(self) -> None:
+        check_moment("since", self.since)
+        check_moment("until", self.until)
+        states_in(self.state)
+
+    def wanted(self, client: Client) -> TaskFilter:
+        """Return the filter for the cluster."""
+        since_ms, until_ms = span_of(client, self.since, self.until)
+        return TaskFilter(
+            since_ms=since_ms or 0,
+            until_ms=until_ms,
+            states=states_in(self.state),
+            task=self.task.strip(),
+            queue=self.queue,
+            worker=self.worker.strip(),
+            key=self.key,
+            error=self.error.strip(),
+            cause=self.cause,
+            text=self.containing.strip(),
+            task_id=self.task_id.strip(),
+            root_id=self.root_id.strip(),
+            group_id=self.group_id.strip(),
+        )
+
+    def are_failed(self) -> bool:
+        """Whether `state` names no other states than those of failed tasks."""
+        return set(states_in(self.state)) <= set(FAILED)
+
+    def filters(self) -> dict[str, str]:
+        """Return the filters that are given, by their names over HTTP."""
+        given = {each.encode_name: getattr(self, each.name) for each in _FIELDS}
+        return {name: value for name, value in given.items() if value.strip()}
+
+    def options(self, **other: str) -> str:
+        """Return the filters as options for a shell, each behind a blank. other: replace some."""
+        return "".join(
+            f" --{name.replace('_', '-')} {quoted(value)}"
+            for name, value in (self.filters() | other).items()
+            if value
+        )
+
+
+_FIELDS: Final = msgspec.structs.fields(RunFilters)
+
+
+def quoted(word: str) -> str:
+    """Return a word as one types it in a shell."""
+    word = printable(word)
+    if "'" in word and not set(word) & set('"$`\\!'):
+        return f'"{word}"'
+    return shlex.quote(word)
+
+
+def span_of(client: Client, since: str, until: str) -> tuple[int | None, int]:
+    """Return the Unix times of two moments; None and 0 for those that are not given."""
+    since_ms, until_ms = moment_ms(client, "since", since), moment_ms(client, "until", until)
+    if since_ms and until_ms and since_ms > until_ms:
+        raise ConfigError(
+            f"since is {moment_text(since_ms)}, which is after until, {moment_text(until_ms)}"
+        )
+    return since_ms, until_ms or 0
+
+
+def states_in(text: str) -> tuple[EndState, ...]:
+    """Return the states that a text names. Raise `ConfigError` for an unknown one."""
+    found: list[EndState] = []
+    for word in text.lower().replace(",", " ").split():
+        states = STATES.get(_ALSO.get(word, word))
+        if states is None:
+            raise ConfigError(
+                f"state '{excerpt(word)}' is none of {', '.join(STATES)}; the history has only "
+                "tasks that have ended"
+            )
+        found += states
+    return tuple(dict.fromkeys(found))

@@ -1,0 +1,86 @@
+"""Lists the Celery workers that went away."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec import Meta
+
+from broker.actions.action import ReadAction
+from broker.actions.history_as_text import counted
+from broker.actions.moments import check_moment, moment_ms
+from broker.actions.run_filters import Since, quoted
+from broker.tables import Columns, listed
+from broker.wire.status import moment_text, printable, process_text
+from broker.wire.tasks import GoneWorker
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+LISTED_MAX: Final = 10
+"""Lost tasks that the text lists of one worker."""
+
+LOST: Final[Columns] = {
+    "LOST TASK": lambda each: each.task or "(no other worker has ended it yet)",
+    "TASK ID": lambda each: each.task_id or None,
+    "QUEUE": lambda each: each.queue,
+    "MESSAGE": lambda each: each.message,
+}
+
+
+class ListGoneWorkers(ReadAction):
+    """List the workers that went away in the last day, and what became of their tasks.
+
+    A worker that went without a goodbye was killed, or cut off from the cluster. Tasks that went
+    back run on another worker. Tasks that were lost had begun, and have failed.
+    """
+
+    command = "worker gone"
+    path = "/workers/gone"
+    operation_name = "listGoneWorkers"
+    asks_for_vhost = True
+
+    since: Since = ""
+    died: Annotated[
+        bool, Meta(description="Only those that went without a goodbye, or lost tasks.")
+    ] = False
+
+    def __post_init__(self) -> None:
+        check_moment("since", self.since)
+
+    def act(self, client: Client) -> list[GoneWorker]:
+        since_ms = moment_ms(client, "since", self.since) or 0
+        return [
+            each
+            for each in client.tasks.gone_workers()
+            if each.at_ms >= since_ms and (not self.died or each.lost or not each.goodbye)
+        ]
+
+    def text(self, answer: list[GoneWorker]) -> str:
+        if not answer:
+            when = "in that time" if self.since else "in the last day"
+            return f"no worker has {'died' if self.died else 'gone away'} {when}"
+        return "\n".join(line for each in answer for line in _lines(each)).rstrip()
+
+
+def _lines(gone: GoneWorker) -> list[str]:
+    who = printable(gone.worker) + process_text(gone.pid, gone.host)
+    at = moment_text(gone.at_ms)
+    how = f"stopped at {at}" if gone.goodbye else f"went away at {at} without a goodbye"
+    fates = []
+    if gone.returned:
+        fates.append(f"{counted(gone.returned, 'task')} went back")
+    if gone.lost:
+        lost = f"{gone.lost:,}" if gone.returned else counted(gone.lost, "task")
+        fates.append(f"{lost} {'was' if gone.lost == 1 else 'were'} lost")
+    lines = [f"{who} {how}; {', '.join(fates) or 'it had no tasks'}"]
+    if not gone.tasks:
+        return lines
+    below = "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
+    if any(each.task_id for each in gone.tasks):
+        which = f"--state lost --worker {quoted(gone.worker)}"
+        below.append(f"With their arguments: raftmq task history {which}")
+    return [*lines, *(f"  {line}" for line in below), ""]
+
+
+ACTIONS: Final = (ListGoneWorkers,)

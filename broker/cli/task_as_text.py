@@ -1,0 +1,93 @@
+"""All that is known of one task, for people."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker.actions.history_as_text import clock_text, seconds_text, traceback_lines, why_text
+from broker.actions.run_filters import quoted
+from broker.tables import Cell, Columns, fields, table_of
+from broker.wire.status import moment_text, printable
+
+if TYPE_CHECKING:
+    from broker.client import TaskRun
+    from broker.http.tasks import TaskLoss, TaskResult, TaskView
+
+RUNS: Final[Columns] = {
+    "ENDED (UTC)": lambda run: clock_text(run.ended_ms),
+    "STATE": lambda run: run.state,
+    "RAN": lambda run: seconds_text(run.ran_s),
+    "WORKER": lambda run: run.worker or None,
+    "WHY": lambda run: why_text(run) or None,
+}
+
+
+def task_text(seen: TaskView) -> str:
+    """Return its state and last run, then all its runs if there are several, then the traceback."""
+    from broker.client.tasks.past import Past
+
+    result, run = seen.result, Past(seen.runs).last
+    state = f"{seen.state}: {loss_text(seen.lost)}" if seen.lost else seen.state
+    known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]
+    known += [("message", f"{place.id} of queue {place.queue}") for place in seen.found]
+    known += [
+        ("worker", seen.worker or None),
+        ("since", None if seen.since_ms is None else moment_text(seen.since_ms)),
+        ("due", None if seen.due_ms is None else moment_text(seen.due_ms)),
+    ]
+    told = {} if run is None else _of_run(run)
+    stored = {} if result is None else _of_result(result, has_run=run is not None)
+    lines = fields([*known, *(told | stored).items(), *_of_again(seen, run)])
+    if len(seen.runs) > 1:
+        lines += ["", table_of(reversed(seen.runs), RUNS)]
+    traceback = (result and result.traceback) or (run and run.traceback)
+    return "\n".join([*lines, "", *traceback_lines(traceback)] if traceback else lines)
+
+
+def loss_text(loss: TaskLoss) -> str:
+    worker = printable(loss.worker) or "its worker"
+    return f"lost with {worker} at {moment_text(loss.at_ms)}"
+
+
+def _of_run(run: TaskRun) -> dict[str, Cell]:
+    return {
+        "task": run.task,
+        "arguments": run.arguments or None,
+        "queue": run.queue,
+        "key": run.key or None,
+        "parent": run.parent_id or None,
+        "root": None if run.root_id in (run.task_id, run.parent_id) else run.root_id,
+        "group": run.group_id or None,
+        "sent": None if run.sent_ms is None else moment_text(run.sent_ms),
+        "waited": seconds_text(run.waited_s),
+        "ran": seconds_text(run.ran_s),
+        "ended": moment_text(run.ended_ms),
+        "retries": run.retries or None,
+        "why": why_text(run) or None,
+    }
+
+
+def _of_result(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
+    cells: dict[str, Cell] = {
+        "task": result.name,
+        "arguments": None if result.args is None else _json(result.args),
+        "by name": _json(result.kwargs) if result.kwargs else None,
+        "ended": result.date_done,
+        "retries": result.retries or None,
+    }
+    value = _json(result.result) if result.traceback is None else None
+    return {"result": value} if has_run else {**cells, "result": value}
+
+
+def _of_again(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
+    if seen.again_id:
+        return [("sent again", f"as {seen.again_id}")]
+    if run is not None and run.can_run_again and seen.state != "SUCCESS":
+        return [("run again", f"raftmq task again {quoted(seen.task_id)}")]
+    return []
+
+
+def _json(value: object) -> str:
+    return msgspec.json.encode(value).decode()

@@ -1,0 +1,343 @@
+"""Runs failed tasks again from the history, each failed run at most once.
+
+    choose   the history, the queues and the results say which runs still need it
+    send     claim the run for one queue --> publish --> note that it is sent --> drop dead letters
+
+The new id follows from the failed run, and is also the message's deduplication id. So two callers
+at the same time make one message, and so does a caller that died before its note and tries again.
+Claims and notes are in the result store. Whoever writes the note first counts the run as sent.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.client.queues.messages import Found
+from broker.client.tasks.new_message import content_in, id_after, renewed
+from broker.client.tasks.runs import TaskRun
+from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
+from broker.protocol import Content, task_key
+from broker.wire.queues import FAILED_TASKS
+from broker.wire.task_ends import FAILED, EndState
+from broker.wire.tasks import DAY_MS, TaskFilter
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+RUNS_MAX: Final = 200_000
+"""Most failed runs in one selection."""
+BATCH: Final = 200
+SEARCH_US: Final = 4000
+PASS_US: Final = 0.007
+READ_US: Final = 15
+"""About what a search costs: to begin it, to pass over a run, and to read one."""
+RESULT_KEY: Final = "celery-task-meta-"
+CLAIM_KEY: Final = "raftmq-again-queue-"
+SENT_KEY: Final = "raftmq-again-sent-"
+"""Before `FailedRun.new_id`: the keys of the claimed queue, and of a `Note`."""
+
+_ENDS: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
+"""The states after which a task does not go on."""
+
+T = TypeVar("T")
+Say = Callable[[str], object]
+
+
+class Verdict(Enum):
+    """What becomes of a failed run."""
+
+    SENT = "sent"
+    ALREADY = "already"  #: it was sent again before, or its id has ended again or is in a queue
+    SUCCEEDED = "succeeded"  #: a task with its id has succeeded
+    WITHOUT_MESSAGE = "without_message"
+    WITHOUT_QUEUE = "without_queue"
+
+
+class FailedRun(NamedTuple):
+    """What counts of a failed run, without its large parts."""
+
+    task_id: str
+    task: str
+    queue: str
+    ended_ms: int
+    new_id: str
+    is_lost: bool
+    has_message: bool
+
+    @classmethod
+    def of(cls, run: TaskRun, *, has_message: bool) -> FailedRun:
+        is_lost = run.state == "lost"
+        return cls(
+            run.task_id, run.task, run.queue, run.ended_ms, id_after(run), is_lost, has_message
+        )
+
+
+@dataclass(slots=True)
+class Selection:
+    """Failed runs, and what becomes of each."""
+
+    wanted: TaskFilter  #: it selects none that failed later
+    verdicts: dict[FailedRun, Verdict] = field(default_factory=dict)  #: the newest first
+    letters: dict[str, list[Found]] = field(default_factory=dict)  #: dead letters, by task id
+
+    def runs(self, verdict: Verdict) -> list[FailedRun]:
+        return [run for run, its in self.verdicts.items() if its is verdict]
+
+    def counts(self) -> Counter[Verdict]:
+        return Counter(self.verdicts.values())
+
+
+class NewMessage(NamedTuple):
+    """A failed run with the message for its new task."""
+
+    run: FailedRun
+    content: Content
+    priority: int
+
+
+class Note(msgspec.Struct, frozen=True):
+    """Says that a failed run was sent again."""
+
+    task_id: str  #: of the new task
+    queue: str
+
+
+def _quiet(text: str) -> None:
+    pass
+
+
+# --- which runs ---------------------------------------------------------------------------
+
+
+def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
+    """Return what `send` would do with the failed runs that meet a filter. Nothing changes.
+
+    say: gets a text after each step.
+    """
+    wanted = replace(wanted, states=wanted.states or FAILED)
+    if not set(wanted.states) <= set(FAILED):
+        raise InvalidArgument("only failed tasks can run again: failure, rejected and lost")
+    kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs to go"))
+    runs = [
+        FailedRun.of(run, has_message=content_in(message) is not None)
+        for run, message in islice(kept, RUNS_MAX + 1)
+    ]
+    if len(runs) > RUNS_MAX:
+        raise InvalidArgument(
+            f"more than {RUNS_MAX:,} failed runs meet this: divide them with since and until"
+        )
+    until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms)
+    return judged(client, Selection(replace(wanted, until_ms=until_ms)), runs, say)
+
+
+def judged(
+    client: Client, chosen: Selection, runs: Sequence[FailedRun], say: Say = _quiet, queue: str = ""
+) -> Selection:
+    """Return the selection with these runs in it. queue: for all of them; "": each has its own."""
+    verdicts = chosen.verdicts = dict.fromkeys(runs, Verdict.SENT)
+    # The queues come before the history: a task that leaves its queue meanwhile is in the history.
+    for at, some in enumerate(_batches(verdicts)):
+        say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
+        notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
+        results = client.results.get_many(RESULT_KEY + run.task_id for run in some)
+        places = client.find_tasks(id for run in some for id in (run.task_id, run.new_id) if id)
+        for run, note, result in zip(some, notes, results, strict=True):
+            own = places.get(run.task_id, [])
+            if _is_success(result):
+                verdicts[run] = Verdict.SUCCEEDED
+            elif note is not None or places[run.new_id] or not all(map(_is_dead, own)):
+                verdicts[run] = Verdict.ALREADY
+            elif own:
+                chosen.letters[run.task_id] = own
+    left = chosen.runs(Verdict.SENT)
+    last, succeeded = _later_ends(client, left, say)
+    missing = {name for name in {queue or run.queue for run in left} if not has_queue(client, name)}
+    for run in left:
+        if succeeded.get(run.task_id, -1) >= run.ended_ms:
+            verdicts[run] = Verdict.SUCCEEDED
+        elif last.get(run.task_id, 0) > run.ended_ms or run.new_id in last:
+            verdicts[run] = Verdict.ALREADY
+        elif not run.has_message:
+            verdicts[run] = Verdict.WITHOUT_MESSAGE
+        elif (queue or run.queue) in missing:
+            verdicts[run] = Verdict.WITHOUT_QUEUE
+    return chosen
+
+
+class _Status(msgspec.Struct):
+    status: str
+
+
+def _is_success(result: bytes | None) -> bool:
+    try:
+        return result is not None and msgspec.json.decode(result, type=_Status).status == "SUCCESS"
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return False
+
+
+def _is_dead(place: Found) -> bool:
+    """Whether a message is a dead letter, which no worker gets by itself."""
+    return place.state == "parked" or (place.queue == FAILED_TASKS and place.state == "ready")
+
+
+def has_queue(client: Client, queue: str) -> bool:
+    try:
+        client.declare_queue(queue, passive=True)
+    except NotFound:
+        return False
+    except ResourceLocked:  # it belongs to another session
+        pass
+    return True
+
+
+def _later_ends(
+    client: Client, runs: Sequence[FailedRun], say: Say
+) -> tuple[dict[str, int], dict[str, int]]:
+    """Return when the old and new ids of these runs have ended last, and succeeded last."""
+    last: dict[str, int] = {}
+    succeeded: dict[str, int] = {}
+    ids = {id for run in runs for id in (run.task_id, run.new_id)}
+    for wanted in _searches(client, runs, say):
+        for found in client.tasks.runs(wanted):
+            if found.task_id in ids:
+                last.setdefault(found.task_id, found.ended_ms)
+                if found.state == "success":
+                    succeeded.setdefault(found.task_id, found.ended_ms)
+    return last, succeeded
+
+
+def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[TaskFilter]:
+    """Yield filters that find all later ends of these runs, whichever is cheaper: one for each id,
+    which passes over nearly all blocks, or one for each task name, which reads all its runs."""
+    by_name: dict[str, list[FailedRun]] = {}
+    for run in runs:
+        by_name.setdefault(run.task, []).append(run)
+    done = 0
+    for name, named in by_name.items():
+        whole = TaskFilter(since_ms=min(run.ended_ms for run in named), states=_ENDS, task=name)
+        later = client.tasks.history(whole, limit=1, within=0).left
+        if len(named) * (SEARCH_US + later * PASS_US) > later * READ_US:
+            say(f"looking for later runs of {name}, in {later:,} runs")
+            yield whole
+            done += len(named)
+            continue
+        for run in named:
+            say(f"looking for later runs: {done:,} of {len(runs):,}")
+            # As a text, an id also finds the task's children, and so the new task.
+            yield replace(whole, since_ms=run.ended_ms, text=run.task_id)
+            done += 1
+
+
+# --- sending ------------------------------------------------------------------------------
+
+
+def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
+    """Send the runs whose verdict is `SENT`, the newest first, and correct the verdicts of those
+    that somebody else has sent meanwhile. After an error, choose and send again for the rest."""
+    left = {run.new_id: run for run in chosen.runs(Verdict.SENT)}
+    total = len(left)
+
+    def messages() -> Iterator[NewMessage]:
+        for found, kept in client.tasks.kept(chosen.wanted):
+            if kept and (old := content_in(kept)) and (run := left.pop(id_after(found), None)):
+                yield NewMessage(run, renewed(old, run.new_id), kept.priority)
+            if not left:
+                return
+
+    for some in _batches(messages() if left else ()):
+        send_once(client, chosen, some)
+        say(f"sent {total - len(left):,} of {total:,} tasks")
+    # The history has dropped them meanwhile.
+    chosen.verdicts |= dict.fromkeys(left.values(), Verdict.WITHOUT_MESSAGE)
+
+
+def send_once(
+    client: Client, chosen: Selection, messages: Sequence[NewMessage], queue: str = ""
+) -> None:
+    """Publish the new tasks of some runs of a selection. queue: "": where each has failed."""
+    results = client.results
+    queues = _claimed(client, {each.run.new_id: queue or each.run.queue for each in messages})
+    ttl = _note_ttl(client)
+    pipeline = client.pipeline()
+    pending = [
+        pipeline.publish(
+            content,
+            routing_key=queues[run.new_id],
+            mandatory=True,
+            priority=priority,
+            options={"key": task_key(run.new_id), "dedup_id": run.new_id, "dedup_ms": DAY_MS},
+        )
+        for run, content, priority in messages
+    ]
+    notes, refusal = {}, None
+    for (run, _, _), confirm in zip(messages, pending, strict=True):
+        try:
+            confirm.wait()
+        except Refused as error:
+            refusal = refusal or error
+            results.delete(CLAIM_KEY + run.new_id)
+        else:
+            note = msgspec.json.encode(Note(run.new_id, queues[run.new_id]))
+            notes[run] = results.put_nowait(SENT_KEY + run.new_id, note, ttl=ttl, final=True)
+    chosen.verdicts |= {run: Verdict.ALREADY for run, put in notes.items() if not put.wait()}
+    _drop(client, [place for run in notes for place in chosen.letters.get(run.task_id, ())])
+    if refusal is not None:
+        raise refusal
+
+
+def _claimed(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
+    """Return the queue for each new id. The first wish counts, because each queue deduplicates by
+    itself."""
+    results, queues = client.results, dict(wishes)
+    claims = {
+        id: results.put_nowait(CLAIM_KEY + id, queue.encode(), ttl=DAY_MS / 1000, final=True)
+        for id, queue in wishes.items()
+    }
+    taken = [id for id, claim in claims.items() if not claim.wait()]
+    for id, queue in zip(taken, results.get_many(CLAIM_KEY + id for id in taken), strict=True):
+        if queue is not None:
+            queues[id] = queue.decode(errors="replace")
+    return queues
+
+
+def _drop(client: Client, letters: Collection[Found]) -> None:
+    """Remove the dead letters of tasks that were sent again: a redrive would run them once more."""
+    for queue in {place.queue for place in letters}:
+        with suppress(NotFound):
+            client.remove_messages(queue, [place.id for place in letters if place.queue == queue])
+
+
+def _note_ttl(client: Client) -> float:
+    """Return the seconds for which a note is kept: longer than its run is in the history."""
+    return (client.tasks.size().keep_ms + DAY_MS) / 1000
+
+
+def note_sent(client: Client, run: FailedRun, queue: str, new_id: str) -> None:
+    """Note that a task with an id of its own was sent in place of a failed run."""
+    note, ttl = msgspec.json.encode(Note(new_id, queue)), _note_ttl(client)
+    client.results.put(SENT_KEY + run.new_id, note, ttl=ttl, final=True, unless_final=False)
+    _drop(client, list(filter(_is_dead, client.find_tasks([run.task_id])[run.task_id])))
+
+
+def note_of(client: Client, new_id: str) -> Note | None:
+    """Return how a failed run was sent again; None if it was not. new_id: see `id_after`."""
+    note = client.results.get(SENT_KEY + new_id)
+    try:
+        return None if note is None else msgspec.json.decode(note, type=Note)
+    except msgspec.DecodeError:
+        return None
+
+
+def _batches(items: Iterable[T]) -> Iterator[list[T]]:
+    rest = iter(items)
+    while some := list(islice(rest, BATCH)):
+        yield some

@@ -1,0 +1,81 @@
+"""Makes the message with which a failed task runs again, from the one with which it failed.
+
+    stays   name, arguments, time limits, priority, key and other headers; chain and callbacks
+    new     the id; the failed task is its parent; it has all its retries
+    goes    ETA, expiry, deduplication id, its part in a group or chord
+
+Only a body in JSON is read, and its arguments stay the same bytes. Nothing is ever unpickled.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from uuid import UUID, uuid5
+
+import msgspec
+from msgspec import Raw
+
+from broker.client.tasks.runs import TaskRun
+from broker.protocol import Content, ProtocolError, decode_content
+from broker.wire.queues import DEATHS
+from broker.wire.task_ends import KeptMessage
+
+_IDS: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
+"""The namespace of the new ids. With another one, tasks that ran again would run once more."""
+_SPENT: Final = (DEATHS, "x-deduplication-", "x-first-death-", "x-last-death-")
+"""Beginnings of the headers that concern only the old message."""
+_OF_CHORD: Final = ("chord", "group_id", "group_index")
+_NULL: Final = Raw(b"null")
+
+_Object = dict[str, Raw]
+_decode_body = msgspec.json.Decoder(tuple[Raw, Raw, _Object]).decode
+_decode_chain = msgspec.json.Decoder(list[_Object] | None).decode
+_decode_object = msgspec.json.Decoder(_Object).decode
+
+
+def id_after(run: TaskRun) -> str:
+    """Return the id with which a failed run is sent again. It is the same for all who ask."""
+    return str(uuid5(_IDS, f"{run.ended_ms} {run.task_id}"))
+
+
+def content_in(kept: KeptMessage | None) -> Content | None:
+    """Return a kept message; None if there is none, or if it is not of Celery's protocol 2."""
+    try:
+        content = None if kept is None else decode_content(kept.payload)
+    except ProtocolError:
+        return None
+    return content if content is not None and {"task", "id"} <= content.headers.keys() else None
+
+
+def renewed(old: Content, new_id: str) -> Content:
+    """Return the message of a new task like the old one."""
+    headers = {name: value for name, value in old.headers.items() if not name.startswith(_SPENT)}
+    headers |= {
+        "id": new_id,
+        "parent_id": old.headers["id"],
+        "root_id": old.headers.get("root_id") or old.headers["id"],
+        "retries": 0,
+        "eta": None,
+        "expires": None,
+        "group": None,  # without it, no result backend counts the task for a chord
+        "group_index": None,
+    }
+    properties = {name: value for name, value in old.properties.items() if name != "expiration"}
+    properties["correlation_id"] = new_id
+    is_json = properties.get("content_type") == "application/json"
+    return Content(properties, headers, _without_chord(old.body) if is_json else old.body)
+
+
+def _without_chord(body: bytes) -> bytes:
+    """Return a body in which neither the task nor the last one of its chain is part of a chord."""
+    try:
+        args, kwargs, links = _decode_body(body)
+        chain = _decode_chain(links.get("chain", _NULL))
+        for link in chain or ():
+            options = _decode_object(link.get("options", b"{}"))
+            if options.get("chord", _NULL) != _NULL:
+                kept = {name: value for name, value in options.items() if name not in _OF_CHORD}
+                link["options"] = Raw(msgspec.json.encode(kept))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # it may be compressed
+        return body
+    return msgspec.json.encode((args, kwargs, {**links, "chain": chain, "chord": None}))

@@ -1,0 +1,144 @@
+"""Runs one task again, by its id. The command `raftmq task again ID` does it in the same way.
+
+it failed, and the history has the run --> once, as a selection of this run would
+anything else, or `force`              --> a new task each time, from its result or its message
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+from uuid import uuid4
+
+import msgspec
+
+from broker.actions.progress import searching
+from broker.actions.tasks import RESULT_KEY
+from broker.client import Content, TaskFilter, TaskRun
+from broker.client.tasks import again
+from broker.client.tasks.again import FailedRun, NewMessage, Selection, Verdict
+from broker.client.tasks.new_message import content_in, renewed
+from broker.client.tasks.past import Past, has_failed, past_of
+from broker.errors import NotFound, PreconditionFailed, Refused
+from broker.http.new_messages import Name
+from broker.http.page_clients import PageClient
+from broker.http.tasks import (
+    SentTask,
+    TaskResult,
+    TaskTarget,
+    again_of,
+    message_of,
+    queue_for,
+    result_of,
+    target_of,
+)
+from broker.protocol import task_key
+from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+FORCE: Final = "force runs it all the same"
+
+
+class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Where to run a task again."""
+
+    vhost: Name = "/"
+    queue: Name = ""  #: the queue for the new message; "": where the task was before
+    force: bool = False  #: also if it was sent again before, or has succeeded since it failed
+
+
+class NewRun(NamedTuple):
+    """The task that runs in place of another."""
+
+    task_id: str
+    queue: str  #: or the routing key
+    already: bool = False  #: it was sent before
+
+
+def run_again(client: PageClient, id: str, body: Again) -> SentTask:
+    """Run a finished task again.
+
+    The new task has another id. A failed run is sent again only once: a second request gets the
+    same id.
+    """
+    new = send_again(client, id, body, "http")
+    return SentTask(new.task_id, new.already)
+
+
+def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
+    """Send a task like one that has ended. origin: the sender, as workers show it."""
+    past = past_of(client, id, searching)
+    failed = next(filter(has_failed, past.runs), None)
+    if failed is None:
+        return _from_result(client, id, past, how.queue, origin)
+    content, priority = _message_of(client, failed, origin)
+    run = FailedRun.of(failed, has_message=True)
+    queue = how.queue or run.queue
+    if how.force:
+        new_id = str(uuid4())
+        message, options = renewed(content, new_id), {"key": task_key(new_id)}
+        client.publish(message, "", queue, mandatory=True, priority=priority, options=options)
+        again.note_sent(client, run, queue, new_id)
+        return NewRun(new_id, queue)
+    chosen = again.judged(client, Selection(TaskFilter()), [run], queue=queue)
+    if chosen.verdicts[run] is Verdict.SENT:
+        new = NewMessage(run, renewed(content, run.new_id), priority)
+        again.send_once(client, chosen, [new], queue)
+    return _outcome(client, run, chosen.verdicts[run], queue)
+
+
+def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> NewRun:
+    if verdict is Verdict.SUCCEEDED:
+        raise PreconditionFailed(f"task '{run.task_id}' has succeeded since it failed; {FORCE}")
+    if verdict is Verdict.WITHOUT_QUEUE:
+        raise NotFound(f"there is no queue '{queue}': name another queue for the task")
+    note = again.note_of(client, run.new_id)
+    if note is None:
+        raise PreconditionFailed(
+            f"task '{run.task_id}' is in a queue again, or has run since it failed; {FORCE}"
+        )
+    return NewRun(note.task_id, note.queue, verdict is Verdict.ALREADY)
+
+
+def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int]:
+    """Return the message of a failed run and its priority: from the history, or from its result."""
+    at_ms = run.ended_ms
+    wanted = TaskFilter(task_id=run.task_id, states=FAILED, since_ms=at_ms, until_ms=at_ms + 1)
+    for _, kept in client.tasks.kept(wanted):
+        if kept is not None and (content := content_in(kept)) is not None:
+            return content, kept.priority
+    try:
+        task = again_of(run.task_id, _result(client, run.task_id))
+    except Refused as error:
+        why = f"the history keeps messages of up to {KEPT_BYTES_MAX >> 10} KiB, and not this one"
+        raise PreconditionFailed(f"{why}; {error}") from error
+    return message_of(msgspec.structs.replace(task, task_id=run.task_id), origin)[1], task.priority
+
+
+def _result(client: Client, id: str) -> TaskResult | None:
+    return result_of(client.results.get(f"{RESULT_KEY}{id}"))
+
+
+def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -> NewRun:
+    result = _result(client, id)
+    try:
+        task = again_of(id, result)
+    except Refused as error:
+        if past.end is None:
+            raise
+        why = f"its state is {past.end.state}, and the history has only messages of failed tasks"
+        raise Refused(f"{error}; {why}", error.code) from error
+    target = target_of(result, queue)
+    if target is None:
+        vhost = client.address.vhost
+        exchanges, bindings = (
+            [each for each in client.inspect(what) if each["vhost"] == vhost]
+            for what in ("exchanges", "bindings")
+        )
+        kinds = {each["name"]: each["kind"] for each in exchanges}
+        has_queue = again.has_queue(client, task.queue)
+        target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
+    new_id, content, options = message_of(task, origin)
+    client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
+    return NewRun(new_id, target.routing_key)

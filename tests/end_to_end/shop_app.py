@@ -1,0 +1,47 @@
+"""A shop whose payments fail while a file says that the deploy is broken.
+
+Each task writes what it did into a tally, which tests compare with what the cluster says.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from tests.results_app import app
+
+FOLDER = "SHOP_FOLDER"
+
+
+def _file(name: str) -> Path:
+    return Path(os.environ[FOLDER], name)
+
+
+def _tally(*words: object) -> None:
+    with _file("tally").open("a") as tally:
+        tally.write(" ".join(map(str, words)) + "\n")
+
+
+@app.task(name="shop.orders.pay")
+def pay(order: int, note: str = "") -> int:
+    if _file(f"broken-{order}").exists():
+        raise KeyError("currency")
+    _tally("paid", order)
+    return order
+
+
+@app.task(name="shop.orders.ship")
+def ship(order: object) -> object:
+    _tally("shipped", order)
+    return order
+
+
+@app.task(name="shop.bank.ask", bind=True, max_retries=1)
+def ask(self, order: int) -> None:
+    raise self.retry(exc=TimeoutError(f"no answer for order {order}\x1b[2J"), countdown=0)
+
+
+@app.task(name="shop.reports.make")
+def make(seconds: float) -> None:
+    time.sleep(seconds)

@@ -1,0 +1,342 @@
+"""The history of tasks by command and over HTTP, with three nodes and real workers."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, chord
+
+from broker.client import Client, TaskFilter, TaskRun
+from broker.client.tasks import again
+from broker.wire.queues import FAILED_TASKS
+from tests.celery_worker import Worker, lines_of
+from tests.cluster import Cluster, eventually
+from tests.end_to_end.asking import LIMIT_S, raftmq
+from tests.end_to_end.shop_app import FOLDER
+from tests.end_to_end.test_http_programs import call, done
+from tests.entry_points import found_in_this_process, python_path
+
+pytestmark = pytest.mark.slow
+
+PAY, SHIP = "shop.orders.pay", "shop.orders.ship"
+ORDERS = itertools.count(4711)
+
+
+@dataclass
+class Shop:
+    cluster: Cluster
+    folder: Path
+    app: Celery
+    client: Client
+
+    def worker(self, name: str, queue: str, **settings: object) -> Worker:
+        return Worker(
+            self.cluster.url,
+            self.folder,
+            name=name,
+            queue=queue,
+            pool="solo",
+            application="tests.end_to_end.shop_app",
+            configuration={"task_acks_late": False, "result_extended": False, **settings},
+            environment={FOLDER: str(self.folder), **python_path(self.folder / "installed")},
+        )
+
+    def broken_order(self) -> int:
+        order = next(ORDERS)
+        (self.folder / f"broken-{order}").touch()
+        return order
+
+    def mend(self) -> None:
+        for mark in self.folder.glob("broken-*"):
+            mark.unlink()
+
+    def failed(self, key: str, count: int = 1, **options: Any) -> dict[str, int]:
+        """Let payments with this key fail. Return task id -> order."""
+        orders = [self.broken_order() for _ in range(count)]
+        headers = {"x-key": key, **options.pop("headers", {})}
+        sent = {self.app.send_task(PAY, (o,), headers=headers, **options).id: o for o in orders}
+        for id in sent:
+            self.ended(task_id=id)
+        return sent
+
+    def ended(self, count: int = 1, **wanted: Any) -> list[TaskRun]:
+        def runs() -> list[TaskRun]:
+            found = list(self.client.tasks.runs(TaskFilter(**wanted)))
+            return found if len(found) >= count else []
+
+        return eventually(runs, LIMIT_S, f"{count} runs of {wanted}")
+
+    def times(self, did: str, order: object) -> int:
+        """How often a task did this, after all that was sent so far has run."""
+        self.ended(task_id=self.app.send_task(SHIP, ("mark",)).id)
+        return lines_of(self.folder / "tally").count([did, str(order)])
+
+    def says(self, *words: object, code: int = 0) -> str:
+        return raftmq(self.cluster, *words, code=code, text=True)
+
+    def json(self, *words: object, code: int = 0) -> Any:
+        return raftmq(self.cluster, *words, code=code)
+
+    def http(self, method: str, path: str, body: object = None) -> Any:
+        return done(self.cluster.nodes[0], method, path, body)
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    folder = tmp_path_factory.mktemp("shop")
+    with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.wait_ready()
+        with (
+            found_in_this_process(folder / "installed"),
+            Celery("caller", broker=cluster.url, backend=cluster.url, set_as_current=False) as app,
+            Client(cluster.url) as client,
+        ):
+            shop = Shop(cluster, folder, app, client)
+            with shop.worker("w1", "celery") as worker:
+                worker.wait_ready()
+                yield shop
+
+
+# --- looking ------------------------------------------------------------------------------
+
+
+def test_what_fails_since_the_deploy(shop: Shop) -> None:
+    assert "raftmq deploy mark" in shop.says("task", "failures", "--since", "deploy", code=1)
+    shop.failed("deploy")
+    first = shop.http("POST", "/deploys", {"name": "3f2a1c", "note": "new prices"})
+    failed = shop.failed("deploy", 3)
+    assert shop.json("deploy", "mark", "3f2a1c")["at_ms"] == first["at_ms"], "it is the same one"
+    shop.says("deploy", "mark", "v1", "--at", "2h")
+    assert [each["name"] for each in shop.http("GET", "/deploys")] == ["3f2a1c", "v1"]
+    assert "new prices" in shop.says("deploy", "list")
+
+    (cause,) = shop.http("GET", "/history/failures?since=deploy&key=deploy")
+    assert (cause["task"], cause["cause"], cause["count"]) == (PAY, "KeyError: 'currency'", 3)
+    assert shop.json("task", "failures", "--since", "deploy", "--key", "deploy") == [cause]
+    assert shop.json("task", "failures", "--since", "deploy:v1", "--key", "deploy")[0]["count"] == 4
+    said = shop.says("task", "failures", "--since", "deploy", "--key", "deploy")
+    assert f"raftmq task show {list(failed)[-1]}" in said
+    assert f"raftmq task again --since deploy --key deploy --task {PAY} --cause" in said
+
+
+def test_what_became_of_an_order(shop: Shop) -> None:
+    ((id, order),) = shop.failed("order").items()
+    said = shop.says("task", "history", order, "--tracebacks")
+    assert id in said and "KeyError: 'currency'" in said and 'raise KeyError("currency")' in said
+    (run,) = shop.http("GET", f"/history?text={order}&state=failed,success&task=pay")["runs"]
+    assert (run["task_id"], run["traceback"], run["worker"]) == (id, "", "w1@test")
+    assert "the history has the tasks that ended since" in shop.says("task", "history", "nothing")
+    assert shop.http("GET", f"/history?text={order}&vhost=other")["runs"] == []
+
+
+def test_pages_follow_one_another(shop: Shop) -> None:
+    newest_first = list(shop.failed("pages", 5))[::-1]
+    page = shop.http("GET", "/history?key=pages&limit=2")
+    after = ",".join(map(str, page["next"]))
+    rest = shop.http("GET", f"/history?key=pages&after={after}")
+    assert [run["task_id"] for run in page["runs"] + rest["runs"]] == newest_first
+    said = shop.says("task", "history", "--key", "pages", "--limit", 2)
+    older = shop.json(*said.splitlines()[-1].partition("raftmq ")[2].split())
+    assert older["runs"] == rest["runs"]
+
+
+def test_a_task_shows_its_runs_without_a_result(shop: Shop) -> None:
+    id = shop.app.send_task("shop.bank.ask", (17,), ignore_result=True).id
+    shop.ended(2, task_id=id)
+    shop.client.results.delete(f"celery-task-meta-{id}")
+    seen = shop.http("GET", f"/tasks/{id}")
+    assert (seen["state"], seen["result"], seen["worker"]) == ("FAILURE", None, "w1@test")
+    assert sorted(run["state"] for run in seen["runs"]) == ["failure", "retry"]
+    assert shop.json("task", "show", id) == seen
+    said = shop.says("task", "show", id)
+    assert "(17,)" in said and "Traceback" in said and "\x1b" not in said
+    assert "it ended as FAILURE at" in shop.says("task", "find", id, code=1)
+
+
+def test_what_is_slow(shop: Shop) -> None:
+    shop.failed("slow", 2)
+    shop.ended(task_id=shop.app.send_task("shop.reports.make", (0.5,)).id)
+    lines = shop.says("task", "numbers", "--sort", "slow").splitlines()
+    assert lines[3].split()[:3] == ["shop.reports.make", "1", "0"]
+    numbers = shop.http("GET", "/history/numbers?since=10m&step=1m&task=reports.*")
+    (made,) = numbers["tasks"]
+    assert numbers["step_ms"] == 60_000 and 0.4 < made["ran_p95_s"] < 5
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "word"),
+    [
+        ("/history?since=soon", 400, "since 'soon' is no time"),
+        ("/history?since=1h&until=2h", 400, "after until"),
+        ("/history?since=deploy:none", 404, "no deploy 'none'"),
+        ("/history?state=running", 400, "is none of failed, success"),
+        ("/history?limit=0", 400, "limit"),
+        ("/history?after=1", 400, "after"),
+        (f"/history?task={'x' * 300}", 400, "at most 255"),
+        ("/history?colour=red", 400, "colour"),
+        ("/history/numbers?step=7s", 400, "multiple of 10s"),
+        ("/history/numbers?step=1m&since=1d", 400, "multiple of 5m"),
+    ],
+)
+def test_bad_input_gets_a_clear_error(shop: Shop, path: str, status: int, word: str) -> None:
+    code, answer = call(shop.cluster.nodes[0], "GET", path)
+    assert code == status and word in answer["error"]
+
+
+# --- running again ------------------------------------------------------------------------
+
+
+def test_many_callers_run_each_failed_task_again_once(shop: Shop) -> None:
+    failed = shop.failed("many", 6)
+    shop.mend()
+    choice = ("task", "again", "--key", "many", "--error", "KeyError")
+    assert f"would run 6 tasks again (6 {PAY})" in shop.says(*choice, "--dry-run")
+    assert "--yes" in shop.says(*choice, code=2)
+    dry = shop.http("POST", "/history/again", {"key": "many", "dry_run": True})
+    assert (dry["sent"], dry["dry_run"]) == (6, True)
+    assert [shop.times("paid", order) for order in failed.values()] == [0] * 6
+    with ThreadPoolExecutor(6) as pool:
+        click = lambda node: done(node, "POST", "/history/again", {"key": "many"})  # noqa: E731
+        answers = list(pool.map(click, shop.cluster.nodes * 2))
+    assert sum(each["sent"] for each in answers) == 6
+    assert {each["sent"] + each["already"] for each in answers} == {6}
+    assert "nothing to run again: 6 sent again before" in shop.says(*choice, "--yes")
+    assert [shop.times("paid", order) for order in failed.values()] == [1] * 6
+    for pair in dry["tasks"]:
+        assert shop.http("GET", f"/tasks/{pair['task_id']}")["again_id"] == pair["new_id"]
+        (run,) = shop.ended(task_id=pair["new_id"])
+        assert (run.state, run.parent_id) == ("success", pair["task_id"])
+    records = [each for each in shop.http("GET", "/audit") if each["did"] == "run tasks again"]
+    assert records and all(each["what"] == {"key": "many"} for each in records)
+
+
+def test_one_task_runs_again_once_unless_it_is_forced(shop: Shop) -> None:
+    options = {"headers": {"x-deduplication-id": "pay-1"}, "expires": 3}
+    ((id, order),) = shop.failed("one", **options).items()
+    shop.mend()
+    new = shop.says("task", "again", id).strip()
+    assert shop.http("POST", f"/tasks/{id}/again", {}) == {"task_id": new, "already": True}
+    assert shop.json("task", "again", "--key", "one", "--yes")["already"] == 1
+    assert shop.times("paid", order) == 1
+    forced = shop.json("task", "again", id, "--force")["task_id"]
+    assert shop.times("paid", order) == 2
+    assert f"as {forced}" in shop.says("task", "show", id)
+
+
+def test_a_caller_that_died_before_its_note_makes_no_second_task(shop: Shop) -> None:
+    ((_, order),) = shop.failed("died").items()
+    shop.mend()
+    stale = again.choose(shop.client, TaskFilter(key="died"))
+    (pair,) = shop.json("task", "again", "--key", "died", "--yes")["tasks"]
+    assert shop.times("paid", order) == 1
+    assert shop.client.results.delete(again.SENT_KEY + pair["new_id"])
+    assert shop.json("task", "again", "--key", "died", "--dry-run")["already"] == 1
+    again.send(shop.client, stale)
+    assert shop.times("paid", order) == 1
+
+
+@pytest.mark.parametrize("by", ["name", "id"])
+def test_a_task_that_has_succeeded_since_does_not_run_again(
+    shop: Shop, by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = f"since-{by}"
+    ((id, order),) = shop.failed(key).items()
+    shop.mend()
+    shop.app.send_task(PAY, (order,), task_id=id)
+    shop.ended(2, task_id=id)
+    shop.client.results.delete(f"celery-task-meta-{id}")  # as with another result backend
+    monkeypatch.setattr(again, "SEARCH_US", 1e9 if by == "name" else -1e9)
+    chosen = again.choose(shop.client, TaskFilter(key=key))
+    assert list(chosen.verdicts.values()) == [again.Verdict.SUCCEEDED]
+    assert "has succeeded since" in shop.says("task", "again", id, code=1)
+    assert shop.times("paid", order) == 1
+
+
+def test_the_chain_goes_on_and_the_chord_stays_ended(shop: Shop) -> None:
+    app, first, second = shop.app, shop.broken_order(), shop.broken_order()
+    pay = lambda order: app.signature(PAY, (order,), headers={"x-key": "flow"})  # noqa: E731
+    header = [pay(first) | app.signature(SHIP), pay(second), app.signature(SHIP, ("other",))]
+    whole = chord(header, app.signature(SHIP, ("body",), immutable=True), app=app).delay()
+    eventually(whole.failed, LIMIT_S, "the chord's failure")
+    shop.ended(2, key="flow")
+    shop.mend()
+    assert shop.json("task", "again", "--key", "flow", "--yes")["sent"] == 2
+    (shipped,) = shop.ended(task=SHIP, text=str(first))
+    assert (shipped.state, shipped.group_id) == ("success", "")
+    assert (shop.times("paid", second), shop.times("shipped", "body")) == (1, 0)
+
+
+def test_the_dry_run_names_what_cannot_run(shop: Shop) -> None:
+    big = shop.app.send_task(PAY, (shop.broken_order(), "x" * 70_000), headers={"x-key": "not"})
+    with shop.worker("w2", "gone") as worker:
+        worker.wait_ready()
+        (homeless,) = shop.failed("not", queue="gone")
+    shop.client.delete_queue("gone")
+    shop.ended(task_id=big.id)
+    dry, real = (
+        shop.http("POST", "/history/again", {"key": "not", "dry_run": dry_run})
+        for dry_run in (True, False)
+    )
+    assert (dry["sent"], dry["without_message"], dry["without_queue"]) == (0, 1, 1)
+    assert real == {**dry, "dry_run": False}
+    assert "up to 64 KiB" in shop.says("task", "again", big.id, code=1)
+    assert "there is no queue 'gone'" in shop.says("task", "again", homeless, code=1)
+    assert shop.json("task", "again", homeless, "--queue", "celery")["queue"] == "celery"
+    assert "choose the tasks" in shop.says("task", "again", "--yes", code=2)
+    assert call(shop.cluster.nodes[0], "POST", "/history/again", {"state": "success"})[0] == 400
+
+
+def test_a_dead_letter_goes_when_its_task_runs_again(shop: Shop) -> None:
+    client = shop.client
+    waiting, dead = shop.failed("dead", 2)
+    for id, queue in ((dead, FAILED_TASKS), (waiting, "unserved")):
+        shop.app.send_task(PAY, (0,), task_id=id, queue=queue)
+    answer = shop.http("POST", "/history/again", {"key": "dead"})
+    assert ([each["task_id"] for each in answer["tasks"]], answer["already"]) == ([dead], 1)
+    assert client.find_tasks([dead]) == {dead: []}
+
+
+# --- workers and limits -------------------------------------------------------------------
+
+
+def test_which_worker_died_and_with_what(shop: Shop) -> None:
+    with shop.worker("w3", "doomed") as worker:
+        worker.wait_ready()
+        id = shop.app.send_task("shop.reports.make", (60,), queue="doomed").id
+        held = lambda: shop.client.browse("doomed", state="checked_out").messages  # noqa: E731
+        eventually(lambda: any(each.running for each in held()), LIMIT_S, "a running task")
+        worker.kill()
+    (gone,) = eventually(lambda: shop.http("GET", "/workers/gone?died=1"), 30, "its absence")
+    assert (gone["worker"], gone["lost"]) == ("w3@test", 1)
+    at = time.strftime("%H:%M:%S", time.gmtime(gone["at_ms"] // 1000))
+    assert f"{at} UTC without a goodbye; 1 task was lost" in shop.says("worker", "gone")
+    loss = {"worker": "w3@test", "at_ms": gone["at_ms"]}
+    seen = shop.http("GET", f"/tasks/{id}")
+    assert (seen["state"], seen["lost"]) == ("LOST", loss)
+    assert "lost with w3@test at" in shop.says("task", "find", id)
+    with shop.worker("w4", "doomed"):
+        shop.ended(task_id=id)
+    assert shop.json("task", "show", id)["lost"] == loss
+    assert id in shop.says("worker", "gone", "--died")
+    assert "1 lost with a worker" in shop.says("task", "again", "--queue", "doomed", "--dry-run")
+
+
+def test_the_limits_are_set_and_a_loss_needs_a_yes(shop: Shop) -> None:
+    shop.failed("limits")
+    limits = ("task", "history-limits")
+    assert "for 30 days, up to 2 GiB" in shop.says(*limits, "--keep", "30d", "--size", "2GiB")
+    assert shop.http("PUT", "/history/limits", {"keep": "12h"})["bytes_max"] == 2 << 30
+    assert "for 12 hours" in shop.says("task", "history-size")
+    assert "has no unit" in shop.says(*limits, "--keep", "30", code=2)
+    assert "deletes its" in shop.says(*limits, "--keep", "off", code=2)
+    shop.says(*limits, "--keep", "off", "--yes")
+    eventually(lambda: not shop.http("GET", "/history/size")["tasks"], LIMIT_S, "no history")
+    assert "the history is off" in shop.says("task", "history")
+    shop.says(*limits, "--keep", "7d")
