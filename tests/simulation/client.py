@@ -98,7 +98,11 @@ class SimClient:
 
     def _open_session(self) -> None:
         self.sessions += 1
-        self.core = ClientCore(token=self._chance.randbytes(16), grace_ms=5000)
+        self.core = ClientCore(
+            token=self._chance.randbytes(16),
+            grace_ms=5000,
+            lease_clock=lambda: int(self._world.now),
+        )
         self._acking, self._consumers, self._declared = [], [], []
         self._begun: set[Delivery] = set()
         self._newest = {}
