@@ -29,7 +29,7 @@ SLICE ?=
 JOBS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             three nodes and a Celery worker on this machine, and a node killed"
@@ -58,6 +58,7 @@ help:
 	@echo "make bench-results    Celery round trips and chords, beside Redis when it is installed"
 	@echo "make bench-locks      locks: alone, handed over, many, in circles; beside Redis's"
 	@echo "make bench-cache      the cache: hits, writes, who hears of them; beside Redis's"
+	@echo "make bench-history    five million ended tasks: searches, memory, disk, the longest turns"
 	@echo "make bench-store      what a durable turn costs, with the journal and without"
 	@echo "make test-containers  a cluster in containers; needs a container engine"
 	@echo "make test-page        the web page in Chromium, against real nodes"
@@ -192,6 +193,9 @@ bench-locks: $(STAMP)
 
 bench-cache: $(STAMP)
 	$(BIN)/python -m tests.bench.cache
+
+bench-history: $(STAMP)
+	$(BIN)/python -m tests.bench.history
 
 bench-store: $(STAMP)
 	$(BIN)/python -m tests.bench.store

@@ -1,0 +1,30 @@
+"""`raftmq node`, with a line in the file `turns` for each turn of its loop that computes for long.
+
+The time is CPU time of the loop's thread: neither the disk nor other programs count.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from broker.cli import main
+from broker.server.node import Node
+
+NOTED_MS = 4.0
+
+
+def timed(turn: Callable[[Node], None]) -> Callable[[Node], None]:
+    def run(node: Node) -> None:
+        began = time.thread_time()
+        turn(node)
+        if (taken_ms := 1000 * (time.thread_time() - began)) >= NOTED_MS:
+            with open("turns", "a") as file:
+                print(time.time(), round(taken_ms, 1), file=file)
+
+    return run
+
+
+if __name__ == "__main__":
+    Node._turn, Node._tick = timed(Node._turn), timed(Node._tick)
+    main()
