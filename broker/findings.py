@@ -15,12 +15,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import msgspec
 
+from broker.task_findings import failing_tasks, gone_workers, slow_tasks
 from broker.wire.queues import FAILED_TASKS
-from broker.wire.status import NodeStatus, QueueStatus, Signs, age_text
+from broker.wire.status import NodeStatus, QueueStatus, ShardTasks, Signs, age_text, excerpt
 
 
 class Severity(str, Enum):
@@ -42,6 +43,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     help: str  #: page and section below docs/ that explain what to do
     name: str = ""  #: name of the alarm in Prometheus, if there is one
     advice: str = ""  #: what to do first, in one sentence
+    about: dict[str, str] = {}  #: of a finding about tasks: the filters that select their runs
 
 
 COMMIT_MS: Final = 20.0
@@ -95,9 +97,15 @@ class Evidence(NamedTuple):
     signs: Mapping[str, Signs]  #: by node
     measured: Measured
 
+    @property
+    def tasks(self) -> dict[int, ShardTasks]:
+        """What the shards know of tasks. One node may not keep all of them."""
+        every = (*self.measured.nodes.values(), self.status)
+        return {number: shard for each in every for number, shard in each.tasks.items()}
 
-Found = Iterator[tuple[Severity, str, str]]
-"""(severity, text, link)"""
+
+Found = Iterator[tuple[Severity, str, str] | tuple[Severity, str, str, dict[str, str]]]
+"""(severity, text, link), and perhaps `Finding.about`"""
 
 
 Look = Callable[[Evidence], Found]
@@ -157,9 +165,10 @@ def findings(
             help=alarm.help,
             name=alarm.name,
             advice=alarm.advice,
+            about=about[0] if about else {},
         )
         for alarm in ALARMS
-        for severity, text, link in alarm.look(seen)
+        for severity, text, link, *about in alarm.look(seen)
     ]
     return sorted(found, key=lambda each: each.severity is not CRITICAL)
 
@@ -167,6 +176,7 @@ def findings(
 # --- the rules, in the order of the documents ---------------------------------------------
 
 _OF_QUEUE: Final = "max by (job, vhost, queue)"
+_OF_TASK: Final = "max by (job, vhost, task)"
 _HAS_LEADER: Final = "max by (job, shard) (raftmq_raft_has_leader)"
 
 
@@ -212,6 +222,34 @@ def _not_ready(seen: Evidence) -> Found:
 
 
 @rule(
+    "runbook.md#tasks-fail",
+    "See why with `raftmq task failures`, and run them again with `raftmq task again`.",
+    "RaftMQTasksFail",
+    f"{_OF_TASK} (raftmq_task_failing_ratio)",
+    "> 0",
+    "Many runs of a task fail: {{ $labels.task }}.",
+    lasts="1m",
+)
+def _tasks_fail(seen: Evidence) -> Found:
+    for text, about in failing_tasks(seen.tasks):
+        yield WARNING, text, f"/history/failures?{urlencode(about)}", about
+
+
+@rule(
+    "runbook.md#tasks-are-slow",
+    "See since when with `raftmq task numbers`, and check what the task calls.",
+    "RaftMQTasksSlower",
+    f"{_OF_TASK} (raftmq_task_slowdown_ratio)",
+    "> 0",
+    "A task takes much longer than usual: {{ $labels.task }}.",
+    lasts="5m",
+)
+def _tasks_slower(seen: Evidence) -> Found:
+    for text, about in slow_tasks(seen.tasks):
+        yield WARNING, text, f"/history?{urlencode(about)}", about
+
+
+@rule(
     "celery.md#lost-workers",
     "Look at the log of the machine: often it had no memory left.",
     "RaftMQTasksLost",
@@ -220,14 +258,47 @@ def _not_ready(seen: Evidence) -> Found:
     "{{ $value }} running tasks were lost with their workers in the last hour.",
 )
 def _tasks_lost(seen: Evidence) -> Found:
+    gone = [each for each in gone_workers(seen.tasks) if each.lost]
+    for vhost in dict.fromkeys(each.vhost for each in gone):
+        workers = [each for each in gone if each.vhost == vhost]
+        names = list(dict.fromkeys(excerpt(each.worker) for each in workers))
+        about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
+        text = _lost_with(sum(each.lost for each in workers), names)
+        yield WARNING, text, f"/workers/gone?{urlencode({'vhost': vhost})}", about
+    # Workers of earlier versions do not tell the shards their names.
+    told = [each for signs in seen.signs.values() for each in signs.lost_workers]
+    named = {each.worker for each in gone_workers(seen.tasks)}
+    others = [each for each in told if each.lost and each.worker not in named]
     count = sum(signs.tasks_lost for signs in seen.signs.values())
-    if count:
-        workers = [w for signs in seen.signs.values() for w in signs.lost_workers if w.lost]
-        workers.sort(key=lambda worker: -worker.at_ms)
-        names = list(dict.fromkeys(worker.worker for worker in workers))
-        whose = f" {_listed('worker', names)}" if names else " their workers"
-        tasks = "1 running task was" if count == 1 else f"{count} running tasks were"
-        yield WARNING, f"{tasks} lost with{whose} in the last hour.", "/status"
+    if count and not gone and (others or not named):
+        others.sort(key=lambda worker: -worker.at_ms)
+        yield WARNING, _lost_with(count, list(dict.fromkeys(w.worker for w in others))), "/status"
+
+
+def _lost_with(count: int, workers: Sequence[str]) -> str:
+    whose = _listed("worker", workers) if workers else "their workers"
+    tasks = "1 running task was" if count == 1 else f"{count:,} running tasks were"
+    return f"{tasks} lost with {whose} in the last hour."
+
+
+@rule(
+    "runbook.md#workers-die",
+    "Look at the log of the machine. If a deploy has killed it, give it more time to stop.",
+    "RaftMQWorkerDied",
+    "max by (job, vhost, worker) (raftmq_worker_gone)",
+    "> 0",
+    "A worker went away without a goodbye in the last hour: {{ $labels.worker }}.",
+)
+def _workers_died(seen: Evidence) -> Found:
+    """Those that lost tasks have the finding before this one."""
+    gone = [each for each in gone_workers(seen.tasks) if not each.goodbye and not each.lost]
+    for vhost in dict.fromkeys(each.vhost for each in gone):
+        workers = [each for each in gone if each.vhost == vhost]
+        who = _listed("Worker", list(dict.fromkeys(excerpt(each.worker) for each in workers)))
+        text = f"{who} went away without a goodbye in the last hour"
+        if returned := sum(each.returned for each in workers):
+            text += f"; {_count(returned, 'task')} went back"
+        yield WARNING, f"{text}.", f"/workers/gone?{urlencode({'vhost': vhost})}"
 
 
 @rule(

@@ -33,6 +33,24 @@ groups:
           advice: Do not restart it, because a restart does not help.
           runbook: docs/runbook.md#a-node-is-not-ready
 
+      - alert: RaftMQTasksFail
+        expr: max by (job, vhost, task) (raftmq_task_failing_ratio) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Many runs of a task fail: {{ $labels.task }}."
+          advice: See why with `raftmq task failures`, and run them again with `raftmq task again`.
+          runbook: docs/runbook.md#tasks-fail
+
+      - alert: RaftMQTasksSlower
+        expr: max by (job, vhost, task) (raftmq_task_slowdown_ratio) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A task takes much longer than usual: {{ $labels.task }}."
+          advice: See since when with `raftmq task numbers`, and check what the task calls.
+          runbook: docs/runbook.md#tasks-are-slow
+
       - alert: RaftMQTasksLost
         expr: sum by (job) (increase(raftmq_lost_total[1h])) > 0
         labels: {severity: warning}
@@ -40,6 +58,14 @@ groups:
           summary: "{{ $value }} running tasks were lost with their workers in the last hour."
           advice: "Look at the log of the machine: often it had no memory left."
           runbook: docs/celery.md#lost-workers
+
+      - alert: RaftMQWorkerDied
+        expr: max by (job, vhost, worker) (raftmq_worker_gone) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A worker went away without a goodbye in the last hour: {{ $labels.worker }}."
+          advice: Look at the log of the machine. If a deploy has killed it, give it more time to stop.
+          runbook: docs/runbook.md#workers-die
 
       - alert: RaftMQShardWithoutLeader
         expr: max by (job, shard) (raftmq_raft_has_leader) == 0

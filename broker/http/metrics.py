@@ -11,6 +11,7 @@ collector converts them into the families below, in a thread.
     raftmq_raft_*               shard
     raftmq_results, raftmq_departures  shard
     raftmq_lock*, raftmq_cache* shard, if it is a size; only shards that this node leads
+    raftmq_task_*               vhost, task, shard; only shards that this node leads
     raftmq_sessions, raftmq_peer_connected, raftmq_ready, raftmq_build_info
 """
 
@@ -31,6 +32,7 @@ from broker.cluster.counters import Counters
 from broker.locks.metrics import LockCounts, lock_families
 from broker.queues.metrics import QueueCounts, queue_families
 from broker.structures.metrics import filled
+from broker.tasks.metrics import task_families
 from broker.wire.status import NodeStatus, ShardStatus
 
 SAMPLES_AT_ONCE = 50
@@ -98,6 +100,7 @@ class NodeCollector(Collector):
         yield from _node_families(status)
         yield from _raft_families(status.shards)
         yield from queue_families(self._measured.counters.of(QueueCounts), status.queues)
+        yield from task_families(status)
 
 
 class Measurement(NamedTuple):

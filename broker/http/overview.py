@@ -27,6 +27,7 @@ from broker.http.cached_page import KEPT_FROM_S, kept_s
 from broker.http.last_hour import LastHour, last_hour
 from broker.http.page_clients import PageClient
 from broker.sessions.combined_status import GatheredStatus
+from broker.task_findings import of_vhosts
 from broker.wire.access import EVERYWHERE
 from broker.wire.status import QueueStatus, SessionStatus, Signs
 
@@ -247,6 +248,7 @@ def _overview(look: ClusterLook, sees: frozenset[str]) -> OverviewView:
             shards=[],
             peers=[],
             limits={},
+            tasks=of_vhosts(status.tasks, sees),
             open_to_everybody="",
         )
     waiting = [queue for queue in status.queues if queue.oldest_age_s is not None]

@@ -24,6 +24,7 @@ from broker.wire.status import (
     Hour,
     NodeStatus,
     QueueStatus,
+    ShardTasks,
     Signs,
 )
 
@@ -69,6 +70,7 @@ class Known(msgspec.Struct, array_like=True):
     """By boot: what nodes had counted in the last hour before they stopped or were cut off."""
     records: dict[str, list[AuditRecord]] = {}  #: by node: the last ones of its audit log
     pauses: dict[str, list[PauseDecision]] = {}  #: by node: the last ones of its audit log
+    tasks: dict[int, ShardTasks] = {}  #: by shard that the node leads
 
 
 def queue_status(record: QueueRecord, governed: Governed, counts: Counts) -> QueueStatus:
@@ -110,7 +112,8 @@ class GatheredStatus(NamedTuple):
             else session
             for session in status.sessions
         ]
-        return msgspec.structs.replace(status, queues=queues, sessions=sessions)
+        tasks = status.tasks | known.tasks
+        return msgspec.structs.replace(status, queues=queues, sessions=sessions, tasks=tasks)
 
 
 @dataclass(slots=True)

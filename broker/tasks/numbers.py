@@ -1,7 +1,7 @@
 """The numbers of each task name in one shard, in slices of 10 s and of 5 minutes.
 
     a task ends --> the open slice of 10 s --its time is over--> closed --NumbersSeal--> a page
-                          '--> the open slice of 5 minutes --> the same, and the totals
+                          '--> the open slice of 5 minutes --> the same, and the trends
 
 A slice is closed by the first task that ends after it, so a shard without tasks does nothing. Pages
 stay in the log, and the state only knows where. So it does not grow with names and time.
@@ -13,14 +13,16 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from broker.tasks.trends import Trend
 from broker.wire.task_counts import TaskCounts, add_counts
-from broker.wire.task_ends import EndState, TaskEnd
+from broker.wire.task_ends import TaskEnd
 from broker.wire.tasks import COARSE_MS, FINE_MS, OTHER_TASKS, SPANS_MS
 
 NAMES_MAX: Final = 1000
 """Task names of a shard. Further ones count as `OTHER_TASKS`, until one has not run for a week."""
 
 ByName: TypeAlias = dict[str, TaskCounts]
+Trends: TypeAlias = dict[tuple[str, str], Trend]
 Closed: TypeAlias = tuple[int, dict[str, bytes]]
 """The beginning of a slice, and the encoded `ByName` of each virtual host."""
 
@@ -79,17 +81,13 @@ def encoded(counts: dict[str, ByName]) -> dict[str, bytes]:
     return {vhost: _encode(names) for vhost, names in counts.items()}
 
 
-class Total(msgspec.Struct, array_like=True):
-    """All runs of one task name in the closed slices, also in those that are forgotten."""
-
-    states: list[int] = msgspec.field(default_factory=lambda: [0] * len(EndState))
-    ran_us: int = 0
-    last_ms: int = 0  #: the beginning of the last slice with a run
-
-    def plus(self, counts: TaskCounts, start_ms: int) -> Total:
-        """Return the total with the runs of one more slice."""
-        states = list(map(int.__add__, self.states, counts.states))
-        return Total(states, min(self.ran_us + counts.ran_us, 1 << 62), start_ms)
+def with_slice(trends: Trends, counts: dict[str, ByName], start_ms: int) -> Trends:
+    """Return the trends with the runs of one more slice."""
+    return trends | {
+        (vhost, name): trends[vhost, name].plus(runs, start_ms)
+        for vhost, names in counts.items()
+        for name, runs in names.items()
+    }
 
 
 class ShardNumbers(msgspec.Struct, array_like=True):
@@ -98,7 +96,7 @@ class ShardNumbers(msgspec.Struct, array_like=True):
     fine: Slices = msgspec.field(default_factory=lambda: Slices(FINE_MS))
     coarse: Slices = msgspec.field(default_factory=lambda: Slices(COARSE_MS))
     """Its open slice lacks what is in the open slice of `fine`."""
-    totals: dict[tuple[str, str], Total] = {}  #: by virtual host and name
+    trends: Trends = {}  #: by virtual host and name; without the open slice of `fine`
 
     def of_step(self, step_ms: int) -> Slices:
         return self.fine if step_ms == FINE_MS else self.coarse
@@ -114,30 +112,22 @@ class ShardNumbers(msgspec.Struct, array_like=True):
             counts = self._open(vhost, end.task)
         counts.count(end, now_ms)
 
-    def up_to_date(self) -> dict[tuple[str, str], Total]:
-        """Return the totals with the open slice: every run that this shard has counted."""
-        fine, totals = self.fine, dict(self.totals)
-        for vhost, names in fine.open.items():
-            for name, counts in names.items():
-                totals[vhost, name] = totals[vhost, name].plus(counts, fine.start_ms)
-        return totals
-
     def _open(self, vhost: str, name: str) -> TaskCounts:
-        if (vhost, name) not in self.totals:
-            if len(self.totals) >= NAMES_MAX:
+        if (vhost, name) not in self.trends:
+            if len(self.trends) >= NAMES_MAX:
                 name = OTHER_TASKS
-            self.totals.setdefault((vhost, name), Total())
+            self.trends.setdefault((vhost, name), Trend())
         return self.fine.open.setdefault(vhost, {}).setdefault(name, TaskCounts())
 
     def _move_on(self, now_ms: int) -> None:
         fine, coarse = self.fine, self.coarse
-        self.totals = self.up_to_date()
+        self.trends = with_slice(self.trends, fine.open, fine.start_ms)
         for vhost, names in fine.open.items():
             add_counts(coarse.open.setdefault(vhost, {}), names)
         fine.move_on(now_ms)
         if now_ms >= coarse.start_ms + COARSE_MS:
             coarse.move_on(now_ms)
             oldest_ms = coarse.oldest_kept_ms(now_ms)
-            self.totals = {
-                key: total for key, total in self.totals.items() if total.last_ms >= oldest_ms
+            self.trends = {
+                key: trend for key, trend in self.trends.items() if trend.last_ms >= oldest_ms
             }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -179,28 +179,8 @@ def _fault(operation: Any) -> str:
     return ""
 
 
-def merged_workers(parts: Iterable[wire.GoneWorker]) -> list[wire.GoneWorker]:
-    """Return each worker once, with what it had in all shards; the one that went last first."""
-    workers: dict[int, wire.GoneWorker] = {}
-    for part in parts:
-        known = workers.get(part.session)
-        workers[part.session] = (
-            part
-            if known is None
-            else replace(
-                known if known.reason else part,
-                since_ms=min(known.since_ms, part.since_ms),
-                at_ms=min(known.at_ms, part.at_ms),
-                returned=known.returned + part.returned,
-                lost=known.lost + part.lost,
-                tasks=known.tasks + part.tasks,
-            )
-        )
-    return sorted(workers.values(), key=lambda each: (each.at_ms, each.session), reverse=True)
-
-
 def _joined_workers(answers: dict[int, list[wire.GoneWorker]]) -> list[wire.GoneWorker]:
-    return merged_workers(part for answer in answers.values() for part in answer)
+    return wire.merged_workers(part for answer in answers.values() for part in answer)
 
 
 def _joined_sizes(answers: dict[int, wire.HistorySize]) -> wire.HistorySize:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple, get_args
 
 from broker.sessions.queries import WEIGHT_PER_TURN, Questions, View
@@ -11,6 +12,7 @@ from broker.shard.shard import Shard
 from broker.tasks import routes
 from broker.tasks.machine import TaskMachine
 from broker.tasks.search import HistoryQuestion, Search
+from broker.tasks.status import look_at
 from broker.tasks.summaries import Summaries
 from broker.tasks.upkeep import Sealing, trim
 from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion
@@ -101,6 +103,21 @@ class TaskService(Service):
 
     def _serving(self) -> list[_Led]:
         return [led for led in self._led.values() if led.shard.in_service]
+
+    def look(self) -> Callable[[], dict[str, Any]]:
+        cluster = self._cluster
+        looks = {
+            number: look_at(shard, cluster.unix_ms) for number, shard in cluster.shards.items()
+        }
+        return lambda: {"tasks": {number: look() for number, look in looks.items()}}
+
+    def known(self, what: str) -> dict[str, Any]:
+        """Tell of the shards led here, unless every node has all shards."""
+        cluster = self._cluster
+        if what != "status" or len(cluster.listed()) <= cluster.config.replication_factor:
+            return {}
+        shards = [led.shard for led in self._serving()]
+        return {"tasks": {each.number: look_at(each, cluster.unix_ms)() for each in shards}}
 
     def tick(self) -> None:
         for led in self._led.values():

@@ -8,11 +8,18 @@ of the queue's shard. So the leader of this shard has the newest counts.
 from __future__ import annotations
 
 from datetime import datetime, timezone
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from broker.wire.cache import DirectoryView
+from broker.wire.tasks import Deploy, GoneWorker
+
+LATELY_MS: Final = 300_000
+"""What `TaskStatus` calls lately, to a minute."""
+FAILING_SHARE: Final = 10
+"""A task is failing if one in so many of its runs fails."""
+GONE_MS: Final = 3_600_000
 
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -234,6 +241,37 @@ class Hour(msgspec.Struct, frozen=True, array_like=True):
     boot: int = 0  #: of the process that has counted; 0: a node of an older version
 
 
+class TaskStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How one task name does in one shard."""
+
+    vhost: str
+    task: str
+    states: dict[str, int] = {}  #: all runs so far, by how they ended
+    ran_total_s: float = 0.0
+    ended: int = 0  #: runs that succeeded or failed for good lately, or since it began to fail
+    failed: int = 0
+    failing_since_ms: int | None = None  #: None: it is well
+    failed_in_a_row: int = 0
+    failed_ms: int | None = None  #: of the last failure, as the next two
+    error: str = ""
+    message: str = ""
+    timed: int = 0  #: runs with a duration, lately
+    ran_s: float = 0.0  #: these together
+    usual_timed: int = 0  #: the same of earlier runs, which count half each day
+    usual_ran_s: float = 0.0
+
+
+class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):
+    """What one shard knows of tasks: see `broker.task_findings`."""
+
+    now_ms: int
+    tasks: list[TaskStatus] = []
+    workers: list[GoneWorker] = []  #: that died, or lost tasks, in the last hour
+    deploys: list[Deploy] = []  #: the last ones, on shard 0
+    history_tasks: int = 0
+    history_bytes: int = 0
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The complete status, as one node sees it."""
 
@@ -255,6 +293,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why everybody who reaches the node can use it, and what to do; "" if it is not so."""
     signs: Signs = Signs()
     limits: dict[str, int] = {}  #: of the cluster; {}: of a version that does not say
+    tasks: dict[int, ShardTasks] = {}  #: by shard that this node keeps
 
 
 _decoder = msgspec.json.Decoder(NodeStatus)

@@ -255,6 +255,26 @@ class GoneWorker(msgspec.Struct, kw_only=True):
     tasks: list[LostTask] = []  #: the first of them
 
 
+def merged_workers(parts: Iterable[GoneWorker]) -> list[GoneWorker]:
+    """Return each worker once, with what it had in all shards; the one that went last first."""
+    workers: dict[int, GoneWorker] = {}
+    for part in parts:
+        known = workers.get(part.session)
+        workers[part.session] = (
+            part
+            if known is None
+            else msgspec.structs.replace(
+                known if known.reason else part,
+                since_ms=min(known.since_ms, part.since_ms),
+                at_ms=min(known.at_ms, part.at_ms),
+                returned=known.returned + part.returned,
+                lost=known.lost + part.lost,
+                tasks=known.tasks + part.tasks,
+            )
+        )
+    return sorted(workers.values(), key=lambda each: (each.at_ms, each.session), reverse=True)
+
+
 # --- deploys --------------------------------------------------------------------------------
 
 

@@ -76,6 +76,7 @@ def _without_labels(text: str) -> str:
     """Prometheus puts the names of nodes and queues in; here it is any of them."""
     for label, word in (("instance", "a node"), ("peer", "another"), ("job", "the cluster")):
         text = text.replace(f"{{{{ $labels.{label} }}}}", word)
+    text = re.sub(r": \{\{ \$labels\.(task|worker) \}\}", "", text)
     text = re.sub(r"(the )?(queue|shard|limit) \{\{.*?\}\}", r"a \2", text)
     return text[0].upper() + text[1:]
 
@@ -94,11 +95,56 @@ class Panel(NamedTuple):
     alarm: str = ""  #: whose limit is shown
 
 
+def _rate(series: str) -> str:
+    """A shard's counts move with its leader, so two nodes may have a part of the same."""
+    return f"max by (vhost, task, shard, state) (rate({series}[5m]))"
+
+
+_RUNS: Final = _rate("raftmq_task_runs_total")
+_FAILED: Final = _rate('raftmq_task_runs_total{state=~"failure|rejected|lost"}')
+_SECONDS: Final = _rate("raftmq_task_run_seconds_total")
+
 PANELS: Final = (
     Panel("Nodes that serve clients", "sum(RaftMQNodeNotReady)"),
     Panel("Shards without a leader", "count(RaftMQShardWithoutLeader == 0) or vector(0)"),
     Panel("Dead messages", "sum(RaftMQMessagesParked) or vector(0)", alarm="RaftMQMessagesParked"),
     Panel("Free disk, lowest", "min(RaftMQDiskFills)", unit="percentunit", alarm="RaftMQDiskFills"),
+    Panel(
+        "Runs of tasks per second, by how they ended",
+        f"sum by (state) ({_RUNS})",
+        unit="ops",
+        legend="{{state}}",
+    ),
+    Panel(
+        "Failed runs per second, the ten tasks with most",
+        f"topk(10, sum by (vhost, task) ({_FAILED}) > 0)",
+        unit="ops",
+        legend="{{vhost}} {{task}}",
+    ),
+    Panel(
+        "Share of the runs that fail, of failing tasks",
+        "RaftMQTasksFail > 0",
+        unit="percentunit",
+        legend="{{vhost}} {{task}}",
+        description="`raftmq task failures` says why.",
+    ),
+    Panel(
+        "Mean run time, the ten slowest tasks",
+        f"topk(10, sum by (vhost, task) ({_SECONDS}) / (sum by (vhost, task) ({_RUNS}) > 0))",
+        unit="s",
+        legend="{{vhost}} {{task}}",
+    ),
+    Panel(
+        "Slower than usual, by this factor",
+        "RaftMQTasksSlower > 0",
+        legend="{{vhost}} {{task}}",
+    ),
+    Panel(
+        "Workers that died in the last hour",
+        "RaftMQWorkerDied",
+        legend="{{vhost}} {{worker}}",
+        description="`raftmq worker gone` says with which tasks.",
+    ),
     Panel(
         "Messages per second",
         "sum by (what) (raftmq_queue_messages_per_second)",

@@ -36,11 +36,14 @@ from broker.wire.status import (
     SessionStatus,
     ShardMove,
     ShardStatus,
+    ShardTasks,
     Signs,
+    TaskStatus,
     decode_cluster,
     decode_status,
     encode_status,
 )
+from broker.wire.tasks import GoneWorker
 
 STATUS = NodeStatus(
     version="1.0",
@@ -282,8 +285,11 @@ def test_series_that_operators_are_to_watch_are_there(page: str) -> None:
     shards = [msgspec.structs.replace(shard, in_service=True) for shard in STATUS.shards]
     signs = Signs(files_open=5, files_max=10)
     queues = [msgspec.structs.replace(STATUS.queues[0], settings={"paused": True})]
+    gone = GoneWorker(worker="w1", host="web1", pid="7", vhost="/", session=1, since_ms=0)
+    task = TaskStatus(vhost="/", task="pay", states={"success": 1})
+    tasks = {1: ShardTasks(now_ms=0, tasks=[task], workers=[gone])}
     shown = msgspec.structs.replace(
-        STATUS, shards=shards, signs=signs, queues=queues, limits={"a": 1}
+        STATUS, shards=shards, signs=signs, queues=queues, limits={"a": 1}, tasks=tasks
     )
     view = View(shown=shown)
     view.counters.certificate_left_s, view.counters.disk_free = 86_400.0, 0.5

@@ -64,7 +64,7 @@ def test_no_record_goes_into_the_log_before_all_nodes_know_records() -> None:
     cluster = Working(on_frame=older)
     ann = cluster.worker()
     ann.run([end(id="a")])
-    assert not cluster.machine().numbers.totals and not cluster.machine().workers.present
+    assert not cluster.machine().numbers.trends and not cluster.machine().workers.present
     with pytest.raises(Refused, match="n3 runs an earlier version"):
         ann.tasks.history()
     cluster.heal()
@@ -108,7 +108,10 @@ def test_blocks_and_pages_outlive_leaders_checkpoints_and_restarts(monkeypatch) 
     counted = ann.tasks.numbers(began_ms, step_ms=COARSE_MS)
     assert [step.runs for step in counted.steps] == [700] * 6
     assert {each.task: each.runs for each in counted.tasks} == {f"t{n}": 840 for n in range(5)}
-    assert sum(sum(each.states) for each in machine.numbers.up_to_date().values()) == 4200
+    assert (
+        sum(each.states["success"] for each in cluster.engines["n1"].status().tasks[1].tasks)
+        == 4200
+    )
     agree(cluster)
 
 

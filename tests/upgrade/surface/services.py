@@ -45,6 +45,7 @@ URLS = (
 )
 OWN_NAMES = frozenset(
     {"le", "shard", "vhost", "queue", "node", "cluster", "version", "peer", "limit"}
+    | {"task", "worker", "deploy"}
 )
 """Labels whose values come from the cluster. Of others each value is a promise, too."""
 
@@ -122,6 +123,9 @@ def _metrics() -> Iterator[str]:
     status = _example(defined("NodeStatus"))
     for queue in status.queues:
         getattr(queue, "settings", {})["paused"] = True  # these alone have a series of it
+    for shard in getattr(status, "tasks", {}).values():
+        for worker in shard.workers:
+            worker.goodbye = False  # as above
     counters = defined("Counters")()
     for field in dataclasses.fields(counters):
         if field.default is None:  # there is a value on some nodes only

@@ -1,0 +1,161 @@
+"""Finds the tasks that fail or have become slow, and the workers that died, and says so.
+
+`findings.py` makes rules of these. The metrics for their alarms come from the same functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from broker.wire.status import (
+    FAILING_SHARE,
+    LATELY_MS,
+    ShardTasks,
+    TaskStatus,
+    age_text,
+    excerpt,
+)
+from broker.wire.tasks import DAY_MS, FINE_MS, Deploy, GoneWorker, merged_workers
+
+FAILED_LEAST: Final = 5
+IN_A_ROW: Final = 3
+"""A task that runs seldom is failing after so many failures without a success, for a day."""
+TIMED_LEAST: Final = 20
+SLOWER: Final = 3.0
+SLOWER_S: Final = 1.0
+"""A task is slow if it takes so many times as long as usual, and so much longer."""
+AFTER_DEPLOY_MS: Final = 15 * 60_000
+"""What begins within this time after a deploy is said to be so since that deploy."""
+SHOWN_MAX: Final = 5
+"""Tasks that have a finding of each kind. The last one says how many more there are."""
+
+
+class Trouble(NamedTuple):
+    """A sentence, and the filters that select its runs in the history."""
+
+    text: str
+    about: dict[str, str]
+
+
+def failing_share(task: TaskStatus, now_ms: int) -> float:
+    """Return the share of a task's runs that fail; 0 if they are too few to matter."""
+    if task.failing_since_ms is None:
+        return 0.0
+    if task.failed >= FAILED_LEAST and task.failed * FAILING_SHARE >= task.ended:
+        return task.failed / task.ended
+    is_recent = (task.failed_ms or 0) > now_ms - DAY_MS
+    return 1.0 if task.failed_in_a_row >= IN_A_ROW and is_recent else 0.0
+
+
+def slowdown(task: TaskStatus) -> float:
+    """Return how many times as long as usual a task takes; 0 if that does not matter."""
+    if min(task.timed, task.usual_timed) < TIMED_LEAST:
+        return 0.0
+    mean_s, usual_s = task.ran_s / task.timed, max(task.usual_ran_s / task.usual_timed, 1e-6)
+    return mean_s / usual_s if mean_s >= max(SLOWER * usual_s, usual_s + SLOWER_S) else 0.0
+
+
+def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+    """Return the tasks that fail, the one with the most failures first."""
+    now_ms = _now_ms(shards)
+    # A task may be well in one queue and fail in another.
+    tasks = _merged(task for task in _tasks(shards) if failing_share(task, now_ms))
+    troubles = []
+    for task in sorted(tasks, key=lambda each: (-each.failed, each.task)):
+        since_ms, name = task.failing_since_ms or 0, _name(task)
+        deploy = _deploy_before(shards, task.vhost, since_ms + FINE_MS)
+        if task.failed >= FAILED_LEAST:
+            what = f"{round(100 * task.failed / task.ended)} % of {name} fail"
+            when = f", and have for {age_text((now_ms - since_ms) / 1000)}"
+        else:
+            what = f"The last {task.failed_in_a_row} runs of {name} failed"
+            when = f", the first of them {age_text((now_ms - since_ms) / 1000)} ago"
+        if deploy is not None:
+            when, since_ms = f" since deploy {excerpt(deploy.name)}", min(since_ms, deploy.at_ms)
+        error = excerpt(f"{task.error} {task.message.partition(chr(10))[0]}".strip(), 120)
+        about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
+        troubles.append(Trouble(f"{what}{when}: {error.rstrip('.')}.", about))
+    return _few(troubles, "fail")
+
+
+def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+    """Return the tasks that have become slow, the one that has slowed most first."""
+    now_ms, troubles = _now_ms(shards), []
+    tasks = _merged(task for task in _tasks(shards) if slowdown(task))
+    for task in sorted(tasks, key=lambda each: (-slowdown(each), each.task)):
+        deploy = _deploy_before(shards, task.vhost, now_ms)
+        when = "lately" if deploy is None else f"since deploy {excerpt(deploy.name)}"
+        mean_s, usual_s = task.ran_s / task.timed, task.usual_ran_s / task.usual_timed
+        takes = f"takes {_seconds(mean_s)} on average {when}, and {_seconds(usual_s)} usually"
+        text = f"{_name(task)} {takes}."
+        about = {"vhost": task.vhost, "task": task.task, "since": str(now_ms - LATELY_MS)}
+        troubles.append(Trouble(text, about))
+    return _few(troubles, "are slow")
+
+
+def gone_workers(shards: Mapping[int, ShardTasks]) -> list[GoneWorker]:
+    """Return the workers that died, or lost tasks, in the last hour; the last one first."""
+    return merged_workers(each for shard in shards.values() for each in shard.workers)
+
+
+def of_vhosts(shards: Mapping[int, ShardTasks], vhosts: frozenset[str]) -> dict[int, ShardTasks]:
+    """Return only what belongs to these virtual hosts."""
+    return {
+        number: ShardTasks(
+            now_ms=shard.now_ms,
+            tasks=[each for each in shard.tasks if each.vhost in vhosts],
+            workers=[each for each in shard.workers if each.vhost in vhosts],
+            deploys=[each for each in shard.deploys if each.vhost in vhosts],
+        )
+        for number, shard in shards.items()
+    }
+
+
+def _now_ms(shards: Mapping[int, ShardTasks]) -> int:
+    return max((shard.now_ms for shard in shards.values()), default=0)
+
+
+def _tasks(shards: Mapping[int, ShardTasks]) -> Iterator[TaskStatus]:
+    return (task for shard in shards.values() for task in shard.tasks)
+
+
+def _merged(tasks: Iterable[TaskStatus]) -> list[TaskStatus]:
+    """Return each task once, with its recent runs in all shards."""
+    known: dict[tuple[str, str], TaskStatus] = {}
+    summed = ("ended", "failed", "failed_in_a_row", "timed", "ran_s", "usual_timed", "usual_ran_s")
+    for task in sorted(tasks, key=lambda each: each.failed_ms or 0):
+        if (other := known.get((task.vhost, task.task))) is not None:
+            sums = {name: getattr(task, name) + getattr(other, name) for name in summed}
+            begins = [each.failing_since_ms for each in (task, other) if each.failing_since_ms]
+            task = replace(task, failing_since_ms=min(begins, default=None), **sums)
+        known[task.vhost, task.task] = task
+    return list(known.values())
+
+
+def _deploy_before(shards: Mapping[int, ShardTasks], vhost: str, at_ms: int) -> Deploy | None:
+    near = [
+        each
+        for shard in shards.values()
+        for each in shard.deploys
+        if each.vhost == vhost and at_ms - AFTER_DEPLOY_MS <= each.at_ms <= at_ms
+    ]
+    return near[-1] if near else None
+
+
+def _name(task: TaskStatus) -> str:
+    name = excerpt(task.task, 120)
+    return name if task.vhost == "/" else f"{name} in virtual host '{excerpt(task.vhost)}'"
+
+
+def _seconds(seconds: float) -> str:
+    return f"{seconds:,.0f} s" if seconds >= 10 else f"{max(seconds, 0.001):.2g} s"
+
+
+def _few(troubles: list[Trouble], verb: str) -> list[Trouble]:
+    shown, more = troubles[:SHOWN_MAX], len(troubles) - SHOWN_MAX
+    if more > 0:
+        shown[-1] = shown[-1]._replace(text=f"{shown[-1].text} Other tasks that {verb}: {more}.")
+    return shown

@@ -1,0 +1,81 @@
+"""Prometheus metrics of tasks and workers, for the shards that a node leads.
+
+The counts are those of the shard, so they go on when its leader changes or all nodes restart.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from broker.structures.metrics import filled
+from broker.task_findings import failing_share, slowdown
+from broker.wire.plans import TOPOLOGY
+from broker.wire.status import NodeStatus
+
+ALWAYS: Final = ("success", "failure", "retry", "lost")
+"""States that have a series before their first run, which a rate would not see otherwise."""
+_OF_TASK: Final = ("vhost", "task", "shard")
+
+
+def task_families(status: NodeStatus) -> Iterator[Metric]:
+    """Return the metrics of the shards that this node leads."""
+    serving = [each.shard for each in status.shards if each.in_service]
+    led = {number: status.tasks[number] for number in serving if number in status.tasks}
+    tasks = [
+        ([task.vhost, task.task, str(number)], task, shard.now_ms)
+        for number, shard in led.items()
+        for task in shard.tasks
+    ]
+    text = "Runs of a task by how they ended, if this node leads the shard of their queue."
+    yield filled(
+        CounterMetricFamily("raftmq_task_runs", text, labels=[*_OF_TASK, "state"]),
+        (
+            ([*labels, state], count)
+            for labels, task, _ in tasks
+            for state, count in task.states.items()
+            if count or state in ALWAYS
+        ),
+    )
+    text = "Time that all runs of a task took."
+    yield filled(
+        CounterMetricFamily("raftmq_task_run_seconds", text, labels=_OF_TASK),
+        ((labels, task.ran_total_s) for labels, task, _ in tasks),
+    )
+    text = "Share of a task's runs that fail lately, 0 to 1; 0 while they are too few to matter."
+    yield filled(
+        GaugeMetricFamily("raftmq_task_failing_ratio", text, labels=_OF_TASK),
+        ((labels, failing_share(task, now_ms)) for labels, task, now_ms in tasks),
+    )
+    text = "How many times as long as usual a task takes lately; 0 while that does not matter."
+    yield filled(
+        GaugeMetricFamily("raftmq_task_slowdown_ratio", text, labels=_OF_TASK),
+        ((labels, slowdown(task)) for labels, task, _ in tasks),
+    )
+    text = "Times that a worker went away without a goodbye in the last hour."
+    gone = Counter(
+        (each.vhost, each.worker, str(number))
+        for number, shard in led.items()
+        for each in shard.workers
+        if not each.goodbye
+    )
+    labels = ["vhost", "worker", "shard"]
+    yield filled(GaugeMetricFamily("raftmq_worker_gone", text, labels=labels), gone.items())
+    stored = {str(number): shard for number, shard in led.items() if number != TOPOLOGY}
+    yield filled(
+        GaugeMetricFamily("raftmq_history_tasks", "Runs in the history.", labels=["shard"]),
+        (([number], shard.history_tasks) for number, shard in stored.items()),
+    )
+    yield filled(
+        GaugeMetricFamily("raftmq_history_bytes", "Size of the history.", labels=["shard"]),
+        (([number], shard.history_bytes) for number, shard in stored.items()),
+    )
+    last = {each.vhost: each for shard in led.values() for each in shard.deploys}
+    text = "Unix time of the last deploy in a virtual host, if this node leads shard 0."
+    yield filled(
+        GaugeMetricFamily("raftmq_deploy_timestamp_seconds", text, labels=["vhost", "deploy"]),
+        (([each.vhost, each.name], each.at_ms / 1000) for each in last.values()),
+    )

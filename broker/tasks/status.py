@@ -1,0 +1,76 @@
+"""What the status of a node says of the tasks and workers of a shard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.shard.shard import Shard
+from broker.tasks.machine import TaskMachine
+from broker.tasks.numbers import encoded, with_slice
+from broker.tasks.trends import Trend
+from broker.wire.status import GONE_MS, LATELY_MS, ShardTasks, TaskStatus
+from broker.wire.task_counts import decode_counts
+from broker.wire.task_ends import STATE_NAMES
+from broker.wire.tasks import SPANS_MS
+
+DEPLOYS_SHOWN: Final = 50
+
+
+def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
+    """Take a snapshot of a shard. Any thread may call the function, which makes its status."""
+    machine = shard.machine[TaskMachine]
+    numbers, history = machine.numbers, machine.history
+    trends, start_ms, opened = (
+        dict(numbers.trends),
+        numbers.fine.start_ms,
+        encoded(numbers.fine.open),
+    )
+    seen = ShardTasks(
+        now_ms=now_ms,
+        workers=[
+            replace(each, tasks=[])
+            for each in machine.workers.since(now_ms - GONE_MS)
+            if each.lost or not each.goodbye
+        ],
+        deploys=machine.deploys[-DEPLOYS_SHOWN:],
+        history_tasks=history.next - history.lowest,
+        history_bytes=history.bytes_since(0) + history.open_bytes,
+    )
+
+    def make() -> ShardTasks:
+        counts = {vhost: decode_counts(names) for vhost, names in opened.items()}
+        oldest_ms = now_ms - max(SPANS_MS.values())
+        tasks = [
+            _status(vhost, task, trend, now_ms)
+            for (vhost, task), trend in with_slice(trends, counts, start_ms).items()
+            if trend.last_ms >= oldest_ms
+        ]
+        return replace(seen, tasks=tasks)
+
+    return make
+
+
+def _status(vhost: str, task: str, trend: Trend, now_ms: int) -> TaskStatus:
+    lately, failing = trend.lately(now_ms), trend.failing
+    # Runs from before its failures began would make them look rarer than they are.
+    counted = failing if failing and failing.at_ms > now_ms - LATELY_MS else lately
+    return TaskStatus(
+        vhost=vhost,
+        task=task,
+        states=dict(zip(STATE_NAMES, trend.states, strict=True)),
+        ran_total_s=trend.ran_us / 1e6,
+        ended=counted.ended,
+        failed=counted.failed,
+        failing_since_ms=failing.at_ms if failing else None,
+        failed_in_a_row=trend.in_a_row,
+        failed_ms=trend.failed_ms or None,
+        error=trend.error,
+        message=trend.message,
+        timed=lately.timed,
+        ran_s=lately.ran_us / 1e6,
+        usual_timed=trend.usual.timed,
+        usual_ran_s=trend.usual.ran_us / 1e6,
+    )

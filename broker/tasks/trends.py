@@ -1,0 +1,102 @@
+"""How one task name does lately, beside how it usually does: what findings and metrics need.
+
+    well --a slice in which a tenth of the runs fail--> failing, since that slice
+         <--50 runs without a failure, or few failures in the last minutes--
+
+All of it follows from the slices of 10 s, with whole numbers only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import reduce
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker.wire.status import FAILING_SHARE, LATELY_MS
+from broker.wire.task_counts import TaskCounts
+from broker.wire.task_ends import EndState
+from broker.wire.tasks import DAY_MS
+
+MINUTE_MS: Final = 60_000
+WELL_RUNS: Final = 50
+"""So many runs without a failure end a time of failures."""
+
+
+class Runs(NamedTuple):
+    """The runs of some time. Retries and what did not run count only for the durations."""
+
+    at_ms: int = 0  #: when that time began
+    ended: int = 0  #: succeeded, or failed for good
+    failed: int = 0
+    timed: int = 0  #: runs with a duration
+    ran_us: int = 0
+
+    def plus(self, more: Runs) -> Runs:
+        ended, failed, timed, ran_us = map(int.__add__, self[1:], more[1:])
+        return Runs(self.at_ms, ended, failed, timed, min(ran_us, 1 << 62))
+
+
+class Trend(msgspec.Struct, frozen=True, array_like=True):
+    """All runs of one task name in the closed slices, also in those that are forgotten."""
+
+    states: tuple[int, ...] = (0,) * len(EndState)
+    ran_us: int = 0
+    last_ms: int = 0  #: the beginning of the last slice with a run
+    minutes: tuple[Runs, ...] = ()  #: the last ones with a run
+    usual: Runs = Runs()  #: the runs before these; each day they count half
+    failing: Runs | None = None  #: since it began to fail; None: it is well
+    in_a_row: int = 0  #: failures since the last slice with a success
+    well: int = 0  #: runs since the last slice with a failure
+    failed_ms: int = 0  #: of the last failure, as the next two
+    error: str = ""
+    message: str = ""
+
+    def lately(self, now_ms: int) -> Runs:
+        """Return the runs of the last minutes."""
+        return _sum(each for each in self.minutes if each.at_ms + MINUTE_MS > now_ms - LATELY_MS)
+
+    def plus(self, counts: TaskCounts, start_ms: int) -> Trend:
+        """Return the trend with the runs of one more slice."""
+        succeeded, failed = counts.states[EndState.SUCCESS], counts.failed
+        runs = Runs(start_ms, succeeded + failed, failed, sum(counts.ran.values()), counts.ran_us)
+        minutes, usual = self._minutes_with(runs)
+        well = 0 if failed else self.well + succeeded
+        last: Trend | TaskCounts = counts if failed else self
+        return Trend(
+            states=tuple(map(int.__add__, self.states, counts.states)),
+            ran_us=min(self.ran_us + counts.ran_us, 1 << 62),
+            last_ms=start_ms,
+            minutes=minutes,
+            usual=usual,
+            failing=None if well >= WELL_RUNS else self._failing_with(runs, _sum(minutes)),
+            in_a_row=0 if succeeded else self.in_a_row + failed,
+            well=well,
+            failed_ms=last.failed_ms,
+            error=last.error,
+            message=last.message,
+        )
+
+    def _minutes_with(self, runs: Runs) -> tuple[tuple[Runs, ...], Runs]:
+        minute = Runs(runs.at_ms - runs.at_ms % MINUTE_MS)
+        minutes, usual = list(self.minutes), self.usual
+        if minutes and minutes[-1].at_ms == minute.at_ms:
+            minute = minutes.pop()
+        if runs.at_ms // DAY_MS != self.last_ms // DAY_MS and usual.timed > 1:
+            half = usual.timed // 2
+            usual = Runs(timed=half, ran_us=usual.ran_us * half // usual.timed)
+        while minutes and minutes[0].at_ms + MINUTE_MS <= runs.at_ms - LATELY_MS:
+            usual = usual.plus(minutes.pop(0))
+        return (*minutes, minute.plus(runs)), usual
+
+    def _failing_with(self, runs: Runs, lately: Runs) -> Runs | None:
+        if runs.failed and runs.failed * FAILING_SHARE >= runs.ended:
+            return runs if self.failing is None else self.failing.plus(runs)
+        if self.failing is None or 2 * lately.failed * FAILING_SHARE < lately.ended:
+            return None
+        return self.failing.plus(runs)
+
+
+def _sum(parts: Iterable[Runs]) -> Runs:
+    return reduce(Runs.plus, parts, Runs())

@@ -1,0 +1,145 @@
+"""A cluster says by itself which tasks fail, since when and why, and which workers died."""
+
+from __future__ import annotations
+
+from broker import protocol as p
+from broker.findings import Measured, findings
+from broker.task_findings import of_vhosts
+from broker.tasks.metrics import task_families
+from broker.wire.commands import Outcome
+from broker.wire.task_ends import EndState
+from broker.wire.tasks import DAY_MS, FINE_MS
+from tests.broker.tasks.working import HOUR_MS, Working, end
+
+OF_TASKS = ("RaftMQTasksFail", "RaftMQTasksSlower", "RaftMQTasksLost", "RaftMQWorkerDied")
+FAILURE = end(state=EndState.FAILURE, error="KeyError", message="'currency'\nand more")
+
+
+def found(cluster: Working, node: str = "n3"):
+    cluster.run(20)  # until a follower has heard of the commit
+    return [each for each in findings(cluster.engines[node].status()) if each.name in OF_TASKS]
+
+
+def texts(cluster: Working) -> list[str]:
+    return [each.text for each in found(cluster)]
+
+
+def metric(cluster: Working, name: str, **labels: str) -> list[float]:
+    """The series of all nodes."""
+    return [
+        sample.value
+        for engine in cluster.engines.values()
+        for family in task_families(engine.status())
+        for sample in family.samples
+        if sample.name == name and labels.items() <= sample.labels.items()
+    ]
+
+
+def work(cluster: Working, worker, slices: int, ends) -> None:
+    for _ in range(slices):
+        worker.run(ends)
+        cluster.later(FINE_MS)
+
+
+def test_failures_after_a_deploy_are_named_at_once_and_end_with_the_mend() -> None:
+    cluster = Working()
+    ann = cluster.worker()
+    work(cluster, ann, 20, [end()] * 99 + [FAILURE])
+    assert texts(cluster) == [] and metric(cluster, "raftmq_task_failing_ratio") == [0]
+    deployed_ms = ann.tasks.mark_deploy("3f2a1c")
+    ann.run([end()] * 14 + [FAILURE] * 11 + [end("mail")])
+    sentence = "44 % of shop.pay fail since deploy 3f2a1c: KeyError 'currency'."
+    (finding,) = found(cluster)
+    assert finding.text == sentence
+    assert deployed_ms - FINE_MS < int(finding.about.pop("since")) <= deployed_ms
+    assert finding.about == {"vhost": "/", "task": "shop.pay", "state": "failed"}
+    assert metric(cluster, "raftmq_task_failing_ratio", task="shop.pay") == [0.44]
+    work(cluster, ann, 108, [end()] * 14 + [FAILURE] * 11)
+    ann.say(p.Goodbye())
+    cluster.run(2)
+    cluster.start(cluster.leader_of(1))
+    cluster.run(100)
+    assert texts(cluster) == [sentence]
+    assert metric(cluster, "raftmq_task_runs_total", task="shop.pay", state="failure") == [1219]
+    assert metric(cluster, "raftmq_deploy_timestamp_seconds") == [deployed_ms / 1000]
+    cluster.later(FINE_MS)
+    work(cluster, cluster.worker(), 2, [end()] * 25)
+    assert texts(cluster) == []
+
+
+def test_failures_without_a_deploy_say_for_how_long() -> None:
+    cluster = Working()
+    ann = cluster.worker(vhost="shop")
+    ann.tasks.mark_deploy("long ago", at_ms=cluster.unix_ms - HOUR_MS)
+    work(cluster, ann, 18, [end(), FAILURE])
+    assert texts(cluster) == [
+        "50 % of shop.pay in virtual host 'shop' fail, and have for 3m: KeyError 'currency'."
+    ]
+    hidden = of_vhosts(cluster.engines["n1"].status().tasks, frozenset({"/"}))
+    assert not any(shard.tasks or shard.deploys for shard in hidden.values())
+
+
+def test_a_task_that_runs_seldom_is_named_after_three_failures() -> None:
+    cluster = Working()
+    ann = cluster.worker()
+    for _ in range(3):
+        assert texts(cluster) == []
+        ann.run([FAILURE])
+        cluster.later(HOUR_MS)
+    assert texts(cluster) == [
+        "The last 3 runs of shop.pay failed, the first of them 3h ago: KeyError 'currency'."
+    ]
+    cluster.later(DAY_MS)
+    assert texts(cluster) == []
+
+
+def test_retries_are_no_failures() -> None:
+    cluster = Working()
+    work(cluster, cluster.worker(), 3, [end(state=EndState.RETRY)] * 20 + [end()])
+    assert texts(cluster) == []
+
+
+def test_a_task_that_has_become_slow_is_named() -> None:
+    cluster = Working()
+    ann = cluster.worker()
+    ann.run([end(ran_us=400_000)] * 30 + [end("quick", ran_us=1000)] * 30)
+    cluster.later(HOUR_MS)
+    ann.run([end(ran_us=4_000_000)] * 30 + [end("quick", ran_us=100_000)] * 30)
+    assert texts(cluster) == ["shop.pay takes 4 s on average lately, and 0.4 s usually."]
+    assert sorted(metric(cluster, "raftmq_task_slowdown_ratio")) == [0, 10]
+    cluster.later(10 * 60_000)
+    assert texts(cluster) == []
+
+
+def test_workers_that_died_are_named_for_an_hour_also_after_restarts() -> None:
+    cluster = Working()
+    ann, bob = cluster.worker("n1", "w1@web1"), cluster.worker("n1", "w2@web2", queues=("other",))
+    ann.settle(ann.get(12), Outcome.BEGUN)
+    bob.get(3, "other")
+    cluster.worker(name="w3@web3", queues=("third",)).say(p.Goodbye())
+    for each in (ann, bob):
+        cluster.lose("n1", each.identity)
+    cluster.run_until(lambda: len(cluster.machine().workers.gone) == 3)
+    for node in ("n1", "n2", "n3"):
+        cluster.start(node)
+    cluster.run(100)
+    assert texts(cluster) == [
+        "12 running tasks were lost with worker w1@web1 in the last hour.",
+        "Worker w2@web2 went away without a goodbye in the last hour; 3 tasks went back.",
+    ]
+    assert metric(cluster, "raftmq_worker_gone") == [1, 1]
+    cluster.later(HOUR_MS)
+    assert texts(cluster) == []
+
+
+def test_a_node_without_the_shard_hears_of_its_tasks() -> None:
+    cluster = Working(nodes=("n1", "n2", "n3", "n4", "n5"))
+    cluster.worker().run([FAILURE] * 5)
+    name, far = next((n, each) for n, each in cluster.engines.items() if 1 not in each.shards)
+    assert found(cluster, name) == []
+    gathered = []
+    far.gather("status", gathered.append)
+    cluster.run(2)
+    nodes = {name: each.status() for name, each in cluster.engines.items()}
+    for seen in (findings(gathered[0].status()), findings(far.status(), {}, Measured(nodes))):
+        assert "100 % of shop.pay fail" in seen[0].text
