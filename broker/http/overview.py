@@ -74,6 +74,7 @@ class OverviewView(msgspec.Struct, frozen=True, kw_only=True):
     sums: Sums
     oldest: list[QueueStatus]  #: queues whose oldest ready message waits longest
     hour: LastHour | None  #: null for users who do not see all virtual hosts
+    vhosts: list[str] = []  #: that have queues or clients; those with workers first
 
 
 class NodesView(msgspec.Struct, frozen=True):
@@ -261,7 +262,15 @@ def _overview(look: ClusterLook, sees: frozenset[str]) -> OverviewView:
         sums=_sums(status.queues, status.sessions),
         oldest=waiting[:OLDEST],
         hour=last_hour(known.hours, known.ended) if whole else None,
+        vhosts=_vhosts(status.queues, status.sessions),
     )
+
+
+def _vhosts(queues: list[QueueStatus], sessions: list[SessionStatus]) -> list[str]:
+    of_workers = {session.vhost for session in sessions if "worker" in session.info}
+    of_queues = {queue.vhost for queue in queues}
+    every = of_queues | {session.vhost for session in sessions}
+    return sorted(every, key=lambda vhost: (vhost not in of_workers, vhost not in of_queues, vhost))
 
 
 def _sums(queues: list[QueueStatus], sessions: list[SessionStatus]) -> Sums:

@@ -1,23 +1,26 @@
 // The frame of all pages: navigation, login, lost connections, keyboard shortcuts.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
-import { ask, loadUser, changeLink, here, linkTo, useHere, useLink, useLive } from "./live.js";
+import { ask, loadUser, changeLink, hasRole, here, learnVhosts, linkTo, useHere, useLink, useLive } from "./live.js";
 import { Dialog, Heading, Time, ago } from "./parts.js";
 import { Overview } from "./overview.js";
 import { Queue, Queues } from "./queues.js";
 import { Message } from "./messages.js";
 import { Dead } from "./dead.js";
-import { Tasks } from "./tasks.js";
+import { Failures } from "./failures.js";
+import { Scheduled, Tasks } from "./tasks.js";
 import { Workers } from "./workers.js";
 import { Locks } from "./locks.js";
 import { Cluster } from "./cluster.js";
 
 const PAGES = [
   ["", "Overview", Overview],
+  ["tasks", "Tasks", Tasks],
+  ["failures", "Failures", Failures],
+  ["schedule", "Schedule", Scheduled],
+  ["workers", "Workers", Workers],
   ["queues", "Queues", Queues],
   ["dead", "Dead letters", Dead],
-  ["tasks", "Tasks", Tasks],
-  ["workers", "Workers", Workers],
   ["locks", "Locks and caches", Locks],
   ["cluster", "Cluster", Cluster],
 ];
@@ -30,8 +33,13 @@ function Page({ parts }) {
   return page ? html`<${page[2]} key=${first} />` : html`<${Heading} title="There is no such page" />`;
 }
 
+const VHOSTS_MS = 1500; // the page does not wait longer for them
+
+const loadVhosts = () => ask("overview").then(({ vhosts }) => learnVhosts(vhosts), () => {});
+
 function App() {
-  const { parts } = useHere();
+  const { parts, query } = useHere();
+  const vhost = query.get("vhost") ?? parts[1]; // it stays from page to page
   const link = useLink();
   const [said, setSaid] = useState("");
   const [keys, setKeys] = useState(false);
@@ -46,14 +54,16 @@ function App() {
     const press = (event) => onKey(event, () => setKeys(true));
     window.addEventListener("said", hear);
     document.addEventListener("keydown", press);
-    loadUser().catch(() => {}).then(() => setKnown(true)); // nodes of older versions have no users
+    const vhosts = () => Promise.race([loadVhosts(), new Promise((late) => setTimeout(late, VHOSTS_MS))]);
+    loadUser().then(vhosts, () => {}).then(() => setKnown(true)); // nodes of older versions have no users
     return () => {
       window.removeEventListener("said", hear);
       document.removeEventListener("keydown", press);
     };
   }, []);
   useEffect(() => document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest" }), [parts[0]]);
-  const { data: cluster } = useLive(link.login ? null : "cluster/members", 10000);
+  useEffect(() => window.scrollTo(0, 0), [parts.join(), query.get("id"), query.get("name")]);
+  const { data: cluster } = useLive(known && !link.login && hasRole("*", "monitor") ? "cluster/members" : null, 10000);
   const logOut = async () => {
     await ask("logout", { method: "POST", body: {} });
     changeLink({ me: null, login: true });
@@ -65,7 +75,7 @@ function App() {
         <nav aria-label="Pages">
           ${PAGES.map(([path, text]) => html`<a
             key=${path}
-            href=${`#/${path}`}
+            href=${linkTo([path], { vhost })}
             aria-current=${path === (parts[0] ?? "") ? "page" : undefined}
             data-text=${text}
           >${text}</a>`)}
@@ -165,7 +175,7 @@ function onKey(event, help) {
   if (target.matches("input:not([type=checkbox]), textarea, select")) {
     // Without this, the browser would empty the field.
     if (key === "Escape") event.preventDefault();
-    if (key === "Escape" || (key === "Enter" && target.dataset.main)) target.blur();
+    if (key === "Escape" || (key === "Enter" && target.dataset.main && !target.form)) target.blur();
     return;
   }
   const row = target.closest("tbody tr");
@@ -186,8 +196,9 @@ function onKey(event, help) {
 
 /** Go to the parent page: from a message to its queue, from a queue to all queues. */
 function up() {
-  const { parts } = here();
-  if (parts.length) location.hash = linkTo(parts.length > 2 ? parts.slice(0, parts.length > 3 ? 3 : 1) : []);
+  const { parts, query } = here();
+  const parent = parts.length > 2 ? parts.slice(0, parts.length > 3 ? 3 : 1) : query.has("id") ? parts : [];
+  if (parts.length) location.hash = linkTo(parent, { vhost: query.get("vhost") });
 }
 
 render(html`<${App} />`, document.getElementById("app"));

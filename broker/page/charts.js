@@ -1,14 +1,16 @@
-// Charts of numbers over time. Lines have gaps where values are not known.
+// Charts of numbers over time: lines, which have gaps where values are not known, and bars of runs.
 //
 // A chart has its full height from the beginning, so that nothing below it moves. The pointer and the
 // arrow keys show the values at one time. A short burst does not change the scale, because the other
-// values would become too small to see. Its highest value is a number above the chart.
+// values would become too small to see. An arrow above the chart marks it, with its highest value.
+// A step that has not ended is hatched. All times are Unix seconds.
 
 import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
-import { link } from "./live.js";
-import { CLOCK, SHORT } from "./parts.js";
+import { isCurrent } from "./live.js";
+import { CLOCK, DAY, SHORT, exact } from "./parts.js";
 
-const STEPS_S = [5, 10, 30, 60, 300, 600, 900];
+const DAY_S = 86400;
+const STEPS_S = [5, 10, 30, 60, 300, 600, 900, 3600, 6 * 3600, DAY_S, 2 * DAY_S];
 
 /** The distance of the grid lines: 1, 2 or 5 times a power of ten, for about three lines. */
 function stepTo(most) {
@@ -19,23 +21,33 @@ function stepTo(most) {
 const multiples = (step, from, to) =>
   Array.from({ length: Math.floor(to / step) - Math.ceil(from / step) + 1 }, (_, i) => (Math.ceil(from / step) + i) * step);
 
+/** [time, text] of the labels below a chart, at round times of the browser's time zone. */
+function ticksOf(begin, end) {
+  const step = STEPS_S.find((each) => (end - begin) / each <= 5) ?? STEPS_S.at(-1);
+  const offset = (time) => new Date(time * 1000).getTimezoneOffset() * 60;
+  return multiples(step, begin - offset(begin), end - offset(begin)).map((local) => {
+    const time = local + offset(step < DAY_S ? begin : local);
+    return [time, step < DAY_S ? CLOCK.format(time * 1000).slice(0, step < 60 ? 8 : 5) : DAY.format(time * 1000)];
+  });
+}
+
 const BURST = 5; // a burst is more than this many times the usual maximum
 const USUAL = 0.95; // the usual maximum is this quantile of the values
 const JUDGED = 30; // with fewer values, no value is a burst
 
 /** The value at the upper edge of the chart, above all values except bursts. */
-export function topOf(lines) {
-  const most = lines.reduce((top, [, values]) => values.reduce((a, b) => Math.max(a, b), top), 1);
+export function topOf(lines, least = 1) {
+  const most = lines.reduce((top, [, values]) => values.reduce((a, b) => Math.max(a, b), top), least);
   const usual = Math.max(...lines.map(([, values]) => {
-    const known = values.filter((value) => value !== null).sort((a, b) => a - b);
-    return known.length < JUDGED ? Infinity : known[Math.floor(USUAL * (known.length - 1))];
+    const known = values.filter(Boolean).sort((a, b) => a - b);
+    return known.length < JUDGED ? (known.at(-1) ?? 0) : known[Math.floor(USUAL * (known.length - 1))];
   }));
-  return usual > 0 && most > BURST * usual ? 2 * usual : 1.1 * most;
+  return usual > 0 && most > Math.max(least, BURST * usual) ? 2 * usual : 1.1 * most;
 }
 
 const BURSTS = 3; // most bursts with a number: the highest
 
-/** [place, value] of the highest value in each run of values above the edge. */
+/** [place, value] of the highest value in each run of values above the edge; null: no room for it. */
 export function burstsOf(lines, top) {
   const found = [];
   for (const [, values] of lines)
@@ -45,75 +57,152 @@ export function burstsOf(lines, top) {
       else if (values[i] > found.at(-1)[1]) found[found.length - 1] = [i, values[i]];
       last = i;
     }
-  const apart = (values) => Math.max(2, values / 20); // so that numbers do not overlap
+  const apart = Math.max(2, lines[0][1].length / 20); // so that numbers do not overlap
   const highest = found.sort(([, a], [, b]) => b - a);
   return highest
-    .filter(([i], at) => !highest.slice(0, at).some(([other]) => Math.abs(other - i) < apart(lines[0][1].length)))
-    .slice(0, BURSTS);
+    .filter(([i], at) => !highest.slice(0, at).some(([other]) => Math.abs(other - i) < apart))
+    .map(([i, value], at) => [i, at < BURSTS ? value : null]);
 }
 
-/** lines: [[label, values]]; null: not known. times: Unix seconds of the values. */
-export function Chart({ title, times, lines, height = 150 }) {
+const NAMED = 22; // percent of the width that the name of a deploy may take
+
+/** A line for each deploy. Of those that are close together only the newest has its name. */
+function Deploys({ of, left }) {
+  let free = 100 + NAMED;
+  return of.map(({ name, at_ms }) => {
+    const place = left(at_ms / 1000);
+    const isBefore = place > 100 - NAMED;
+    const isNamed = place + (isBefore ? 0 : NAMED) <= free;
+    if (isNamed) free = place - (isBefore ? NAMED : 0);
+    const side = isBefore ? { right: `${100 - place}%` } : { left: `${place}%` };
+    return html`<i key=${`${at_ms} ${name}`} class="deploy" style=${{ left: `${place}%` }}></i>
+      ${isNamed && html`<bdi class="deployed" style=${{ ...side, maxWidth: `${NAMED}%` }}>${name}</bdi>`}`;
+  });
+}
+
+/**
+ * The frame of a chart. times: of the values; with `step`, the beginnings of their steps.
+ * now: steps that end later are unfinished. keys: [[class, word]]. empty: text in place of values.
+ * draw(left): the SVG, from 0 to 100. tell(i): [[word, text]]. open(i): on a click or Enter.
+ */
+function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, deploys = [], empty, draw, tell, open, height }) {
   const [at, setAt] = useState(null); // a time and not an index, because the values move to the left
-  const begin = times[0];
-  const width = times.at(-1) - begin || 1;
   const isDrawn = times.length > 1;
-  const top = topOf(lines);
-  const seconds = STEPS_S.find((step) => width / step <= 5) ?? width / 4;
-  const left = (i) => (100 * (times[i] - begin)) / width;
-  const path = (values) =>
-    values.map((value, i) => {
-      if (value === null) return "";
-      const pen = i && values[i - 1] !== null ? "L" : "M";
-      const place = `${left(i).toFixed(2)} ${(100 - (100 * Math.min(value, top)) / top).toFixed(2)}`;
-      // Draw a value between two gaps as a point.
-      return pen === "M" && (values[i + 1] ?? null) === null ? `M${place}h0` : `${pen}${place}`;
-    }).join("");
-  const shown = at === null || !isDrawn ? -1 : nearest(times, at);
-  const follow = (event) => {
-    const { left: edge, width: wide } = event.currentTarget.getBoundingClientRect();
-    setAt(begin + (width * (event.clientX - edge)) / wide);
+  const [begin, end] = [times[0], times.at(-1) + step];
+  const left = (time) => (100 * (time - begin)) / (end - begin || 1);
+  const middle = (i) => left(times[i] + step / 2);
+  const isOpen = (i) => step > 0 && times[i] + step > now;
+  const marks = deploys.filter(({ at_ms }) => begin <= at_ms / 1000 && at_ms / 1000 <= end);
+  const indexAt = (time) => nearest(times, time - step / 2);
+  const shown = at === null || !isDrawn ? -1 : indexAt(at);
+  const timeAt = ({ currentTarget, clientX }) => {
+    const { left: edge, width } = currentTarget.getBoundingClientRect();
+    return begin + ((end - begin) * (clientX - edge)) / width;
   };
-  const step = (event) => {
-    const by = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-    if (!by || !isDrawn) return;
+  const follow = (event) => setAt(timeAt(event));
+  const press = (event) => {
+    const last = times.length - 1;
+    if (event.key === "Enter" && shown >= 0) open?.(shown);
+    const next = { ArrowLeft: shown < 0 ? last : shown - 1, ArrowRight: shown < 0 ? last : shown + 1, Home: 0, End: last }[event.key];
+    if (next === undefined || !isDrawn) return;
     event.preventDefault();
-    const next = shown < 0 ? times.length - 1 : Math.min(times.length - 1, Math.max(0, shown + by));
-    setAt(times[next]);
+    setAt(times[Math.min(last, Math.max(0, next))] + step / 2);
   };
+  // A finger has no other way to see values, so its tap opens nothing, and the values stay.
+  const isMouse = (event) => event.pointerType === "mouse";
+  const when = (time) => `${end - begin > DAY_S / 2 ? DAY.format(time * 1000) : ""} ${CLOCK.format(time * 1000).slice(0, step < 60 ? 8 : 5)}`;
   return html`<figure class="chart">
-    <figcaption>
-      ${title}
-      ${lines.length > 1 && lines.map(([word], i) => html`<span key=${word} class=${`key line${i}`}>${word}</span>`)}
-    </figcaption>
+    <figcaption>${title}${keys.map(([kind, word]) => html`<span key=${word} class=${`key ${kind}`}>${word}</span>`)}</figcaption>
     <div
-      class="plot" style=${{ height: `${height - 24}px` }} tabindex="0" role="group" aria-label=${`${title}: arrow keys show values`}
-      onPointerMove=${follow} onPointerDown=${follow} onPointerLeave=${() => setAt(null)} onKeyDown=${step} onBlur=${() => setAt(null)}
+      class=${`plot ${open ? "opens" : ""}`} style=${{ height: `${height - 24}px` }} tabindex="0" role="group"
+      aria-label=${`${title}: arrow keys show values`}
+      onPointerMove=${follow} onPointerDown=${follow} onPointerLeave=${(event) => isMouse(event) && setAt(null)}
+      onPointerUp=${(event) => isDrawn && isMouse(event) && !event.button && open?.(indexAt(timeAt(event)))}
+      onKeyDown=${press} onBlur=${() => setAt(null)}
     >
-      ${!isDrawn && html`<p class="faint">Waiting for the second value.</p>`}
-      ${isDrawn && multiples(stepTo(top), 0, top).map((tick) => html`<div key=${tick} class="level" style=${{ bottom: `${(100 * tick) / top}%` }}>
-        <span>${SHORT.format(tick)}</span>
-      </div>`)}
-      ${isDrawn && multiples(seconds, begin, begin + width).map((tick) => html`<span key=${-tick} style=${{ left: `${(100 * (tick - begin)) / width}%` }}>
-        ${CLOCK.format(new Date(tick * 1000)).slice(0, seconds < 60 ? 8 : 5)}
-      </span>`)}
-      ${isDrawn && burstsOf(lines, top).map(([i, value]) => html`<b key=${`burst ${times[i]}`} class="burst" style=${{ left: `${left(i)}%` }}>
-        ↑ ${SHORT.format(value)}
-      </b>`)}
-      <svg viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true">
-        ${isDrawn && lines.map(([word, values], i) => html`<path key=${word} class=${`line${i}`} d=${path(values)} />`)}
-      </svg>
-      ${shown >= 0 && html`<div class="moment" style=${{ left: `${left(shown)}%` }}>
-        <output class=${left(shown) > 50 ? "before" : ""}>
-          ${CLOCK.format(new Date(times[shown] * 1000))}
-          ${lines.map(([word, values]) => html`<span key=${word}>${word} <b>${valueText(values[shown])}</b></span>`)}
+      <div class="layer">
+        ${empty && html`<p class="faint">${empty}</p>`}
+        ${isDrawn && multiples(Math.max(stepTo(top), whole ? 1 : 0), 0, empty ? 0 : top).map((tick) => html`<div
+          key=${tick} class="level" style=${{ bottom: `${(100 * tick) / top}%` }}
+        ><span>${label(tick)}</span></div>`)}
+        ${isDrawn && ticksOf(begin, end).map(([time, text]) => html`<span key=${-time} style=${{ left: `${left(time)}%` }}>${text}</span>`)}
+      </div>
+      <svg viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true">${isDrawn && draw(left)}</svg>
+      <div class="layer">
+        ${isDrawn && isOpen(times.length - 1) && html`<i class="unfinished" style=${{ left: `${left(times.at(-1))}%` }}></i>`}
+        ${isDrawn && bursts.map(([i, value]) => html`<b key=${times[i]} class="burst" style=${{ left: `${middle(i)}%` }}>
+          ↑${value !== null && ` ${label(value)}`}
+        </b>`)}
+      </div>
+      <div class="layer">${isDrawn && html`<${Deploys} of=${marks} left=${left} />`}</div>
+      ${shown >= 0 && html`<div class="moment" style=${{ left: `${middle(shown)}%` }}>
+        <output class=${middle(shown) > 50 ? "before" : ""}>
+          ${when(times[shown])}${step > 0 && (isOpen(shown) ? " until now, not finished" : ` to ${when(times[shown] + step)}`)}
+          ${tell(shown).map(([word, text]) => html`<span key=${word}>${word} <b>${text}</b></span>`)}
+          ${marks.filter(({ at_ms }) => indexAt(at_ms / 1000 + 1e-4) === shown).slice(0, 5).map(({ name, at_ms }) => html`<span key=${at_ms}>
+            deploy <b><bdi>${name}</bdi></b> at ${CLOCK.format(at_ms)}
+          </span>`)}
         </output>
       </div>`}
     </div>
   </figure>`;
 }
 
-const valueText = (value) => (value === null ? "not known" : Number.isInteger(value) ? SHORT.format(value) : value.toFixed(1));
+const shortText = (value) => SHORT.format(value);
+const valueText = (value) => (value < 1 ? shortText(value) : exact(Math.round(10 * value) / 10));
+
+/**
+ * lines: [[label, values]]; null: not known, or what `gap` says. format: value -> text with its unit.
+ * least: the scale reaches at least so far. The other properties are those of `Plot`.
+ */
+export function Chart({ times, lines, format, least, gap = "not known", step = 0, height = 150, ...more }) {
+  const top = topOf(lines, least);
+  const path = (values, left) =>
+    values.map((value, i) => {
+      if (value === null) return "";
+      const pen = i && values[i - 1] !== null ? "L" : "M";
+      const place = `${left(times[i] + step / 2).toFixed(2)} ${(100 - (100 * Math.min(value, top)) / top).toFixed(2)}`;
+      // Draw a value between two gaps as a point.
+      return pen === "M" && (values[i + 1] ?? null) === null ? `M${place}m-.3 0h.6` : `${pen}${place}`;
+    }).join("");
+  return html`<${Plot}
+    empty=${times.length < 2 && "Waiting for the second value."} ...${more}
+    times=${times} step=${step} height=${height} top=${top} label=${format ?? shortText} bursts=${burstsOf(lines, top)}
+    keys=${lines.length > 1 ? lines.map(([word], i) => [`line${i}`, word]) : []}
+    draw=${(left) => lines.map(([word, values], i) => html`<path key=${word} class=${`line${i}`} d=${path(values, left)} />`)}
+    tell=${(i) => lines.map(([word, values]) => [word, values[i] === null ? gap : (format ?? valueText)(values[i])])}
+  />`;
+}
+
+const VISIBLE = 1; // percent of the height: one failure among a million runs can be seen
+
+/** Paths of stacked bars. parts: [[class, word, counts]], the lowest first. */
+export function barsOf(parts, top, visible = VISIBLE) {
+  const below = parts[0][2].map(() => 0);
+  const highs = [...below];
+  const width = 100 / below.length;
+  const paths = parts.map(([kind, , counts]) => {
+    const bars = counts.map((count, i) => {
+      if (!count) return "";
+      below[i] += count;
+      const high = (highs[i] = Math.min(100, Math.max(highs[i] + visible, (100 * below[i]) / top)));
+      return `M${((i + 0.08) * width).toFixed(2)} 100v${-high.toFixed(2)}h${(0.84 * width).toFixed(2)}V100z`;
+    });
+    return html`<path key=${kind} class=${`bars ${kind}`} d=${bars.join("")} />`;
+  });
+  return paths.reverse(); // each bar begins at the bottom, so the lowest part is drawn last
+}
+
+/** Stacked bars of counts. parts: as for `barsOf`. The other properties are those of `Plot`. */
+export function Bars({ parts, height = 170, ...more }) {
+  const sums = [["", more.times.map((_, i) => parts.reduce((sum, [, , counts]) => sum + counts[i], 0))]];
+  const top = topOf(sums);
+  return html`<${Plot}
+    ...${more} height=${height} top=${top} whole label=${shortText} bursts=${burstsOf(sums, top)}
+    keys=${[...parts.map(([kind, word]) => [`bars ${kind}`, word]), ["unfinished", "not finished"]]}
+    draw=${() => barsOf(parts, top)}
+  />`;
+}
 
 function nearest(times, at) {
   let best = 0;
@@ -123,7 +212,10 @@ function nearest(times, at) {
   return best;
 }
 
-/** Collects polled values for a chart: {times, rows}. */
+const TRAIL_S = 2;
+const TRAIL = 1800; // values
+
+/** Collects polled values for a chart: {times, rows}. While nothing is polled, the values are null. */
 export function useTrail(data, pick) {
   const trail = useRef({ times: [], rows: [] });
   const [, draw] = useReducer((count) => count + 1, 0); // also if the data stay the same
@@ -131,16 +223,19 @@ export function useTrail(data, pick) {
   latest.current = data;
   useEffect(() => {
     const timer = setInterval(() => {
-      if (latest.current === null || document.hidden || link.since) return;
+      if (latest.current === null) return;
       const { times, rows } = trail.current;
-      times.push(Date.now() / 1000);
-      rows.push(pick(latest.current));
-      if (times.length > 1800) {
+      const now = Date.now() / 1000;
+      const row = pick(latest.current);
+      const hasSlept = now - times.at(-1) > 3 * TRAIL_S;
+      times.push(now);
+      rows.push(isCurrent(latest.current) && !document.hidden && !hasSlept ? row : row.map(() => null));
+      while (times[0] < now - TRAIL * TRAIL_S) {
         times.shift();
         rows.shift();
       }
       draw();
-    }, 2000);
+    }, 1000 * TRAIL_S);
     return () => clearInterval(timer);
   }, []);
   return trail.current;

@@ -10,7 +10,7 @@ import { reasonText } from "./messages.js";
 export function Dead() {
   const { query } = useHere();
   const [decision, setDecision] = useState(null);
-  const vhost = vhostIn(query);
+  const vhost = vhostIn(query, "/");
   const { data, fault } = useLive(pathOf(["dead"], { vhost }), 5000);
   const others = (data?.vhosts ?? []).filter((other) => other !== vhost);
   const place = (group) => [group.queue, group.state, group.task].join("\n");

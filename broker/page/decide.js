@@ -16,9 +16,10 @@ const say = (text) => window.dispatchEvent(new CustomEvent("said", { detail: tex
 /**
  * A dialog that asks for confirmation, and then makes the change. Cancel has the focus.
  * name: the user has to type it, for example to delete all messages of a queue.
+ * atOnce: the change is one request, which cannot be stopped.
  * work: ({stopped(), progress(done)}) -> {text, skipped: {reason: count}}
  */
-export function Confirm({ title, button, danger, name, ready = true, total, work, close, children }) {
+export function Confirm({ title, button, danger, name, ready = true, total, atOnce, work, close, children }) {
   const [typed, setTyped] = useState("");
   const [at, setAt] = useState({ stage: "asked" });
   const stopped = useRef(false);
@@ -57,9 +58,9 @@ export function Confirm({ title, button, danger, name, ready = true, total, work
     <//>`;
   if (at.stage === "working")
     return html`<${Dialog} title=${title} close=${() => close(true)}>
-      <progress max=${total} value=${total ? at.done : undefined}></progress>
+      <progress ...${total ? { max: total, value: at.done } : {}}></progress>
       <p role="status">${total ? `${exact(at.done)} of ${exact(total)} are done.` : "Asking the node …"}</p>
-      <div class="buttons"><button onClick=${() => (stopped.current = true)}>Stop</button></div>
+      ${!atOnce && html`<div class="buttons"><button onClick=${() => (stopped.current = true)}>Stop</button></div>`}
     <//>`;
   return html`<${Dialog} title=${title} close=${() => close(true)}>
     <p>${at.text} Not changed:</p>

@@ -7,6 +7,7 @@ import { useEffect, useReducer, useState } from "./vendor/preact.js";
 const EVERY_MS = 2000;
 const SHARE = 10; // the pause after a request is at least this many times as long as the request
 const ANSWER_MS = 20000;
+export const LONG_MS = 600000; // for an answer that needs the whole history
 
 /** The error of a request: the node refused it, failed, or did not answer (status 0). */
 export class Refusal extends Error {
@@ -18,13 +19,18 @@ export class Refusal extends Error {
   get isOfOldNode() {
     return this.status === 405 || (this.status === 404 && this.message.startsWith("Not Found: "));
   }
+  /** Whether some node has a version without a history of tasks. */
+  get isOfOldCluster() {
+    return this.message.includes("keeps no history of tasks yet");
+  }
 }
 
 /**
  * The connection to the node. since: when it was lost; 0: it works. login: whether a login is needed.
- * me: the user, with roles; null: not known yet.
+ * me: the user, with roles; null: not known yet. vhosts: those with queues or workers; the first is
+ * shown unless the address names another.
  */
-export const link = { since: 0, login: false, me: null };
+export const link = { since: 0, login: false, me: null, vhosts: [] };
 
 let aheadMs = 0; // how far the node's clock is ahead of the browser's
 
@@ -61,10 +67,17 @@ export function hasRole(vhost, role) {
   return [roles["*"], roles[vhost]].some((has) => ROLES.indexOf(has) >= ROLES.indexOf(role));
 }
 
-/** The virtual host in the address, or the first that the user may see. */
-export function vhostIn(query) {
+/** Add virtual hosts to the known ones. Those keep their order, so that the page stays with its first. */
+export function learnVhosts(names = []) {
+  const vhosts = [...new Set([...link.vhosts, ...names])];
+  if (vhosts.length > link.vhosts.length) changeLink({ vhosts });
+}
+
+/** The virtual host in the address; or one in use, if possible `preferred`; or one that the user may see. */
+export function vhostIn(query, preferred) {
   const seen = Object.keys(link.me?.roles ?? {});
-  return query.get("vhost") || seen.find((vhost) => vhost === "*" || vhost === "/")?.replace("*", "/") || seen[0] || "/";
+  const used = link.vhosts.includes(preferred) ? preferred : link.vhosts[0];
+  return query.get("vhost") || used || seen.find((vhost) => vhost === "*" || vhost === "/")?.replace("*", "/") || seen[0] || "/";
 }
 
 /** Log in, or without `login` ask the node who the user is. */
@@ -75,7 +88,7 @@ export async function loadUser(login) {
 
 // Numbers above 2^53 become strings, because JavaScript would change their last digits.
 const LARGE = /[:,[]\d{16}/;
-const TEXT_OR_LARGE = /"(?:[^"\\]|\\.)*"|\d{16,}/g;
+const TEXT_OR_LARGE = /"(?:[^"\\]|\\.)*"|(?<![\d.-])-?\d{16,}(?![\d.eE])/g;
 
 export function decode(text) {
   const exact = (part) => (part[0] === '"' ? part : `"${part}"`);
@@ -94,8 +107,8 @@ export function pathOf(parts, fields = {}) {
   return parts.map(encodeURIComponent).join("/") + (query && `?${query}`);
 }
 
-async function fetched(path, { method = "GET", body, signal } = {}) {
-  const limit = AbortSignal.timeout(ANSWER_MS);
+async function fetched(path, { method = "GET", body, signal, within = ANSWER_MS } = {}) {
+  const limit = AbortSignal.timeout(within);
   const headers = { Accept: "application/json" };
   if (body !== undefined) headers["Content-Type"] = "application/json";
   let answer, text;
@@ -132,6 +145,10 @@ export async function ask(path, how) {
 }
 
 const polled = new Set();
+const outdated = new WeakSet();
+
+/** Whether the last request for these data of `useLive` has succeeded. */
+export const isCurrent = (data) => !outdated.has(data);
 
 /** Name of the event after a change by the user. */
 export const CHANGED = "changed";
@@ -144,10 +161,11 @@ export function pollNow() {
 
 /**
  * Poll a path: {data, fault}. After a fault, `data` keeps the last answer.
- * path: null does not poll. every: ms.
+ * path: null does not poll. every, within: ms between two requests, and for an answer.
+ * view: while it stays the same, the data of another path stay until the new ones are there.
  */
-export function useLive(path, every = EVERY_MS) {
-  const [seen, setSeen] = useState({ path: null, data: null, fault: null });
+export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
+  const [seen, setSeen] = useState({ view: null, data: null, fault: null });
   useEffect(() => {
     if (path === null) return undefined;
     const end = new AbortController();
@@ -160,13 +178,13 @@ export function useLive(path, every = EVERY_MS) {
       under_way = true;
       const began = performance.now();
       try {
-        const text = await fetched(path, { signal: end.signal });
-        if (text !== last) setSeen({ path, data: decode(text), fault: null });
+        const text = await fetched(path, { signal: end.signal, within });
+        if (text !== last) setSeen({ view, data: decode(text), fault: null });
         last = text;
       } catch (fault) {
         if (end.signal.aborted) return;
         last = null;
-        setSeen((before) => ({ path, data: before.path === path ? before.data : null, fault }));
+        setSeen((before) => ({ view, data: before.view === view ? before.data : null, fault }));
       } finally {
         under_way = false;
       }
@@ -182,8 +200,9 @@ export function useLive(path, every = EVERY_MS) {
       polled.delete(turn);
       document.removeEventListener("visibilitychange", turn);
     };
-  }, [path, every]);
-  return seen.path === path ? seen : { path, data: null, fault: null };
+  }, [path, every, view]);
+  if (seen.fault && seen.data) outdated.add(seen.data);
+  return path !== null && seen.view === view ? seen : { data: null, fault: null };
 }
 
 // --- the address after the #: the page, then its filters -------------------------------------

@@ -11,7 +11,7 @@ const TABS = [["locks", "Locks"], ["waits", "Who waits for whom"], ["deadlocks",
 export function Locks() {
   const { query } = useHere();
   const tab = query.get("tab") ?? "locks";
-  const vhost = vhostIn(query);
+  const vhost = vhostIn(query, "/");
   const Shown = { locks: Held, waits: Graph, deadlocks: Deadlocks, caches: Caches }[tab] ?? Held;
   return html`
     <${Heading} title="Locks and caches">

@@ -1,53 +1,66 @@
-// The first page: the problems of the cluster, its counts and rates, and charts of the last hour.
+// The first page: what is wrong, the runs of tasks and their failures, then the messages of all queues.
 
-import { html } from "./vendor/preact.js";
-import { useLive } from "./live.js";
+import { html, useEffect } from "./vendor/preact.js";
+import { hasRole, learnVhosts, link, useHere, useLive, vhostIn } from "./live.js";
 import { Chart } from "./charts.js";
-import { Count, Facts, Fault, Heading, Rate, plural, span } from "./parts.js";
+import { Count, Facts, Fault, Heading, Rate, span } from "./parts.js";
+import { Causes, useCauses } from "./failures.js";
+import { Findings } from "./findings.js";
+import { Search } from "./history.js";
+import { NameTable, RunsChart, useNumbers } from "./numbers.js";
 import { QueueTable } from "./queues.js";
+import { Kept, SPANS, Spans, Vhosts, spanIn, useDeploys } from "./scope.js";
 
-/** First part of an API path -> the page that shows the same data. */
-const SHOWN = {
-  queues: "queues", dead: "dead", sessions: "workers", caches: "locks?tab=caches", locks: "locks?tab=waits",
-};
-
-function linkOf(path) {
-  const [, first, vhost, name] = path.split("/");
-  if (first === "queues" && name) return `#/queues/${vhost}/${name}`;
-  return path === "/cluster/limits" ? "#/cluster?tab=limits" : `#/${SHOWN[first] ?? "cluster"}`;
-}
-
-function Findings({ of }) {
-  const critical = of.filter((each) => each.severity === "critical").length;
-  const sentence = !of.length
-    ? "The cluster has no problems."
-    : critical
-      ? `${plural(critical, "critical problem")}: act now.`
-      : `The cluster works, but there ${of.length === 1 ? "is 1 warning" : `are ${of.length} warnings`}.`;
-  return html`<section class="card">
-    <p class=${`sentence ${of.length ? "" : "well"}`} aria-live="polite">${sentence}</p>
-    ${of.length > 0 && html`<ul class="findings">
-      ${of.map((each) => html`<li key=${each.text} class=${each.severity}>
-        <a href=${linkOf(each.link)}><bdi>${each.text}</bdi></a> ${each.advice}
-      </li>`)}
-    </ul>`}
-  </section>`;
-}
+const CAUSES = 5;
 
 export function Overview() {
+  const { query } = useHere();
+  const [vhost, since] = [vhostIn(query), spanIn(query)];
   const { data, fault } = useLive("overview");
-  if (!data)
-    return html`<${Heading} title="Overview" />
-      <${Fault} fault=${fault} />`;
-  const { sums, hour } = data;
+  const { data: numbers, fault: noNumbers } = useNumbers(vhost, since);
+  const deploys = useDeploys(vhost);
+  const may = hasRole(vhost, "app");
+  const filters = { vhost, since: numbers?.since_ms }; // the same time as the numbers, for the same sums
+  const hasCauses = may && numbers?.total.failed > 0;
+  const causes = useCauses(hasCauses ? filters : null, `${vhost} ${since}`);
+  useEffect(() => learnVhosts(data?.vhosts), [data]);
+  const heading = html`<${Heading} title="Overview">
+    ${may && html`<${Search} vhost=${vhost} />`}<${Vhosts} vhost=${vhost} /><${Spans} since=${since} />
+  <//>`;
+  // Wait for the numbers too, so that nothing moves. They may never come if the cluster is in trouble.
+  const isCritical = data?.findings.some((each) => each.severity === "critical" && !each.about?.vhost);
+  if (!data || !(numbers || noNumbers || isCritical)) return html`${heading}<${Fault} fault=${fault} />`;
+  return html`
+    ${heading}
+    <${Fault} fault=${fault} data=${data} />
+    <${Findings} of=${data.findings} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${Fault} fault=${noNumbers} data=${numbers} />
+    <div class="stack">
+      ${numbers?.total.runs === 0 && html`<p class="empty">
+        No run of a Celery task was counted ${SPANS[since].words}${link.vhosts.length > 1 && html` in virtual host <bdi>${vhost}</bdi>`}.
+        ${data.sums.workers > 0 && " Workers with an older version of RaftMQ do not report their runs."}
+      </p>`}
+      ${numbers?.total.runs > 0 && html`
+        <${RunsChart} numbers=${numbers} since=${since} deploys=${deploys} vhost=${vhost} />
+        <${NameTable} numbers=${numbers} vhost=${vhost} since=${since} />
+      `}
+    </div>
+    <section hidden=${!hasCauses}>
+      ${hasCauses && html`<h2>Failures by cause</h2>
+        <${Causes} asked=${causes} filters=${filters} most=${CAUSES} empty="The history does not have these failures." />
+        <${Kept} vhost=${vhost} />`}
+    </section>
+    <${Messages} data=${data} deploys=${deploys} />
+  `;
+}
+
+function Messages({ data: { sums, hour, oldest }, deploys }) {
   const times = hour && hour.ready.map((_, i) => hour.ends_ms / 1000 - (hour.ready.length - 1 - i) * hour.row_s);
   const title = (what) => `${what}${times.length ? `, last ${span(times.length * hour.row_s)}` : ""}`;
   const perSecond = (rows) => rows.map((count) => (count === null ? null : count / hour.row_s));
-  return html`
-    <${Heading} title="Overview" />
-    <${Fault} fault=${fault} data=${data} />
-    <${Findings} of=${data.findings} />
-    <section class="card large"><${Facts}
+  return html`<section class="stack">
+    <h2>Messages in all queues</h2>
+    <div class="card large"><${Facts}
       of=${[
         ["Ready", html`<${Count} of=${sums.ready} />`],
         ["Scheduled", html`<${Count} of=${sums.scheduled} />`],
@@ -57,15 +70,14 @@ export function Overview() {
         ["Out/s", html`<${Rate} of=${sums.ack_rate} />`],
         ["Workers", html`<a href="#/workers"><${Count} of=${sums.workers} /></a>`],
       ]}
-    /></section>
+    /></div>
     ${times && html`<div class="split charts">
       <div class="card"><${Chart}
-        title=${title("Messages per second")}
-        times=${times}
+        title=${title("Messages per second")} times=${times} deploys=${deploys}
         lines=${[["in", perSecond(hour.published)], ["out", perSecond(hour.acked)]]}
       /></div>
-      <div class="card"><${Chart} title=${title("Ready messages")} times=${times} lines=${[["ready", hour.ready]]} /></div>
+      <div class="card"><${Chart} title=${title("Ready messages")} times=${times} deploys=${deploys} lines=${[["ready", hour.ready]]} /></div>
     </div>`}
-    ${data.oldest.length > 0 && html`<h2>Queues with the oldest messages</h2><${QueueTable} queues=${data.oldest} />`}
-  `;
+    ${oldest.length > 0 && html`<h2>Queues with the oldest messages</h2><${QueueTable} queues=${oldest} />`}
+  </section>`;
 }

@@ -8,7 +8,7 @@ import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 
 export const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const EXACT = new Intl.NumberFormat("en");
-const DAY = new Intl.DateTimeFormat(undefined, { day: "numeric", month: "short" });
+export const DAY = new Intl.DateTimeFormat(undefined, { day: "numeric", month: "short" });
 export const CLOCK = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
 
 export const exact = (number) => EXACT.format(number);
@@ -49,6 +49,21 @@ export function span(seconds) {
   return hours < 72 ? `${hours} h` : `${exact(Math.floor(hours / 24))} d`;
 }
 
+/** A time that a task ran or waited: 0.4 ms, 126 ms, 1.5 s, 3 min. */
+export function duration(seconds) {
+  if (seconds === null || seconds === undefined || seconds >= 100) return span(seconds);
+  const round = (number) => Number(number.toPrecision(number < 10 ? 2 : 3));
+  return !seconds ? "0" : seconds < 0.9995 ? `${round(1000 * seconds)} ms` : `${round(seconds)} s`;
+}
+
+/** A percentage. Only none is 0 %, and only all are 100 %. */
+export function share(part, whole) {
+  const percent = Math.round((100 * part) / whole);
+  return part && !percent ? "< 1 %" : part < whole && percent === 100 ? "> 99 %" : `${percent} %`;
+}
+
+export const errorText = ({ error, message }) => [error, message].filter(Boolean).join(": ");
+
 export const ago = (ms) => span((Date.now() - ms) / 1000);
 
 /** A time in the browser's time zone, without the date if it is today. */
@@ -76,6 +91,7 @@ export function Name({ of, href }) {
 export function Fault({ fault, data }) {
   if (!fault && !data) return html`<p class="faint waiting">Asking the node …</p>`;
   if (!fault?.status) return html`<p hidden></p>`; // the top of the page shows that the node does not answer
+  if (fault.isOfOldCluster) return html`<p class="note">${fault.message.replace(/^the/, "The")}. Tasks are counted when all nodes are upgraded.</p>`;
   return html`<p class="fault">${fault.isOfOldNode && "The version of this node is too old for this page. "}${fault.message}</p>`;
 }
 

@@ -53,13 +53,15 @@ function useAim(rows, id, view) {
 const ROWS = 50; // number of rows at first; scrolling to the end shows more
 
 /**
- * columns: [{name, cell(row), by(row): sort key, number, rank: narrow windows hide 3 first, then 2}]
+ * columns: [{name, cell(row), by(row): sort key, number, title, wraps,
+ *   rank: narrow windows hide 4 first, then 3, then 2}]
+ * first: so many rows, and more only on a click, because something follows the table.
  * id: row -> its key, so that new data do not move the focus or the text selection.
  * sort: "-Ready" is descending; null: the order of the node. chosen: a Set of keys.
  * view: identifies the data, together with the address. If it changes, the new rows are shown at once.
  */
-export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, label, view = "" }) {
-  const [most, setMost] = useState(ROWS);
+export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, label, first, view = "" }) {
+  const [most, setMost] = useState(first ?? ROWS);
   const name = sort?.replace(/^-/, "");
   const column = columns.find((each) => each.name === name && each.by);
   const ordered = column ? sorted(rows, column.by, sort[0] === "-") : rows;
@@ -77,7 +79,7 @@ export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, 
     const order = each === column ? (sort[0] === "-" ? "descending" : "ascending") : undefined;
     const next = order ? (order === "descending" ? each.name : `-${each.name}`) : null;
     const click = () => onSort(next ?? (each.number ? `-${each.name}` : each.name));
-    return html`<th key=${each.name} scope="col" class=${classOf(each)} aria-sort=${order}>
+    return html`<th key=${each.name} scope="col" class=${classOf(each)} aria-sort=${order} title=${each.title}>
       ${each.by && onSort ? html`<button onClick=${click}>${each.name}</button>` : each.name}
     </th>`;
   };
@@ -109,20 +111,20 @@ export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, 
         </tbody>
       </table>
     </div>
-    ${ordered.length > most && html`<${More} key=${most} shown=${most} of=${ordered.length} show=${() => setMost(2 * most)} />`}</div>`;
+    ${ordered.length > most && html`<${More} key=${most} shown=${most} of=${ordered.length} byItself=${!first} show=${() => setMost(2 * most)} />`}</div>`;
 }
 
-function More({ shown, of, show }) {
+function More({ shown, of, byItself, show }) {
   const place = useRef(null);
   useEffect(() => {
-    const seen = new IntersectionObserver(([entry]) => entry.isIntersecting && show());
+    const seen = new IntersectionObserver(([entry]) => byItself && entry.isIntersecting && show());
     seen.observe(place.current);
     return () => seen.disconnect();
   }, []);
   return html`<p class="more" ref=${place}>${exact(shown)} of ${exact(of)} are shown. <button onClick=${show}>Show more</button></p>`;
 }
 
-const classOf = (column) => `${column.number ? "number" : ""} rank${column.rank ?? 1}`;
+const classOf = (column) => `${column.number ? "number" : column.wraps ? "wraps" : ""} rank${column.rank ?? 1}`;
 
 function sorted(rows, by, descending) {
   const sign = descending ? -1 : 1;

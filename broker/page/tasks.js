@@ -1,27 +1,32 @@
 // One task by its id, with its state, worker and result; and the scheduled tasks of all queues.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, clusterClock, linkTo, hasRole, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
-import { Facts, Fault, Field, Heading, Name, Time, ago, exact } from "./parts.js";
+import { ask, clusterClock, linkTo, hasRole, pathOf, useHere, useLive, vhostIn } from "./live.js";
+import { Facts, Fault, Heading, Name, Time, ago, exact } from "./parts.js";
 import { Result, argumentsOf } from "./results.js";
+import { History } from "./history.js";
+import { NumbersOnly, Vhosts, spanIn } from "./scope.js";
+import { TaskName } from "./task_name.js";
 import { Table } from "./tables.js";
 import { Confirm } from "./decide.js";
 
 export function Tasks() {
   const { query } = useHere();
-  const id = (query.get("id") ?? "").trim();
-  const vhost = vhostIn(query);
+  const [id, name, vhost] = [query.get("id")?.trim(), query.get("name"), vhostIn(query)];
+  if (id) return html`<${OneTask} key=${`${vhost} ${id}`} id=${id} vhost=${vhost} />`;
+  if (name) return html`<${TaskName} key=${`${vhost} ${name}`} name=${name} vhost=${vhost} since=${spanIn(query)} />`;
+  return html`<${History} />`;
+}
+
+function OneTask({ id, vhost }) {
   return html`
-    <${Heading} title="Tasks" />
-    <div class="filters">
-      <${Field} rest=${300} label="Task id" value=${id} change=${(text) => setFields({ id: text.trim() })} main size="38" />
-      <${Field} rest=${300} label="Virtual host" value=${vhost} change=${(text) => setFields({ vhost: text })} size="12" />
-    </div>
-    ${id ? html`<${Task} key=${`${vhost} ${id}`} id=${id} vhost=${vhost} />` : html`<${Scheduled} vhost=${vhost} />`}
+    <${Heading} title="Task"><code>${id}</code><${Vhosts} vhost=${vhost} /><//>
+    ${hasRole(vhost, "app") ? html`<${Task} id=${id} vhost=${vhost} />` : html`<${NumbersOnly} />`}
   `;
 }
 
-function Scheduled({ vhost }) {
+export function Scheduled() {
+  const vhost = vhostIn(useHere().query);
   const { data, fault } = useLive(pathOf(["scheduled"], { vhost, limit: 100 }), 5000);
   const columns = [
     { name: `Due${clusterClock()}`, cell: (m) => html`<${Time} ms=${m.due_ms} />` },
@@ -33,7 +38,7 @@ function Scheduled({ vhost }) {
     { name: "Task id", cell: (m) => html`<code class="faint">${m.task_id}</code>`, rank: 3 },
   ];
   return html`
-    <p class="faint">Enter the id of a task to see its state, its worker and its result.</p>
+    <${Heading} title="Schedule"><${Vhosts} vhost=${vhost} /><//>
     <h2>Scheduled tasks, the next first</h2>
     <${Fault} fault=${fault} data=${data} />
     ${data && html`<${Table}
@@ -54,10 +59,11 @@ const STATES = {
   SUCCESS: ["good", "succeeded"],
   FAILURE: ["critical", "failed"],
   DEAD: ["critical", "is dead, and stays in its queue"],
+  LOST: ["critical", "was lost with its worker"],
   RETRY: ["warning", "failed, and will be retried"],
   REVOKED: ["warning", "was revoked"],
 };
-const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED"];
+const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
 
 /** The state of a task, its result and traceback. beside: its data, if the page of its message has them. */
 export function Task({ id, vhost, beside }) {
@@ -97,18 +103,28 @@ export function Task({ id, vhost, beside }) {
         store results here, or it was sent to another virtual host.
       </p>`}
     </section>
-    ${decision === "again" && html`<${Again} id=${id} vhost=${vhost} close=${() => setDecision(null)} />`}
+    ${decision === "again" && html`<${Again} task=${data} vhost=${vhost} close=${() => setDecision(null)} />`}
     ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${() => setDecision(null)} />`}
   </div>`;
 }
 
-function Again({ id, vhost, close }) {
+/** Why a task would run once more than anybody wants; "" if it would not. */
+function doubtOf({ again_id, found, runs = [], state }) {
+  if (again_id) return "It was sent again before.";
+  if (found.length) return "Its message is still in a queue. If you send that back too, the task runs twice.";
+  return state === "SUCCESS" && runs.some((run) => run.can_run_again) ? "It has succeeded since it failed." : "";
+}
+
+function Again({ task, vhost, close }) {
+  const [doubt] = useState(() => doubtOf(task));
   const work = async () => {
-    const sent = await ask(pathOf(["tasks", id, "again"]), { method: "POST", body: { vhost } });
+    const body = doubt ? { vhost, force: true } : { vhost };
+    const sent = await ask(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body });
     location.hash = linkTo(["tasks"], { id: sent.task_id, vhost });
-    return { text: "The task was sent again, with a new id. This is its page." };
+    return { text: `The task was ${sent.already ? "already " : ""}sent again, with a new id. This is its page.` };
   };
-  return html`<${Confirm} title="Run this task again?" button="Run again" work=${work} close=${close}>
+  return html`<${Confirm} title="Run this task again?" button="Run again" atOnce work=${work} close=${close}>
+    ${doubt && html`<p class="warning note">${doubt}</p>`}
     <p>The new task has the same name and arguments, and repeats everything that this task has done.</p>
   <//>`;
 }

@@ -1,8 +1,9 @@
-// Celery's workers with their running tasks, and all other connected programs.
+// Celery's workers with their running tasks, those that went, and all other connected programs.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, linkTo, hasRole, setFields, useHere, useLive } from "./live.js";
+import { ask, linkTo, hasRole, setFields, useHere, useLive, vhostIn } from "./live.js";
 import { Fault, Field, Heading, Name, ago, exact, plural } from "./parts.js";
+import { GoneWorkers } from "./gone_workers.js";
 import { processesOf } from "./processes.js";
 import { Table } from "./tables.js";
 import { Confirm } from "./decide.js";
@@ -67,6 +68,7 @@ export function Workers() {
         label="Workers" columns=${ofWorkers} rows=${workers} id=${(each) => each.id}
         empty=${wanted ? "No worker matches." : "No Celery worker is connected."}
       />
+      <${GoneWorkers} vhost=${vhostIn(query)} wanted=${wanted} />
       <details open=${!workers.length}>
         <summary>Other programs (${exact(others.length)})</summary>
         <${Table} label="Other programs" columns=${ofOthers} rows=${others} id=${(each) => each.id} empty="There are no other programs." />

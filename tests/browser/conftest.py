@@ -31,7 +31,7 @@ WAIT_MS = 20_000
 
 EXPECTED = (
     *("ERR_CONNECTION_REFUSED", "ERR_CONNECTION_RESET", "ERR_EMPTY_RESPONSE"),
-    *("status of 400", "status of 401", "status of 404"),
+    *("status of 400", "status of 401", "status of 404", "status of 409"),
 )
 """What the browser itself writes when a node has gone, refuses a wish or wants a login."""
 

@@ -32,7 +32,15 @@ def test_ten_open_pages_cost_a_node_little(look: Open, cluster: Cluster) -> None
         publish(client, "usual1", 50)
     node = cluster.nodes[0]
     assert node.process is not None
-    places = ("", "#/queues", "#/queues/%2F/usual1", "#/dead", "#/workers", "#/cluster")
+    places = (
+        "",
+        "#/queues",
+        "#/queues/%2F/usual1",
+        "#/dead",
+        "#/workers",
+        "#/cluster",
+        "#/failures",
+    )
     for number in range(PAGES):
         look(places[number % len(places)])
     process = psutil.Process(node.process.pid)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
@@ -22,6 +22,9 @@ PAGES = {
     "#/queues": "Queues",
     "#/dead": "Dead letters",
     "#/tasks": "Tasks",
+    "#/tasks?name=shop.pay": "shop.pay",
+    "#/failures": "Failures",
+    "#/schedule": "Schedule",
     "#/workers": "Workers",
     "#/locks": "Locks and caches",
     "#/locks?tab=waits": "Locks and caches",
@@ -85,21 +88,32 @@ def test_each_page_of_an_empty_cluster(look: Open) -> None:
         assert page.evaluate(wide) <= 0, f"{place} is wider than a phone"
 
 
-@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_everybody_can_read_and_use_the_pages(look: Open, client: Client, dark: bool) -> None:
+def test_without_tasks_the_first_page_shows_messages(look: Open) -> None:
+    page = look()
+    page.get_by_text("No run of a Celery task was counted in the last hour.").wait_for()
+    assert page.get_by_role("heading", name="Messages in all queues").bounding_box()["y"] < 500
+    assert not page.get_by_label("Virtual host").is_visible()
+
+
+def serious_faults(page: Any, places: Iterable[str], dark: bool) -> dict[Any, list[str]]:
+    """What keeps some people from reading or using these pages, by the rules of axe."""
     axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe()
-    client.declare_queue("read")
-    publish(client, "read", 3)
-    page = look(dark=dark)
     serious = {}
-    for place in (*PAGES, "#/queues/%2F/read"):
+    for place in places:
         go(page, place)
         for fault in axe.run(
             page, options={"runOnly": ["color-contrast"]} if dark else None
         ).response["violations"]:
             if fault["impact"] in ("serious", "critical"):
                 serious[place, fault["id"]] = [node["html"] for node in fault["nodes"]]
-    assert serious == {}
+    return serious
+
+
+@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
+def test_everybody_can_read_and_use_the_pages(look: Open, client: Client, dark: bool) -> None:
+    client.declare_queue("read")
+    publish(client, "read", 3)
+    assert serious_faults(look(dark=dark), (*PAGES, "#/queues/%2F/read"), dark) == {}
 
 
 @pytest.mark.parametrize("kind", NAMES)
@@ -241,7 +255,7 @@ def test_a_policy_is_set_and_a_wrong_one_refused(look: Open, client: Client) -> 
 def test_the_cluster_tells_its_time_if_the_browser_has_another(look: Open, client: Client) -> None:
     client.declare_queue("due")
     publish(client, "due", 1, not_before_ms=int(time.time() * 1000) + 3_600_000)
-    page = look("#/tasks")
+    page = look("#/schedule")
     page.get_by_role("columnheader", name="Due", exact=True).wait_for()
     page.evaluate("const now = Date.now; Date.now = () => now() + 300_000")
     page.get_by_role("columnheader", name="Due (the cluster has").wait_for()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from itertools import count
 from threading import Thread
@@ -10,8 +11,8 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from tests.browser.conftest import Open, sync_api
-from tests.browser.test_page import NAMES, go, settle
+from tests.browser.conftest import WAIT_MS, Open, sync_api
+from tests.browser.test_page import NAMES, go, hide, settle
 from tests.cluster import Cluster
 from tests.end_to_end.test_looking import publish
 
@@ -90,8 +91,8 @@ def test_the_chosen_tab_is_in_sight_on_a_phone(look: Open, client: Client) -> No
 
 def test_a_chart_tells_its_values_and_a_burst_does_not_hide_the_rest(look: Open) -> None:
     page = look()
-    page.locator(".plot path").first.wait_for(state="attached")
-    plot = page.locator(".plot").first
+    plot = page.get_by_role("group", name="Messages per second")
+    plot.locator("path").first.wait_for(state="attached")
     plot.hover()
     plot.get_by_role("status").get_by_text("in ").wait_for()
     page.mouse.move(5, 5)
@@ -107,6 +108,38 @@ def test_a_chart_tells_its_values_and_a_burst_does_not_hide_the_rest(look: Open)
         return [top, burstsOf([["in", values]], top), topOf([["in", [1, 130]]])];
     }""")
     assert told == [8, [[100, 130]], 143]
+
+
+def test_a_chart_has_a_gap_where_the_page_did_not_look(look: Open, client: Client) -> None:
+    client.declare_queue("unseen")
+    page = look("#/queues/%2F/unseen")
+    line = page.locator(".plot path").first
+    sync_api.expect(line).to_have_attribute("d", re.compile("^M[^M]*L"), timeout=WAIT_MS)
+    hide(page)
+    sync_api.expect(line).not_to_have_attribute("d", re.compile(r"L100\.00"), timeout=WAIT_MS)
+    page.evaluate("delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))")
+    sync_api.expect(line).to_have_attribute("d", re.compile("L.*M"), timeout=WAIT_MS)
+
+
+def test_numbers_keep_their_meaning(look: Open) -> None:
+    told = look().evaluate("""async () => {
+        const { duration, share } = await import("/page/parts.js");
+        const { decode } = await import("/page/live.js");
+        const { topOf, burstsOf } = await import("/page/charts.js");
+        const bursts = Array.from({length: 100}, (_, i) => (i % 20 ? 1 : 50 + i));
+        return [[0.00042, 0.126, 0.9999, 12.34, 200, null].map(duration),
+            [share(1, 1000), share(999, 1000), share(11, 25), share(5, 5)],
+            decode('[9223372036854775807,0.30000000000000004,"a"]'),
+            topOf([["", [...Array(56).fill(0), 5, 200, 200, 200]]]) > 200,
+            burstsOf([["", bursts]], 2).map(([, value]) => value)];
+    }""")
+    assert told == [
+        ["0.42 ms", "126 ms", "1 s", "12.3 s", "3 min", "\u2013"],
+        ["< 1 %", "> 99 %", "44 %", "100 %"],
+        ["9223372036854775807", 0.30000000000000004, "a"],
+        True,
+        [130, 110, 90, None, None],
+    ]
 
 
 def test_a_part_of_a_task_s_name_is_enough(look: Open, client: Client) -> None:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import pytest
 
-from broker.client import Client, Content, Outcome
+from broker.client import Client, Outcome
 from broker.client.queues.deliveries import Delivery
-from broker.protocol import encode_content
 from tests.browser.conftest import Open
 from tests.celery_worker import Worker
 from tests.cluster import Cluster, eventually
@@ -66,6 +64,7 @@ def test_three_clicks_lead_to_the_traceback(look: Open, cluster: Cluster, tmp_pa
         assert clicks.count == 3
         page.get_by_role("link", name=task.id).click()
         page.get_by_role("button", name="Run again…").click()
+        page.get_by_role("dialog").get_by_text("Its message is still in a queue").wait_for()
         page.get_by_role("dialog").get_by_role("button", name="Run again").click()
         page.get_by_text("The task was sent again").wait_for()
         page.wait_for_url(lambda url: task.id not in url)
@@ -108,25 +107,3 @@ def test_a_thousand_dead_letters_go_back_in_five_clicks(look: Open, cluster: Clu
         page.keyboard.press("Enter")
         page.get_by_text("1 message was sent back.").wait_for()
         assert count("orders") == MANY
-
-
-def test_the_picture_of_the_manual(look: Open, cluster: Cluster, pictures: Path) -> None:
-    """`make test-page PICTURES=docs` makes it anew."""
-    with Client(cluster.url) as client:
-        for task, count in (
-            ("shop.tasks.pay", 12),
-            ("shop.tasks.mail", 40),
-            ("shop.tasks.pack", 5),
-        ):
-            for number in range(count):
-                headers = {"task": task, "id": str(uuid4()), "argsrepr": f"({1000 + number},)"}
-                content = encode_content(Content({}, headers, b"[]"))
-                client.publish(content, routing_key=client.declare_queue("shop")[0])
-        page = look("#/queues/%2F/shop")
-        page.get_by_role("button", name="shop.tasks.mail").wait_for()
-        for count in (3, 5, 2, 6, 4, 1):  # something to see in the charts
-            reject(client, "shop", count)
-            publish(client, "shop", 2, task="shop.tasks.mail")
-            page.wait_for_timeout(2000)
-        page.screenshot(path=pictures / "page.png")
-    assert (pictures / "page.png").read_bytes().startswith(b"\x89PNG")

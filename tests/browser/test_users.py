@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from broker.client import Client
 from tests.browser.conftest import Open
+from tests.browser.shop import Shop
 from tests.browser.test_page import confirm
 from tests.certificates import PASSWORD, Authority, secured_by
 from tests.cluster import Cluster
@@ -59,6 +62,33 @@ def test_who_only_looks_has_no_buttons_and_sees_no_messages(look: Open) -> None:
     log_in(page, "worker", "right")
     page.get_by_role("link", name=TASK).first.wait_for()
     page.get_by_role("button", name="Delete all…").wait_for()
+
+
+def test_who_only_looks_sees_numbers_deploys_and_workers_but_no_runs(
+    look: Open, cluster: Cluster, tmp_path: Path
+) -> None:
+    url = f"raftmq://admin:{PASSWORD}@{cluster.nodes[0].address}/shop"
+    with Shop(url, tmp_path) as shop, shop.worker() as worker:
+        worker.wait_ready()
+        shop.client.add_user("guest", {"shop": "monitor"}, "right")
+        shop.client.tasks.mark_deploy("3f2a1c")
+        shop.run(*[("shop.orders.pay", "top secret")] * 6)
+    page = look()
+    log_in(page, "guest", "right")
+    for place, text in (
+        ("#/", "100 % of shop.orders.pay"),
+        ("#/", "3f2a1c"),
+        ("#/failures", "6 100 %"),
+        ("#/tasks?name=shop.orders.pay", "Runs per minute"),
+        ("#/workers", "shut down"),
+        ("#/tasks", "you need the role app"),
+        ("#/tasks?id=any", "you need the role app"),
+    ):
+        page.get_by_role("button", name="Log out").wait_for()
+        page.evaluate("(place) => { location.hash = place }", place)
+        page.get_by_text(text).locator("visible=true").first.wait_for()
+        assert page.locator(".fault").all_inner_texts() == [], place
+        assert page.get_by_text(re.compile("See one|again…|top secret")).count() == 0, place
 
 
 def test_an_admin_changes_users_and_sees_who_did_what(look: Open, cluster: Cluster) -> None:

@@ -1,0 +1,74 @@
+// The buttons for failed runs: look at one, and run all again after a dry run and a confirmation.
+
+import { html, useEffect, useState } from "./vendor/preact.js";
+import { LONG_MS, ask, pathOf } from "./live.js";
+import { Dialog, Time, exact, plural } from "./parts.js";
+import { Confirm } from "./decide.js";
+import { taskLink } from "./scope.js";
+
+const LISTED = 5; // causes in the dialog
+const LEFT_OUT = {
+  already: "sent again before",
+  succeeded: "that succeeded later",
+  without_message: "whose message was too large for the history",
+  without_queue: "whose queue does not exist any more",
+};
+
+export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
+
+/** causes: what `filters` select, the most frequent first. decide(filters): opens `RunAgain`. */
+export function FailureButtons({ causes, filters, decide, main }) {
+  if (!causes?.length) return html`<span class="buttons"></span>`;
+  return html`<span class="buttons">
+    <a class="button" href=${taskLink(filters.vhost, causes[0].example_id)}>See one</a>
+    <button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Run ${exact(countOf(causes))} again…</button>
+  </span>`;
+}
+
+const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== "" && value != null));
+
+/** Count what would be sent. The time is then fixed, so that later failures are not sent unseen. */
+async function dryRun(filters, signal) {
+  const causes = await ask(pathOf(["history", "failures"], filters), { signal, within: LONG_MS });
+  if (!causes.length) return { causes, sent: 0 };
+  const first = causes.reduce((ms, each) => Math.min(ms, each.first_ms), Infinity);
+  const last = causes.reduce((ms, each) => Math.max(ms, each.last_ms), 0);
+  const body = { ...given(filters), since: String(first), until: String(last + 1) };
+  const told = await ask("history/again", { method: "POST", body: { ...body, dry_run: true }, signal, within: LONG_MS });
+  return { ...told, causes, first, last, body };
+}
+
+export function RunAgain({ filters, close }) {
+  const [{ seen, fault }, setState] = useState({});
+  useEffect(() => {
+    const end = new AbortController();
+    dryRun(filters, end.signal).then((found) => setState({ seen: found }), (why) => end.signal.aborted || setState({ fault: why }));
+    return () => end.abort();
+  }, []);
+  const leftOut = html`<div>${Object.entries(LEFT_OUT).map(([field, why]) => seen?.[field] > 0 && html`<p key=${field}>
+    Left out: ${exact(seen[field])} ${why}.
+  </p>`)}</div>`;
+  if (!seen?.sent)
+    return html`<${Dialog} title="Run again" close=${close}>
+      ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to send.</p>` : html`<progress aria-label="Counting"></progress><p>Counting …</p>`}
+      ${leftOut}
+      <div class="buttons"><button onClick=${close}>Close</button></div>
+    <//>`;
+  const { causes, sent } = seen;
+  const work = async () => {
+    const told = await ask("history/again", { method: "POST", body: seen.body, within: LONG_MS });
+    return { text: `${plural(told.sent, "task")} ${told.sent === 1 ? "was" : "were"} sent again.` };
+  };
+  return html`<${Confirm} title=${`Run ${plural(sent, "task")} again?`} button=${`Run ${exact(sent)} again`} atOnce work=${work} close=${close}>
+    <p>These runs failed from <${Time} ms=${seen.first} /> to <${Time} ms=${seen.last} />:</p>
+    <ul>
+      ${causes.slice(0, LISTED).map((each) => html`<li key=${`${each.task} ${each.cause}`}>
+        ${exact(each.count)} of <b><bdi>${each.task}</bdi></b> with <bdi>${each.cause}</bdi>
+      </li>`)}
+      ${causes.length > LISTED && html`<li key="more">${exact(countOf(causes.slice(LISTED)))} with other causes</li>`}
+    </ul>
+    ${leftOut}
+    ${seen.lost > 0 && html`<p class="warning note">Lost with a worker, and perhaps done in part: ${exact(seen.lost)}.</p>`}
+    <p>Each runs with a new id and the same arguments, and repeats what it did before it failed. Mend the cause first.</p>
+  <//>`;
+}

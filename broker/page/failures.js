@@ -1,0 +1,89 @@
+// Failed runs, counted by task and cause.
+
+import { html, useState } from "./vendor/preact.js";
+import { LONG_MS, hasRole, linkTo, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
+import { Count, Fault, Heading, Name, Time, exact, plural } from "./parts.js";
+import { FailureButtons, RunAgain, countOf } from "./again.js";
+import { NameTable, useNumbers } from "./numbers.js";
+import { Kept, NumbersOnly, SPANS, Spans, Vhosts, nameLink, spanIn, useDeploys } from "./scope.js";
+import { Table } from "./tables.js";
+
+/** Polls the causes of the runs that meet the filters; null: none. view: as for `useLive`. */
+export const useCauses = (filters, view) =>
+  useLive(filters && pathOf(["history", "failures"], filters), SPANS[filters?.since]?.every ?? 5000, { view, within: LONG_MS });
+
+/** asked: of `useCauses`. most: rows; the page Failures has all. */
+export function Causes({ asked: { data, fault }, filters, most, empty, ...more }) {
+  const [again, setAgain] = useState(null);
+  const { vhost } = filters;
+  const of = ({ task, cause }) => ({ ...filters, task, cause });
+  const time = (name, field, rank) => ({ name, rank, number: true, by: (each) => each[field], cell: (each) => html`<${Time} ms=${each[field]} />` });
+  const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${setAgain} />`;
+  const columns = [
+    {
+      name: "Cause",
+      wraps: true,
+      by: (each) => each.cause,
+      cell: (each) => html`<div class="cause">
+        <a class="error" href=${linkTo(["tasks"], { state: "failed", ...of(each) })} title=${each.message}><bdi>${each.cause}</bdi></a>
+        <${Name} of=${each.task} href=${each.task && nameLink(vhost, each.task)} />
+        <div class="narrow">${buttons(each)}</div>
+      </div>`,
+    },
+    { name: "Times", number: true, by: (each) => each.count, cell: (each) => html`<${Count} of=${each.count} />` },
+    time("First", "first_ms", 3),
+    time("Last", "last_ms", 2),
+    { name: "", number: true, rank: 2, cell: buttons },
+  ];
+  return html`<div>
+    <${Fault} fault=${fault} data=${data} />
+    <div>${data && html`<${Table}
+      label="Failures by cause" columns=${columns} rows=${data.slice(0, most)} id=${(each) => JSON.stringify([each.task, each.cause])}
+      empty=${empty} ...${more}
+    />`}</div>
+    ${data?.length > most && html`<p class="more"><a href=${linkTo(["failures"], filters)}>All ${exact(data.length)} causes</a></p>`}
+    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+  </div>`;
+}
+
+export function Failures() {
+  const { query } = useHere();
+  const vhost = vhostIn(query);
+  return hasRole(vhost, "app") ? html`<${ByCause} query=${query} vhost=${vhost} />` : html`<${ByName} since=${spanIn(query)} vhost=${vhost} />`;
+}
+
+function ByCause({ query, vhost }) {
+  const [again, setAgain] = useState(null);
+  const [deploy] = useDeploys(vhost);
+  const [since, until, task] = [query.get("since") || "24h", query.get("until") ?? "", query.get("task") ?? ""];
+  const filters = { vhost, since: since === "all" ? "" : since, until, task };
+  const asked = useCauses(filters);
+  const count = countOf(asked.data ?? []);
+  return html`
+    <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} until=${until} deploy=${deploy} all /><//>
+    <div class="buttons summary">
+      ${count > 0 && html`<span>${plural(count, "run")} failed, with ${plural(asked.data.length, "cause")}.</span>`}
+      ${task && html`<button onClick=${() => setFields({ task: "" })} title="Remove this filter">Task <${Name} of=${task} /> ×</button>`}
+      ${asked.data?.length > 1 && html`<button onClick=${() => setAgain(filters)}>Run all again…</button>`}
+    </div>
+    <${Causes}
+      asked=${asked} filters=${filters} empty="The history has no failed run in this time."
+      sort=${query.get("sort") ?? "-Times"} onSort=${(sort) => setFields({ sort })}
+    />
+    <${Kept} vhost=${vhost} />
+    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+  `;
+}
+
+function ByName({ since, vhost }) {
+  const { data, fault } = useNumbers(vhost, since);
+  return html`
+    <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} /><//>
+    <${Fault} fault=${fault} data=${data} />
+    <div>${data && html`<${NameTable}
+      numbers=${data} tasks=${data.tasks.filter((each) => each.failed)} vhost=${vhost} since=${since}
+      empty=${`No run failed ${SPANS[since].words}.`}
+    />`}</div>
+    <${NumbersOnly} />
+  `;
+}

@@ -1,0 +1,114 @@
+// The sentences with which the page begins: what is wrong with tasks, and with the cluster.
+
+import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
+import { hasRole, link, linkTo } from "./live.js";
+import { exact, plural } from "./parts.js";
+import { FailureButtons, RunAgain } from "./again.js";
+import { useCauses } from "./failures.js";
+import { SPANS, nameLink } from "./scope.js";
+
+/** First part of an API path -> the page that shows the same data. */
+const SHOWN = {
+  queues: "queues", dead: "dead", sessions: "workers", caches: "locks?tab=caches", locks: "locks?tab=waits",
+};
+
+function linkOf({ link: path, name, about }) {
+  if (path.startsWith("/workers/gone?")) return `#/workers?${path.split("?")[1]}`;
+  if (name === "RaftMQTasksLost") return "#/workers";
+  if (about?.task) return nameLink(about.vhost, about.task);
+  const [, first, vhost, queue] = path.split("?")[0].split("/");
+  if (first === "queues" && queue) return `#/queues/${vhost}/${queue}`;
+  return path === "/cluster/limits" ? "#/cluster?tab=limits" : `#/${SHOWN[first] ?? "cluster"}`;
+}
+
+const isOfTasks = (finding) => finding.name?.startsWith("RaftMQTasks");
+const idOf = ({ name, text, about }) => (about?.vhost ? JSON.stringify([name, about.vhost, about.task, about.worker]) : text);
+
+const REST_MS = 1500;
+
+/** The findings. While the pointer moves their number stays, so that nothing below them moves. */
+function useSteady(findings) {
+  const [, again] = useReducer((count) => count + 1, 0);
+  const shown = useRef(findings);
+  const timer = useRef(0);
+  useEffect(() => {
+    const rest = () => {
+      timer.current = 0;
+      again();
+    };
+    const move = () => {
+      clearTimeout(timer.current);
+      timer.current = setTimeout(rest, REST_MS);
+    };
+    document.addEventListener("pointermove", move);
+    return () => {
+      document.removeEventListener("pointermove", move);
+      clearTimeout(timer.current);
+    };
+  }, []);
+  if (!timer.current || findings.length === shown.current.length) shown.current = findings;
+  return shown.current;
+}
+
+const BUTTONS = 5; // findings with buttons; each costs the node a search
+
+function TaskFinding({ finding, hasButtons, decide }) {
+  const { about, name, severity, text } = finding;
+  const isSlow = name === "RaftMQTasksSlower";
+  const filters = hasButtons && !isSlow && about?.vhost && hasRole(about.vhost, "app") ? about : null;
+  const { data } = useCauses(filters, idOf(finding));
+  return html`<li class=${`headline ${isSlow ? severity : "critical"}`}>
+    <a href=${linkOf(finding)}><bdi>${text}</bdi></a>
+    ${!filters || data?.length === 0
+      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>See ${about?.task ? "its numbers" : "the workers"}</a></span>`
+      : html`<${FailureButtons} causes=${data} filters=${filters} decide=${decide} main />`}
+  </li>`;
+}
+
+/** What the numbers say, if no finding is about tasks. A few failures are no finding, but not well. */
+function Summary({ numbers: { total }, causes, filters, since, decide }) {
+  const where = link.vhosts.length > 1 && html` in virtual host <bdi>${filters.vhost}</bdi>`;
+  const { words } = SPANS[since];
+  if (!total.failed) return html`<li class="headline good"><span>${plural(total.runs, "run")} ended ${words}${where}, and none failed.</span></li>`;
+  const first = causes?.[0];
+  return html`<li class="headline warning">
+    <a href=${linkTo(["failures"], { vhost: filters.vhost, since })}>
+      ${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${first.cause}</bdi>`}.
+    </a>
+    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: first?.task, cause: first?.cause }} decide=${decide} main />
+  </li>`;
+}
+
+/** of: the findings of the overview. The other properties are those of `Summary`. */
+export function Findings({ of, ...summary }) {
+  const [again, setAgain] = useState(null);
+  const all = useSteady(of);
+  const ofTasks = all.filter(isOfTasks);
+  const others = all.filter((each) => !isOfTasks(each));
+  const critical = others.filter((each) => each.severity === "critical").length;
+  const hasRuns = summary.numbers?.total.runs > 0;
+  const isWell = !all.length && !summary.numbers?.total.failed;
+  const sentence = critical
+    ? `${plural(critical, "critical problem")}: act now.`
+    : others.length
+      ? `The cluster works, but there ${others.length === 1 ? "is 1 warning" : `are ${others.length} warnings`}.`
+      : isWell ? "The cluster has no problems." : "Nodes and queues work.";
+  const isExplained = ofTasks.some((each) => each.name === "RaftMQTasksFail" && each.about?.vhost === summary.filters.vhost);
+  const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
+  const tasks = html`<ul key="tasks" class="findings" hidden=${!ofTasks.length && !hasSummary}>
+    ${ofTasks.map((each, i) => html`<${TaskFinding} key=${idOf(each)} finding=${each} hasButtons=${i < BUTTONS} decide=${setAgain} />`)}
+    ${hasSummary && html`<${Summary} key="summary" ...${summary} decide=${setAgain} />`}
+  </ul>`;
+  const cluster = html`<div key="cluster">
+    <p class=${`${critical || !(hasRuns || ofTasks.length) ? "sentence" : "aside"} ${isWell ? "well" : ""}`} aria-live="polite">${sentence}</p>
+    ${others.length > 0 && html`<ul class="findings">
+      ${others.map((each) => html`<li key=${each.text} class=${each.severity}>
+        <a href=${linkOf(each)}><bdi>${each.text}</bdi></a> ${each.advice}
+      </li>`)}
+    </ul>`}
+  </div>`;
+  return html`<section class="card news" aria-label="Findings">
+    ${critical ? [cluster, tasks] : [tasks, cluster]}
+    ${again && html`<${RunAgain} key="again" filters=${again} close=${() => setAgain(null)} />`}
+  </section>`;
+}

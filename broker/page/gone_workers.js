@@ -1,0 +1,71 @@
+// The workers that went in the last day, and what became of their tasks.
+
+import { html, useState } from "./vendor/preact.js";
+import { hasRole, linkTo, pathOf, useLive } from "./live.js";
+import { Fault, Name, Time, exact, plural, span } from "./parts.js";
+import { RunAgain } from "./again.js";
+import { Vhosts, taskLink } from "./scope.js";
+import { Table } from "./tables.js";
+
+const TASKS = 5; // lost tasks in the row of a worker
+
+/** Until another worker has ended a lost task, only its message has its name. */
+function LostTask({ vhost, queue, message, task, task_id }) {
+  const may = hasRole(vhost, "app");
+  const isEnded = Boolean(task_id || task);
+  const { data } = useLive(may && !isEnded ? pathOf(["queues", vhost, queue, "messages", message]) : null, 60000);
+  const [name, id] = [task || data?.task, task_id || data?.task_id];
+  return html`<span>
+    <${Name} of=${name || "a task"} href=${may && id && taskLink(vhost, id)} />
+    ${!isEnded && html` <span class="faint">waits for a worker of queue <${Name} of=${queue} /> to end it</span>`}
+  </span>`;
+}
+
+/** wanted: text in its name or host, in lower case. */
+export function GoneWorkers({ vhost, wanted }) {
+  const [again, setAgain] = useState(null);
+  const { data, fault } = useLive(pathOf(["workers", "gone"], { vhost }), 4000);
+  const may = hasRole(vhost, "app");
+  // Workers have the same name after a restart. A lost task ends when another worker has taken it.
+  const lostOf = ({ worker, at_ms }) => ({ vhost, worker, state: "lost", since: at_ms - 1000 });
+  const how = (each) => html`<span class=${`word ${each.goodbye ? "plain" : "critical"}`} title=${each.reason}>
+    ${each.goodbye ? "shut down" : "killed or cut off"}
+  </span>`;
+  const lost = (each) => html`<${LostTask} key=${`${each.queue} ${each.message}`} ...${each} vhost=${vhost} />`;
+  const tasks = (each) => html`<div class="lines">
+    <span class=${each.lost ? "error" : "faint"}>
+      ${[each.lost && `${plural(each.lost, "task")} lost`, each.returned && `${exact(each.returned)} went back`].filter(Boolean).join(", ") || "none"}
+    </span>
+    ${each.tasks.slice(0, TASKS).map(lost)}
+    ${each.lost > TASKS && may && html`<a href=${linkTo(["tasks"], lostOf(each))}>all lost tasks</a>`}
+    <div class="narrow">${buttons(each)}</div>
+  </div>`;
+  const buttons = (each) => may && html`<span class="buttons">
+    <a class="button" href=${linkTo(["tasks"], { vhost, worker: each.worker, since: each.since_ms, until: each.at_ms + 1 })}>Last runs</a>
+    ${each.tasks.some((task) => task.task_id) && html`<button onClick=${() => setAgain(lostOf(each))}>Run lost again…</button>`}
+  </span>`;
+  const columns = [
+    {
+      name: "Worker",
+      cell: (each) => html`<b><${Name} of=${each.worker} /></b><div class="narrow"><${Time} ms=${each.at_ms} /><br />${how(each)}</div>`,
+    },
+    { name: "Went", rank: 2, cell: (each) => html`<${Time} ms=${each.at_ms} />` },
+    { name: "How", rank: 2, cell: how },
+    { name: "Its tasks", wraps: true, cell: tasks },
+    { name: "Worked for", number: true, rank: 3, cell: (each) => span((each.at_ms - each.since_ms) / 1000) },
+    { name: "Process", rank: 3, cell: (each) => html`<${Name} of=${`${each.host}:${each.pid}`} />` },
+    { name: "", number: true, rank: 2, cell: buttons },
+  ];
+  // Each deploy shuts all workers down. They must not hide the one that died.
+  const isBad = (each) => Number(!each.goodbye || each.lost > 0);
+  const rows = (data ?? []).filter((each) => `${each.worker} ${each.host}:${each.pid}`.toLowerCase().includes(wanted));
+  return html`<section>
+    <div class="heading"><h2>Workers that went in the last day</h2><${Vhosts} vhost=${vhost} /></div>
+    <${Fault} fault=${fault} data=${data} />
+    <div>${data && html`<${Table}
+      label="Gone workers" columns=${columns} rows=${rows.sort((a, b) => isBad(b) - isBad(a))} id=${(each) => each.session} first=${10}
+      empty=${wanted ? "No such worker went." : "No worker went."}
+    />`}</div>
+    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+  </section>`;
+}

@@ -1,0 +1,162 @@
+// The history: ended runs, the newest first, with a search and filters.
+//
+// The node searches for a moment and then answers with what it has, perhaps nothing, and where to go
+// on. The page goes on until it has a screen of rows. The list does not change by itself.
+
+import { html, useEffect, useRef, useState } from "./vendor/preact.js";
+import { ask, hasRole, linkTo, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
+import { Fault, Field, Heading, Name, Time, duration, errorText, exact, plural } from "./parts.js";
+import { RunAgain } from "./again.js";
+import { STATES } from "./numbers.js";
+import { Kept, NumbersOnly, Spans, Vhosts, taskLink, useDeploys } from "./scope.js";
+import { Table } from "./tables.js";
+
+const BEGUN = { runs: [], next: [], left: 0, most: 0, isBusy: true, fault: null };
+
+/** {runs, next, left, most: the highest `left`, isBusy, fault, more(), stop(), anew()}. */
+function useSearch(filters, rows) {
+  const path = pathOf([], filters);
+  const [found, setFound] = useState({ ...BEGUN, path });
+  const end = useRef(null);
+  const search = async (from) => {
+    end.current?.abort();
+    const { signal } = (end.current = new AbortController());
+    const wanted = from.runs.length + rows;
+    let now = { ...from, path, isBusy: true, fault: null };
+    try {
+      while (now.next && now.runs.length < wanted) {
+        setFound(now);
+        const page = await ask(pathOf(["history"], { ...filters, after: now.next.join(), limit: wanted - now.runs.length }), { signal });
+        now = { ...now, runs: [...now.runs, ...page.runs], next: page.next, left: page.left, most: Math.max(now.most, page.left) };
+        if (signal.aborted) return;
+      }
+      setFound({ ...now, isBusy: false });
+    } catch (fault) {
+      if (!signal.aborted) setFound({ ...now, isBusy: false, fault });
+    }
+  };
+  const anew = () => search({ ...BEGUN, at_ms: Date.now() });
+  useEffect(() => {
+    anew();
+    return () => end.current.abort();
+  }, [path]);
+  const stop = () => {
+    end.current.abort();
+    setFound((before) => ({ ...before, isBusy: false }));
+  };
+  return { ...(found.path === path ? found : BEGUN), more: () => search(found), stop, anew };
+}
+
+const stateOf = ({ state }) => {
+  const [colour, word] = STATES[state] ?? ["plain", state];
+  return html`<span class=${`word ${colour}`}>${word}</span>`;
+};
+
+/** The runs that meet the filters. rows: so many at first. children: buttons. empty: if none does. */
+export function Runs({ filters, rows = 50, empty, children }) {
+  const { runs, next, left, most, isBusy, fault, at_ms, more, stop, anew } = useSearch(filters, rows);
+  const { vhost } = filters;
+  const columns = [
+    { name: "Ended", rank: 2, cell: (run) => html`<${Time} ms=${run.ended_ms} />` },
+    {
+      name: "Task",
+      wraps: true,
+      cell: (run) => html`<div class="run">
+        <${Name} of=${run.task} href=${taskLink(vhost, run.task_id)} />
+        <bdi class="mono" title=${run.arguments}>${run.arguments}</bdi>
+        ${errorText(run) && html`<bdi class="why" title=${errorText(run)}>${errorText(run)}</bdi>`}
+      </div>`,
+    },
+    { name: "State", cell: (run) => html`${stateOf(run)}<div class="narrow faint"><${Time} ms=${run.ended_ms} /></div>` },
+    { name: "Waited", number: true, rank: 3, cell: (run) => duration(run.waited_s) },
+    { name: "Ran", number: true, rank: 2, cell: (run) => duration(run.ran_s) },
+    { name: "Queue", rank: 4, cell: (run) => html`<${Name} of=${run.queue} />` },
+    { name: "Worker", rank: 3, cell: (run) => run.worker && html`<${Name} of=${run.worker} />` },
+  ];
+  const places = new Map(runs.map((run, i) => [run, i]));
+  const goOn = next && !isBusy && html`<button onClick=${more}>${fault ? "Try again" : runs.length ? "Show older runs" : "Search on"}</button>`;
+  return html`<div class="runs">
+    <div class="buttons summary" hidden=${Boolean(fault) && !runs.length}>
+      ${isBusy
+        ? html`<progress key="bar" aria-label="Searching" ...${most > left ? { max: most, value: most - left } : {}}></progress>
+            <span key="text" class=${left ? "" : "waiting"}>Searching${left > 0 ? `: ${plural(left, "run")} left` : " …"}</span>
+            <button key="stop" onClick=${stop}>Stop</button>`
+        : html`<span key="found">${next ? "The newest " : ""}${plural(runs.length, "run")}, as of <${Time} ms=${at_ms} />.</span>
+            <button key="anew" onClick=${anew}>Refresh</button>`}
+      <span key="more" class="buttons">${runs.length > 0 && children}</span>
+    </div>
+    <${Fault} fault=${fault} data=${runs} />
+    <div>${(runs.length > 0 || !next) && html`<${Table}
+      label="Runs" columns=${columns} rows=${runs} id=${(run) => places.get(run)} view=${`${at_ms} ${runs.length}`} empty=${empty}
+    />`}</div>
+    <p class="more">${goOn} ${goOn && left > 0 && runs.length < rows && `${exact(left)} older runs have not been searched.`}</p>
+  </div>`;
+}
+
+const FIELDS = { task: "Task", queue: "Queue", worker: "Worker", error: "Error" };
+/** Filters that links of other pages set. */
+const LINKED = { cause: "Cause", key: "Key", task_id: "Id", root_id: "Workflow", group_id: "Group" };
+const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES).map(([id, [, word]]) => [id, word])];
+const FAILED = /^((failed|failure|rejected|lost),?)+$/;
+
+export const SEARCH = { label: "Find a task by argument, name, error or id", placeholder: "4711, KeyError, …", maxlength: 500 };
+
+export function History() {
+  const { query } = useHere();
+  const [again, setAgain] = useState(null);
+  const vhost = vhostIn(query);
+  const [deploy] = useDeploys(vhost);
+  const value = (name) => query.get(name) ?? "";
+  const since = value("since") || "all";
+  const names = ["text", "state", "until", ...Object.keys(FIELDS), ...Object.keys(LINKED)];
+  const filters = { vhost, since: since === "all" ? "" : since, ...Object.fromEntries(names.map((name) => [name, value(name).trim()])) };
+  const { text, state } = filters;
+  const may = hasRole(vhost, "app");
+  // A task that has not ended is in no history.
+  const byId = useLive(may && /^\S{8,255}$/.test(text) ? pathOf(["tasks", text], { vhost }) : null, 10000).data;
+  if (!may) return html`<${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><//><${NumbersOnly} />`;
+  const words = [...new Set(text.split(/\s+/))];
+  const empty = text
+    ? html`No run has ${words.length > 1 ? "all these words" : "this word"}. The search finds whole words, in tasks that have ended.
+        ${words.length > 1 && html`<span class="buttons">${words.slice(0, 6).map((word) => html`<button key=${word} onClick=${() => setFields({ text: word })}>
+          Search for <${Name} of=${word} />
+        </button>`)}</span>`}`
+    : "The history has no such run.";
+  const choices = CHOICES.some(([id]) => id === state) ? CHOICES : [...CHOICES, [state, state]];
+  return html`
+    <${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} until=${filters.until} deploy=${deploy} all /><//>
+    <div class="filters search">
+      <${Field} ...${SEARCH} rest=${300} value=${value("text")} change=${(next) => setFields({ text: next })} main />
+      <label class="field">
+        <span>State</span>
+        <select value=${state} onChange=${(event) => setFields({ state: event.target.value })}>
+          ${choices.map(([id, word]) => html`<option key=${id} value=${id}>${word}</option>`)}
+        </select>
+      </label>
+      ${Object.entries(FIELDS).map(([name, label]) => html`<${Field}
+        key=${name} label=${label} rest=${400} size="12" value=${value(name)} change=${(next) => setFields({ [name]: next })}
+      />`)}
+      ${Object.entries(LINKED).filter(([name]) => filters[name]).map(([name, label]) => html`<button
+        key=${name} title="Remove this filter" onClick=${() => setFields({ [name]: "" })}
+      >${label} <${Name} of=${filters[name]} /> ×</button>`)}
+    </div>
+    <p class="note" hidden=${!byId?.state}>A task has this id: <a href=${taskLink(vhost, text)}>open it</a>.</p>
+    <${Runs} filters=${filters} empty=${empty}>
+      ${FAILED.test(state) && html`<button onClick=${() => setAgain(filters)}>Run all again…</button>`}
+    <//>
+    <${Kept} vhost=${vhost} />
+    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+  `;
+}
+
+/** The search field of other pages. */
+export function Search({ vhost }) {
+  const find = (event) => {
+    event.preventDefault();
+    location.hash = linkTo(["tasks"], { vhost, text: new FormData(event.target).get("text").trim() });
+  };
+  return html`<form class="find" role="search" onSubmit=${find}>
+    <input type="search" name="text" aria-label=${SEARCH.label} placeholder=${SEARCH.label} maxlength=${SEARCH.maxlength} data-main="form" autocomplete="off" />
+    <button>Find</button>
+  </form>`;
+}

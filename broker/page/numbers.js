@@ -1,0 +1,115 @@
+// The numbers of tasks: runs as bars, times as lines, and a row for each task name.
+
+import { html } from "./vendor/preact.js";
+import { hasRole, linkTo, pathOf, setFields, useHere, useLive } from "./live.js";
+import { Bars, Chart, barsOf } from "./charts.js";
+import { Count, Name, Time, duration, errorText, exact, share } from "./parts.js";
+import { SPANS, nameLink, taskLink } from "./scope.js";
+import { Table } from "./tables.js";
+
+/** Polls the numbers. since: a key of SPANS. task: only this name. */
+export function useNumbers(vhost, since, task) {
+  const { step, every } = SPANS[since];
+  return useLive(pathOf(["history", "numbers"], { vhost, since, step, task }), every);
+}
+
+/** The beginning of each step, in ms. The node leaves out the steps in which nothing ended. */
+const startsOf = ({ since_ms, now_ms, step_ms }) =>
+  Array.from({ length: Math.floor((now_ms - since_ms) / step_ms) + 1 }, (_, i) => since_ms + i * step_ms);
+
+/** {steps: the figures of each step, or undefined; frame: the properties of a chart of them}. */
+function stepsOf(numbers) {
+  const known = new Map(numbers.steps.map((each) => [each.at_ms, each]));
+  const starts = startsOf(numbers);
+  const frame = { times: starts.map((ms) => ms / 1000), step: numbers.step_ms / 1000, now: numbers.now_ms / 1000 };
+  return { steps: starts.map((ms) => known.get(ms)), frame };
+}
+
+export const STATES = {
+  success: ["good", "succeeded"],
+  failure: ["critical", "failed"],
+  retry: ["warning", "retried"],
+  rejected: ["critical", "rejected"],
+  lost: ["critical", "lost"],
+  revoked: ["plain", "revoked"],
+  ignored: ["plain", "ignored"],
+  merged: ["plain", "merged"],
+};
+
+export function RunsChart({ numbers, since, deploys, vhost, task }) {
+  const { steps, frame } = stepsOf(numbers);
+  const counts = (pick) => steps.map((each) => (each && pick(each)) ?? 0);
+  const parts = [
+    ["failed", "failed", counts((each) => each.failed)],
+    ["retried", "retried", counts((each) => each.states.retry)],
+    ["succeeded", "succeeded", counts((each) => each.states.success)],
+    ["other", "other", counts(({ runs, failed, states }) => runs - failed - (states.retry ?? 0) - (states.success ?? 0))],
+  ];
+  const tell = (i) =>
+    steps[i]
+      ? Object.entries(steps[i].states).map(([state, count]) => [STATES[state]?.[1] ?? state, exact(count)])
+      : [["runs", "none counted"]];
+  const open = (i) => {
+    const begin = numbers.since_ms + i * numbers.step_ms;
+    if (steps[i]) location.hash = linkTo(["tasks"], { vhost, task, since: begin, until: begin + numbers.step_ms });
+  };
+  return html`<div class="card"><${Bars}
+    title=${`Runs per ${SPANS[since].per}`} ...${frame} parts=${parts} deploys=${deploys} tell=${tell}
+    open=${hasRole(vhost, "app") ? open : undefined} empty=${!numbers.total.runs && `No run was counted ${SPANS[since].words}.`}
+  /></div>`;
+}
+
+/** of: "ran" or "waited". */
+export function TimesChart({ title, of, numbers, deploys }) {
+  const { steps, frame } = stepsOf(numbers);
+  const line = (field) => steps.map((each) => each?.[`${of}_${field}_s`] ?? null);
+  return html`<div class="card"><${Chart}
+    title=${title} ...${frame} lines=${[["median", line("median")], ["95 %", line("p95")]]} deploys=${deploys}
+    format=${duration} least=${0.003} gap="no run" empty=${numbers.total[`${of}_median_s`] === null && "Nothing ran."}
+  /></div>`;
+}
+
+/** The runs of one name as small bars, on a scale of their own. */
+function Spark({ steps, starts }) {
+  const known = new Map(steps.map(([ms, ...counts]) => [ms, counts]));
+  const counts = starts.map((ms) => known.get(ms) ?? [0, 0]);
+  const parts = [["failed", "", counts.map(([, failed]) => failed)], ["succeeded", "", counts.map(([runs, failed]) => runs - failed)]];
+  return html`<svg class="spark" viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true">
+    ${barsOf(parts, Math.max(1, ...counts.map(([runs]) => runs)), 8)}
+  </svg>`;
+}
+
+export const Failed = ({ of: { failed, runs } }) =>
+  failed
+    ? html`<span><b class="error"><${Count} of=${failed} /></b> <span class="faint">${share(failed, runs)}</span></span>`
+    : html`<span class="faint">0</span>`;
+
+export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty }) {
+  const { query } = useHere();
+  const starts = startsOf(numbers);
+  const sort = query.get("sort") ?? "-Failed";
+  // A narrow window shows the column by which the rows are sorted.
+  const time = (name, field, rank, title) => ({
+    name, title, number: true, rank: sort.endsWith(name) && sort.length <= name.length + 1 ? 1 : rank,
+    by: (each) => each[field], cell: (each) => duration(each[field]),
+  });
+  const lastError = ({ last_failure: last }) => last && html`<span class="last">
+    <span class="faint"><${Time} ms=${last.at_ms} /></span>
+    <${Name} of=${errorText(last) || "failed"} href=${hasRole(vhost, "app") && last.task_id && taskLink(vhost, last.task_id)} />
+  </span>`;
+  const columns = [
+    { name: "Task", by: (each) => each.task, cell: ({ task }) => html`<${Name} of=${task} href=${task && nameLink(vhost, task, since)} />` },
+    { name: "Over time", rank: 4, cell: (each) => html`<${Spark} steps=${each.steps} starts=${starts} />` },
+    { name: "Runs", number: true, rank: 2, by: (each) => each.runs, cell: (each) => html`<${Count} of=${each.runs} />` },
+    { name: "Failed", number: true, by: (each) => each.failed, cell: (each) => html`<${Failed} of=${each} />` },
+    time("Run time", "ran_median_s", 1, "The median"),
+    time("95 %", "ran_p95_s", 2, "95 % of the runs took at most so long"),
+    time("Total", "ran_total_s", 3, "For so long all runs together kept workers busy"),
+    time("Waiting", "waited_median_s", 2, "The median time from the publish, or the ETA, until a worker began"),
+    { name: "Last error", rank: 3, wraps: true, by: (each) => each.last_failure?.at_ms, cell: lastError },
+  ];
+  return html`<div class="names"><${Table}
+    label="Task names" columns=${columns} rows=${tasks} id=${(each) => each.task} first=${15}
+    sort=${sort} onSort=${(next) => setFields({ sort: next })} empty=${empty}
+  /></div>`;
+}

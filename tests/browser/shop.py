@@ -1,0 +1,58 @@
+"""Sends the tasks of `shop_app`, starts its workers, and waits until the cluster has the ends."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from celery import Celery
+
+from broker.client import Client
+from tests.celery_worker import Worker
+from tests.cluster import eventually
+
+
+class Shop:
+    """The shop in the virtual host of this URL."""
+
+    def __init__(self, url: str, directory: Path) -> None:
+        self.url, self.directory = url, directory
+        self.mended = directory / "mended"
+        self.app = Celery("shop", broker=url, backend=url, set_as_current=False)
+        self.client = Client(url)
+
+    def __enter__(self) -> Shop:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.client.close()
+        self.app.close()
+
+    def worker(self, name: str = "w1", queue: str = "celery") -> Worker:
+        return Worker(
+            self.url,
+            self.directory,
+            name=name,
+            queue=queue,
+            pool="threads",
+            concurrency=2,
+            application="tests.browser.shop_app",
+            arguments=("--without-mingle", "--without-gossip"),
+            environment={"SHOP_MENDED": str(self.mended)},
+        )
+
+    def send(self, task: str, *arguments: object, **options: Any) -> str:
+        return str(self.app.send_task(task, arguments, **options).id)
+
+    def run(self, *calls: tuple[Any, ...]) -> list[str]:
+        """Send these tasks, each a name with arguments. Return their ids when all have ended."""
+        wanted = self.runs() + len(calls)
+        ids = [self.send(*call) for call in calls]
+        self.wait_for(wanted)
+        return ids
+
+    def runs(self) -> int:
+        return self.client.tasks.numbers().total.runs
+
+    def wait_for(self, runs: int) -> None:
+        eventually(lambda: self.runs() >= runs, 60.0, f"{runs} runs to end")

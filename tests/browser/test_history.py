@@ -1,0 +1,351 @@
+"""A shop with a broken deploy: each question about its tasks takes three clicks at most."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from broker.wire.tasks import FINE_MS, HISTORY_MS
+from tests.browser.conftest import Open, sync_api
+from tests.browser.shop import Shop
+from tests.browser.shop_app import ODD
+from tests.browser.test_page import confirm, go, serious_faults, settle
+from tests.cluster import Cluster, eventually
+
+pytestmark = pytest.mark.browser
+
+expect = sync_api.expect
+PAY, PACK, MAIL, REPORT = "shop.orders.pay", "shop.orders.pack", "shop.mail.confirm", "shop.report"
+CURRENCY = "KeyError: 'currency'"
+PLACES = ("#/", "#/tasks", "#/failures", "#/workers", f"#/tasks?name={PAY}")
+
+
+def next_slice() -> None:
+    """Wait until the numbers count in a new slice of time."""
+    began = time.time() * 1000 // FINE_MS
+    eventually(lambda: time.time() * 1000 // FINE_MS > began, 15.0, "the next slice")
+
+
+@pytest.fixture(scope="module")
+def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    """Before the deploy 3 of 90 runs fail, and after it 11 of 25 payments. Tests add no runs."""
+    with Shop(cluster.url, tmp_path_factory.mktemp("shop")) as shop, shop.worker() as worker:
+        worker.wait_ready()
+        shop.run(
+            *((PACK, order) for order in (17, 18, 19)),
+            *((PACK, order, "Main Street") for order in range(4700, 4740)),
+            *((MAIL, order) for order in range(45)),
+            *((REPORT, 0.3) for _ in range(2)),
+        )
+        next_slice()
+        shop.client.tasks.mark_deploy("3f2a1c")
+        shop.run(*((PAY, 4700 + n, "EUR" if n > 10 else "") for n in range(25)))
+        yield shop
+
+
+def rows(page: Any, table: str) -> Any:
+    return page.get_by_role("table", name=table, exact=True).locator("tbody tr")
+
+
+def headline(page: Any, text: str) -> Any:
+    return page.locator(".headline").filter(has_text=text)
+
+
+def test_the_first_sentence_says_what_fails_and_one_click_why(look: Open, shop: Shop) -> None:
+    page = look()
+    first = page.locator(".headline").first
+    first.get_by_text(f"44 % of {PAY} fail since deploy 3f2a1c: KeyError 'currency'").wait_for()
+    first.get_by_role("button", name="Run 11 again…").wait_for()
+    assert page.get_by_text("no problems").count() == 0
+    first.get_by_role("link", name="See one").click()
+    page.get_by_text('raise KeyError("currency")').first.wait_for()
+
+
+def test_two_clicks_show_the_causes_since_the_deploy(look: Open, shop: Shop) -> None:
+    page = look()
+    page.get_by_role("link", name="Failures", exact=True).click()
+    causes = rows(page, "Failures by cause")
+    page.get_by_text("14 runs failed, with 2 causes.").wait_for()
+    expect(causes).to_contain_text([CURRENCY, "LookupError: order # has no address"])
+    page.get_by_role("button", name="Since deploy 3f2a1c").click()
+    page.get_by_text("11 runs failed, with 1 cause.").wait_for()
+    causes.get_by_role("link", name=CURRENCY).click()
+    expect(rows(page, "Runs")).to_have_count(11)
+
+
+def test_two_clicks_show_what_is_slow(look: Open, shop: Shop) -> None:
+    page = look()
+    names = rows(page, "Task names")
+    expect(names.first).to_contain_text(re.compile(rf"{PAY}\s*25\s*11 44 %.*{CURRENCY}"))
+    page.get_by_role("button", name="Run time").click()
+    expect(names.first).to_contain_text(re.compile(rf"{REPORT}\s*2\s*0\s*[23]\d\d ms"))
+    names.get_by_role("link", name=REPORT).click()
+    page.get_by_role("heading", name=REPORT).wait_for()
+    expect(rows(page, "Runs")).to_have_count(2)
+    plot = page.get_by_role("group", name="Run time: arrow keys")
+    plot.focus()
+    page.keyboard.press("Home")
+    expect(plot.get_by_role("status")).to_contain_text("median no run")
+    assert plot.locator("path.line0").get_attribute("d").count("L") <= 1, "no line without runs"
+
+
+def test_a_search_tells_what_became_of_an_order(look: Open, shop: Shop) -> None:
+    page = look()
+    page.get_by_role("searchbox").fill("order 4711")
+    page.keyboard.press("Enter")
+    page.get_by_role("button", name="Search for 4711").click()
+    found = rows(page, "Runs")
+    expect(found).to_contain_text([re.compile(f"{name}.*4711.*succeeded") for name in (PAY, PACK)])
+    found.get_by_role("link", name=PAY).click()
+    page.get_by_text("paid 4711").first.wait_for()
+
+
+def test_filters_and_older_runs(look: Open, shop: Shop) -> None:
+    page = look("#/tasks")
+    page.get_by_text("The newest 50 runs").wait_for()
+    for text in ("The newest 100 runs", "115 runs, as of"):
+        page.get_by_role("button", name="Show older runs").click()
+        page.get_by_text(text).wait_for()
+    assert page.get_by_role("button", name="Show older runs").count() == 0
+    page.get_by_label("State").select_option("failed")
+    page.get_by_text("14 runs, as of").wait_for()
+    page.get_by_label("Task", exact=True).fill("pack")
+    page.get_by_text("3 runs, as of").wait_for()
+    page.reload()
+    expect(rows(page, "Runs")).to_have_count(3)
+    go(page, "#/tasks?since=soon")
+    page.locator(".fault").get_by_text("soon").wait_for()
+
+
+def test_a_search_goes_on_after_empty_pages_and_can_be_stopped(look: Open, shop: Shop) -> None:
+    """Only a history of millions has empty pages. So the first three answers are made here."""
+    page = look("#/queues")
+    held: list[Any] = []
+    page.route(re.compile(r"/history\?"), lambda route: held.append(route))
+
+    def asked(after: str) -> Any:
+        eventually(lambda: page.wait_for_timeout(20) or held, 10.0, "the page to go on")
+        assert re.findall(r"after=([^&]*)", held[0].request.url) == ([after] if after else [])
+        return held.pop()
+
+    def empty(after: str, left: int) -> None:
+        asked(after).fulfill(body=json.dumps({"runs": [], "next": [2**63 - 1, left], "left": left}))
+
+    page.evaluate("location.hash = '#/tasks?text=4711'")
+    empty("", 3000)
+    empty(f"{2**63 - 1}%2C3000", 2000)
+    page.get_by_text("Searching: 2,000 runs left").wait_for()
+    expect(page.get_by_role("progressbar")).to_have_attribute("value", "1000")
+    asked(f"{2**63 - 1}%2C2000")
+    page.get_by_role("button", name="Stop").click()
+    page.get_by_text("2,000 older runs have not been searched.").wait_for()
+    assert page.get_by_text("No run has").count() == 0
+    page.get_by_role("button", name="Search on").click()
+    route = asked(f"{2**63 - 1}%2C2000")
+    route.continue_(url=re.sub(r"&after=[^&]*", "", route.request.url))
+    expect(rows(page, "Runs")).to_have_count(2)
+
+
+def told_by_bars(page: Any) -> dict[str, str]:
+    """The time of each bar with runs -> what the keyboard shows of it."""
+    plot = page.get_by_role("group", name="Runs per")
+    plot.focus()
+    page.keyboard.press("Home")
+    told = {}
+    while "not finished" not in (text := plot.get_by_role("status").inner_text()):
+        when, _, values = text.partition("\n")
+        if "none counted" not in values:
+            told[when] = values
+        page.keyboard.press("ArrowRight")
+        expect(plot.get_by_role("status")).not_to_contain_text(when)
+    return told
+
+
+def test_bars_tell_their_values_and_keep_them_after_a_restart(
+    look: Open, shop: Shop, cluster: Cluster
+) -> None:
+    next_slice()
+    page = look("#/?since=10m")
+    before = told_by_bars(page)
+    values = "\n".join(before.values())
+    for word, count in (("succeeded", 101), ("failed", 14)):
+        assert sum(map(int, re.findall(rf"{word} (\d+)", values))) == count
+    plot = page.get_by_role("group", name="Runs per")
+    expect(plot.locator(".deployed")).to_have_text("3f2a1c")
+    expect(plot.locator(".unfinished")).to_have_count(1)
+    line = plot.locator(".deploy").bounding_box()
+    page.mouse.move(line["x"] + 0.5, line["y"] + 60)
+    expect(plot.get_by_role("status")).to_contain_text("deploy 3f2a1c at")
+
+    node = cluster.leader_of_queue("celery")
+    cluster.kill(node)
+    cluster.restart(node)
+    cluster.wait_ready()
+    page = look("#/?since=10m", node=node)
+    assert told_by_bars(page) == before
+    for button, title in (("Day", "Runs per 15 minutes"), ("Week", "Runs per 2 hours")):
+        page.get_by_role("button", name=button).click()
+        page.get_by_text(title).wait_for()
+        expect(rows(page, "Task names").first).to_contain_text("11 44 %")
+
+
+def test_a_bar_leads_to_its_runs(look: Open, shop: Shop) -> None:
+    page = look(f"#/tasks?name={PAY}&since=7d")
+    plot = page.get_by_role("group", name="Runs per")
+    plot.locator("path.failed").click(force=True)
+    page.get_by_role("heading", name="Tasks", exact=True).wait_for()
+    rows(page, "Runs").get_by_role("link", name=PAY).first.wait_for()
+    assert "until=" in page.url
+
+
+@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
+def test_everybody_can_read_the_pages_of_tasks(look: Open, shop: Shop, dark: bool) -> None:
+    page = look(dark=dark)
+    assert serious_faults(page, PLACES, dark) == {}
+
+
+def test_odd_names_and_errors_are_text_and_fit_a_phone(
+    look: Open, cluster: Cluster, tmp_path: Path
+) -> None:
+    with Shop(f"{cluster.url.rstrip('/')}/odd", tmp_path) as shop, shop.worker() as worker:
+        worker.wait_ready()
+        shop.client.tasks.mark_deploy(ODD[:60])
+        shop.run(*[(ODD, ODD)] * 6)
+    page = look("#/?vhost=odd", phone=True)
+    headline(page, "<img src=x").get_by_role("button", name="Run 6 again…").click()
+    page.get_by_role("dialog").get_by_text(ODD, exact=True).wait_for()
+    confirm(page, "Cancel")
+    for link in (
+        None,
+        rows(page, "Task names").get_by_role("link", name=ODD, exact=True),
+        page.get_by_role("link", name="Failures", exact=True),
+        page.get_by_role("link", name="ValueError: <img"),
+        rows(page, "Runs").get_by_role("link", name=ODD),
+    ):
+        if link is not None:
+            link.first.click()
+        page.locator("main").get_by_text("<img src=x").locator("visible=true").first.wait_for()
+        settle(page)
+        assert page.locator("main img, main script").count() == 0
+        assert page.evaluate("document.documentElement.scrollWidth - innerWidth") <= 0, page.url
+    assert page.title() != "run"
+
+
+def test_failed_runs_are_sent_again_once_in_two_clicks(
+    look: Open, shop: Shop, cluster: Cluster, tmp_path: Path
+) -> None:
+    with Shop(f"{cluster.url.rstrip('/')}/again", tmp_path) as own, own.worker() as worker:
+        worker.wait_ready()
+        own.run(*((PAY, order) for order in range(7)), (PACK, 1))
+        page = look("#/?vhost=/")
+        page.get_by_label("Virtual host").select_option("again")
+        row = rows(page, "Failures by cause").filter(has_text=CURRENCY)
+        row.get_by_role("button", name="Run 7 again…").click()
+        dialog = page.get_by_role("dialog")
+        dialog.get_by_role("heading", name="Run 7 tasks again?").wait_for()
+        dialog.get_by_text(f"7 of {PAY} with {CURRENCY}").wait_for()
+        assert page.evaluate("document.activeElement.textContent") == "Cancel"
+        own.run((PAY, 99))  # nobody has confirmed this one
+        assert own.runs() == 9, "the dry run has sent nothing"
+        own.mended.touch()
+        confirm(page, "Run 7 again")
+        page.get_by_text("7 tasks were sent again.").wait_for()
+        own.wait_for(16)
+        assert own.client.tasks.numbers().total.states == {"success": 7, "failure": 9}
+
+        row.get_by_role("button", name="Run 8 again…").click()
+        dialog.get_by_role("heading", name="Run 1 task again?").wait_for()
+        dialog.get_by_text("Left out: 7 sent again before.").wait_for()
+    assert shop.runs() == 115, "another virtual host"
+
+
+def test_one_click_shows_which_worker_died_and_with_what(
+    look: Open, cluster: Cluster, tmp_path: Path
+) -> None:
+    with Shop(f"{cluster.url.rstrip('/')}/dying", tmp_path) as shop:
+        with shop.worker("doomed") as doomed:
+            doomed.wait_ready()
+            id = shop.send("shop.export", str(tmp_path / "begun"))
+            eventually((tmp_path / "begun").exists, 30.0, "the task to begin")
+            doomed.kill()
+        page = look("#/workers?vhost=dying")
+        rows(page, "Gone workers").get_by_role("link", name="shop.export").wait_for()
+        page.get_by_text("waits for a worker of queue celery").wait_for()
+        with shop.worker("calm"):
+            shop.wait_for(1)
+    page = look()
+    headline(page, "1 running task was lost with worker doomed@test").get_by_role(
+        "link", name="1 running task"
+    ).click()
+    gone = rows(page, "Gone workers")
+    expect(gone).to_contain_text(
+        [re.compile("doomed@test.*killed or cut off.*1 task lost"), re.compile("calm.*shut down")]
+    )
+    gone.get_by_role("button", name="Run lost again…").click()
+    page.get_by_role("dialog", name="Run 1 task again?").wait_for()
+    confirm(page, "Cancel")
+    gone.get_by_role("link", name="shop.export").click()
+    page.get_by_text("WorkerLostError").first.wait_for()
+    assert id in page.url
+
+
+def test_a_few_failures_are_no_finding_but_not_well(
+    look: Open, cluster: Cluster, tmp_path: Path
+) -> None:
+    with Shop(f"{cluster.url.rstrip('/')}/few", tmp_path) as shop, shop.worker() as worker:
+        worker.wait_ready()
+        shop.run((PACK, 1), *[(PACK, 2, "Main Street")] * 3)
+    page = look("#/?vhost=few")
+    few = headline(page, "1 of 4 runs failed in the last hour in virtual host few")
+    few.get_by_role("button", name="Run 1 again…").wait_for()
+    assert page.get_by_text("no problems").count() == 0
+
+
+def test_the_page_says_that_the_history_is_off(look: Open, shop: Shop) -> None:
+    """This deletes the history, so it comes last."""
+    shop.client.tasks.keep(keep_ms=0)
+    eventually(lambda: not shop.client.tasks.size().tasks, 30.0, "the history to be empty")
+    page = look("#/?vhost=/")
+    page.get_by_text("The history is switched off").wait_for()
+    page.get_by_text("The history does not have these failures.").wait_for()
+    expect(rows(page, "Task names").first).to_contain_text("11 44 %")
+    shop.client.tasks.keep(keep_ms=HISTORY_MS)
+
+
+PICTURE_S = 200
+
+
+@pytest.mark.skipif(not os.environ.get("PICTURES"), reason="it takes minutes; set PICTURES")
+@pytest.mark.timeout(2 * PICTURE_S)
+def test_the_picture_of_the_manual(chromium: Any, tmp_path: Path, pictures: Path) -> None:
+    """`make test-page PICTURES=docs` makes it anew."""
+    chance = random.Random(1)
+    with Cluster(tmp_path / "cluster") as cluster:
+        cluster.wait_ready()
+        with Shop(cluster.url, tmp_path) as shop, shop.worker():
+            page = chromium.new_page(viewport={"width": 1280, "height": 940})
+            began, is_broken = time.monotonic(), False
+            while (age_s := time.monotonic() - began) < PICTURE_S:
+                if age_s > PICTURE_S / 2 and not is_broken:
+                    is_broken = bool(shop.client.tasks.mark_deploy("3f2a1c"))
+                order = chance.randrange(40_000, 50_000)
+                shop.send(PAY, order, "" if is_broken and chance.random() < 0.44 else "EUR")
+                if chance.random() < 0.6:
+                    shop.send(PACK, order, "" if chance.random() < 0.015 else "Main Street")
+                    shop.send(MAIL, order)
+                if chance.random() < 0.05:
+                    shop.send(REPORT, chance.uniform(0.5, 1.5))
+                page.wait_for_timeout(chance.expovariate(1 / 300))
+            page.goto(f"{cluster.nodes[0].http_url}/#/?since=10m")
+            headline(page, "since deploy").get_by_role("link", name="See one").wait_for()
+            rows(page, "Failures by cause").first.wait_for()
+            page.screenshot(path=pictures / "page.png")
+            page.close()
