@@ -1,6 +1,10 @@
-"""Lets a running task see that it was revoked, with all pools but solo.
+"""Lets a running task see that it was revoked, with any pool.
 
-    revoke --control message--> the worker's main process --shared memory--> `is_cancelled`
+    revoke --control message--> the worker's main thread ---shared memory--> `is_cancelled`
+           '--the broker------> the thread of its session --'
+
+A worker with the pool solo reads no control message while it runs a task, and `raftmq task revoke`
+sends none.
 
 Celery itself can only end the process of a task (`terminate=True`), and only with the pool prefork.
 The processes of that pool share the memory with the one from which they were forked.
@@ -9,8 +13,9 @@ The processes of that pool share the memory with the one from which they were fo
 from __future__ import annotations
 
 import functools
+import itertools
 import mmap
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from broker.wire.queues import task_key
@@ -24,7 +29,7 @@ class _Revoked:
     """The keys of the tasks that were revoked last: a ring in shared memory."""
 
     keys: mmap.mmap | None = None
-    next = 0
+    places = itertools.count()
 
 
 def follow_revocations(**_: object) -> None:
@@ -33,6 +38,7 @@ def follow_revocations(**_: object) -> None:
     from celery.worker.control import Panel
 
     _Revoked.keys = mmap.mmap(-1, REMEMBERED * _SIZE)
+    offer_to_tasks()
     revoke = Panel.data["revoke"]
     if not hasattr(revoke, "__wrapped__"):
         Panel.data["revoke"] = _noting(revoke)
@@ -50,10 +56,24 @@ def _noting(revoke: Callable[..., Any]) -> Callable[..., Any]:
 
 def note_revoked(task_id: str) -> None:
     """Tell all processes of this worker that the task is revoked."""
-    if _Revoked.keys is not None:
-        at = _Revoked.next % REMEMBERED * _SIZE
-        _Revoked.keys[at : at + _SIZE] = _key(task_id)
-        _Revoked.next += 1
+    note_keys((task_key(task_id),))
+
+
+def note_keys(keys: Iterable[int]) -> None:
+    """Do the same for the tasks with these keys. Any thread may call this."""
+    ring = _Revoked.keys
+    for key in keys:
+        if ring is not None and not _is_revoked(key):
+            at = next(_Revoked.places) % REMEMBERED * _SIZE
+            ring[at : at + _SIZE] = key.to_bytes(_SIZE, "little")
+
+
+def _is_revoked(key: int) -> bool:
+    ring, sought, at = _Revoked.keys, key.to_bytes(_SIZE, "little"), -1
+    while ring is not None and (at := ring.find(sought, at + 1)) >= 0:
+        if at % _SIZE == 0:
+            return True
+    return False
 
 
 def is_cancelled() -> bool:
@@ -65,14 +85,17 @@ def is_cancelled() -> bool:
     from celery._state import get_current_task
 
     task = get_current_task()
-    if _Revoked.keys is None or task is None or task.request.id is None:
-        return False
-    key, at = _key(task.request.id), -1
-    while (at := _Revoked.keys.find(key, at + 1)) >= 0:
-        if at % _SIZE == 0:
-            return True
-    return False
+    return task is not None and _has_revoked_request(task)
 
 
-def _key(task_id: str) -> bytes:
-    return task_key(task_id).to_bytes(_SIZE, "little")
+def _has_revoked_request(task: Any) -> bool:
+    """Return whether this run of the task was revoked: see `kombu_transport.is_cancelled`."""
+    return task.request.id is not None and _is_revoked(task_key(str(task.request.id)))
+
+
+def offer_to_tasks() -> None:
+    """Give all tasks the method `is_cancelled`, unless their own class has one."""
+    from celery.app.task import Task
+
+    if not hasattr(Task, "is_cancelled"):
+        Task.is_cancelled = _has_revoked_request

@@ -29,6 +29,9 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     keep_failed: keep the message of each task that failed for good in the queue `celery.failed`,
     and the task's name and arguments in its result, so that people can run it again.
     """
+    from kombu_transport.cancellation import offer_to_tasks  # late: see `__init__`
+
+    offer_to_tasks()  # a worker does so too, but a task may also be called directly
     app.conf.update(SAFE)
     options = dict(app.conf.broker_transport_options or {})
     options["confirm_publish"] = True

@@ -158,7 +158,14 @@ class NoteWorkerState(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """Note that the worker is about to receive tasks."""
+        from broker.client.tasks.revocations import Revocations  # see `plugin`
+        from kombu_transport.cancellation import note_keys
+
         self._tell(consumer, is_worker=True, worker_consumer=consumer)
+        if _uses_raftmq(consumer):
+            with contextlib.suppress(RaftMQError):  # the consumer gets the same error
+                io = _connection_of(consumer).broker.io_thread()
+                io.part(Revocations).on_revoked = note_keys
 
     def stop(self, consumer: Any) -> None:
         """Note that the worker stops, or that its connection is lost."""

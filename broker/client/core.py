@@ -1,4 +1,4 @@
-"""The core of a client's session: a `SessionCore` with the parts of all four services."""
+"""The core of a client's session: a `SessionCore` with the parts of all services."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from broker.client.queues.consuming import Consuming
 from broker.client.result_watches import Watches
 from broker.client.session.core import SessionCore
 from broker.client.session.sender import REPEAT_MS, Sender
+from broker.client.tasks.revocations import Revocations
 from broker.protocol import VERSION, Hello
 
 
@@ -35,6 +36,13 @@ class ClientCore(SessionCore):
         self.cache = CacheCoherence(sender, vhost)
         super().__init__(
             sender,
-            (self.consuming, self.watches, self.locks, self.cache, CopyReports(sender, self.cache)),
+            (
+                self.consuming,
+                self.watches,
+                self.locks,
+                self.cache,
+                CopyReports(sender, self.cache),
+                Revocations(),
+            ),
             Hello(VERSION, 0, token, vhost, user, credentials or {}, grace_ms, about or {}),
         )

@@ -17,7 +17,8 @@ from broker.tasks.summaries import Summaries
 from broker.tasks.upkeep import Sealing, trim
 from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion
 from broker.wire import tasks as wire
-from broker.wire.commands import Settle, command_id, last_id
+from broker.wire.commands import Revoke, Settle, command_id, last_id
+from broker.wire.effects import Reply
 from broker.wire.plans import TOPOLOGY, Caller, Plan
 
 
@@ -34,11 +35,12 @@ class TaskService(Service):
 
     machine = TaskMachine
     operations = get_args(wire.TaskOperation)
-    commands = (Settle, wire.HistorySeal, wire.HistoryTrim)
+    commands = (Settle, Revoke, wire.HistorySeal, wire.HistoryTrim)
 
     def __init__(self, host: Host) -> None:
         self._cluster = cluster = host.cluster
         self._routes, self._views = routes.TaskRoutes(cluster), TaskViews(cluster)
+        self._relay = host.relay
         self._led: dict[int, _Led] = {}
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
@@ -78,11 +80,22 @@ class TaskService(Service):
         if type(command) is Settle:
             if command.ends and led.sealing.is_due():
                 self._cluster.defer(self._seal)
+        elif type(command) is Revoke:
+            self._tell_workers(led.shard, entry, command)
         elif type(command) is wire.HistorySeal:
             self._learn(led, entry)
         else:
             led.sealing.trimmed()
             led.summaries.forget_trimmed(led.shard)
+
+    def _tell_workers(self, shard: Shard, entry: AppliedEntry, command: Revoke) -> None:
+        """Let running tasks see that they are revoked, also in a worker that reads no messages."""
+        replies = (each for each in entry.effects if type(each) is Reply)
+        own = (each.value for each in replies if each[:2] == (command.session, command.seq))
+        _, held = next(own, (0, 0))
+        for worker in shard.machine[TaskMachine].workers.present.values() if held else ():
+            if command.vhost in (None, worker.vhost):
+                self._relay.tell(worker.session, wire.TasksRevoked(command.keys))
 
     @staticmethod
     def _learn(led: _Led, entry: AppliedEntry) -> None:

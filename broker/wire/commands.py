@@ -81,7 +81,7 @@ def encode_arguments(arguments: Arguments) -> bytes:
 
 _SessionAnswer: TypeAlias = Welcome | Denied | Resync | Beat
 _OperationAnswer: TypeAlias = Confirmed | Replied | RefusedAnswer | Fetched
-_News: TypeAlias = MessageDelivery | Cancelled | Stored | LockNews | Invalidated
+_News: TypeAlias = MessageDelivery | Cancelled | Stored | LockNews | Invalidated | TasksRevoked
 AnyAnswer: TypeAlias = _SessionAnswer | _OperationAnswer | _News
 
 

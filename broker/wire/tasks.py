@@ -16,7 +16,7 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from broker.wire.base import ClientCommand, ClientOperation, Command
+from broker.wire.base import Answer, ClientCommand, ClientOperation, Command
 from broker.wire.task_ends import EndState, TaskEnd
 
 DAY_MS: Final = 24 * 3_600_000
@@ -273,6 +273,15 @@ def merged_workers(parts: Iterable[GoneWorker]) -> list[GoneWorker]:
             )
         )
     return sorted(workers.values(), key=lambda each: (each.at_ms, each.session), reverse=True)
+
+
+class TasksRevoked(Answer, frozen=True, tag=20):
+    """Somebody has revoked these tasks, and a worker holds one of them: perhaps this one.
+
+    Only consumers that have named their worker get this. It is not repeated if it is lost.
+    """
+
+    keys: tuple[int, ...]  #: see `task_key`
 
 
 # --- deploys --------------------------------------------------------------------------------

@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError
+from celery.result import AsyncResult
 
-from kombu_transport import is_cancelled
+from broker.client import Client, TaskFilter
+from kombu_transport import is_cancelled, safe_defaults
 from kombu_transport.cancellation import REMEMBERED, follow_revocations, note_revoked
 from tests import results_app as tasks
 from tests.celery_worker import lines_of
@@ -42,6 +44,41 @@ def test_it_ends_when_it_was_revoked(
         other.revoke()
         with pytest.raises(TaskRevokedError):
             other.get(timeout=10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["solo", "prefork"])
+def test_it_hears_from_the_broker_without_a_control_message(
+    single: Cluster, app: Celery, tmp_path: Path, pool: str
+) -> None:
+    path = tmp_path / "lines"
+    with (
+        early(single, tmp_path, app, f"told-{pool}", pool=pool) as worker,
+        Client(single.url) as client,
+    ):
+        worker.wait_ready()
+        for count, revoke in enumerate((AsyncResult.revoke, lambda r: client.revoke_tasks([r.id]))):
+            running = tasks.run_until_cancelled.delay(str(path))
+            eventually(lambda n=count: len(lines_of(path)) > n, 20, "a running task")
+            revoke(running)
+            with pytest.raises(TaskRevokedError):
+                running.get(timeout=10)
+        states = lambda: [run.state for run in client.tasks.runs(TaskFilter(queue=f"told-{pool}"))]  # noqa: E731
+        eventually(lambda: states() == ["revoked", "revoked"], 5, "two records")
+
+
+def test_a_bound_task_asks_itself() -> None:
+    app = Celery("tests", set_as_current=False)
+    safe_defaults(app)
+
+    @app.task(bind=True, shared=False)
+    def ask(self) -> bool:
+        return self.is_cancelled()
+
+    assert not ask()
+    follow_revocations()
+    note_revoked("bound")
+    assert ask.apply(task_id="bound").get() and not ask.apply(task_id="other").get()
 
 
 def test_a_worker_remembers_the_last_ones() -> None:
