@@ -29,7 +29,7 @@ SLICE ?=
 JOBS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             three nodes and a Celery worker on this machine, and a node killed"
@@ -59,6 +59,7 @@ help:
 	@echo "make bench-locks      locks: alone, handed over, many, in circles; beside Redis's"
 	@echo "make bench-cache      the cache: hits, writes, who hears of them; beside Redis's"
 	@echo "make bench-history    five million ended tasks: searches, memory, disk, the longest turns"
+	@echo "make bench-slow-disk  publishing while one disk of three takes 300 ms for a sync"
 	@echo "make bench-store      what a durable turn costs, with the journal and without"
 	@echo "make test-containers  a cluster in containers; needs a container engine"
 	@echo "make test-page        the web page in Chromium, against real nodes"
@@ -196,6 +197,9 @@ bench-cache: $(STAMP)
 
 bench-history: $(STAMP)
 	$(BIN)/python -m tests.bench.history
+
+bench-slow-disk: $(STAMP)
+	$(BIN)/python -m tests.bench.slow_disk
 
 bench-store: $(STAMP)
 	$(BIN)/python -m tests.bench.store

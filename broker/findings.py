@@ -352,7 +352,13 @@ def _away(seen: Evidence) -> Found:
 )
 def _slow_disk(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
-        if signs.commit_ms > COMMIT_MS:
+        if signs.slow_write_ms > COMMIT_MS:
+            text = f"The disk of node {node} takes {signs.slow_write_ms:.0f} ms for a write"
+            yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
+        elif signs.slow_write_ms:
+            text = f"The disk of node {node} was slow. If it stays quick, the node leads again."
+            yield WARNING, text, "/status"
+        elif signs.commit_ms > COMMIT_MS:
             text = f"The disk of node {node} takes {signs.commit_ms:.0f} ms for a write."
             yield WARNING, text, "/status"
 

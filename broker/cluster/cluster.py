@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from broker.cluster.counters import Counters, MalformedFrames
+from broker.cluster.disk_speed import DiskSpeed
 from broker.cluster.leaders import Leaders
 from broker.cluster.peers import Head, RemoteNode
 from broker.cluster.replica_moves import Target
@@ -98,6 +99,7 @@ class Cluster:
         self.leaving = False  #: this node is about to stop, and hands over the shards that it leads
         self.isolated = False
         """This node hears no leader of shard 0, and hands over the shards that it leads."""
+        self.disk_speed = DiskSpeed()
         self.no_room = ""  #: why this node, the only one, refuses new messages; "": it does not
         self.dismissed: tuple[int, str] | None = None
         """If this node is to stop: (exit code, reason)."""
@@ -244,6 +246,11 @@ class Cluster:
         """Return whether a node should lead no shards, because an operator has drained it."""
         node = self.members.get(name)
         return node is not None and node.drained
+
+    def is_spared(self, name: str) -> bool:
+        """Return whether others should do a node's work: it is drained, or its disk is slow."""
+        judged = self.disk_speed if name == self.node else self.peers.get(name)
+        return (judged is not None and judged.is_slow) or self.is_drained(name)
 
     def live(self) -> set[int]:
         """Return the Raft ids of this node and of all nodes that it has heard lately."""

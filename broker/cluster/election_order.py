@@ -28,7 +28,7 @@ def waits(cluster: Cluster, dead: str) -> dict[int, int]:
             continue
         voters = [cluster.names.get(voter, "") for voter in raft.membership.voters]
         order = succession(number, [name for name in voters if name in able and name != dead])
-        order = tuple(sorted(order, key=cluster.is_drained))  # those that are drained come last
+        order = tuple(sorted(order, key=cluster.is_spared))  # drained and slow ones come last
         rank = order.index(cluster.node) if cluster.node in order else len(order)
         waits[number] = 1 + before[rank] // SHARDS_PER_TICK + rank * RANK_TICKS
         before[rank] += 1

@@ -8,6 +8,8 @@ serving --- drained by an operator ---> hands over too, to nodes that are not dr
                               their copy. Without one it leads until another node has a copy
         --- undrained ---> serving
 
+serving --- its disk is slow, see `disk_speed.py` ---> the same, until the disk has recovered
+
 serving --- no leader of shard 0 is heard for `link_lost_ms` ---> adrift: it hands over too. The
                               node hears of no new session, so it could not serve their clients
         --- a leader is heard again ---> serving
@@ -27,14 +29,14 @@ _FOUND = "has found a leader of shard 0 again"
 
 
 class Leaving:
-    """Hands over leadership if this node stops, is drained, or hears no leader of shard 0."""
+    """Hands over leadership if this node stops, is spared, or hears no leader of shard 0."""
 
     def __init__(self, cluster: Cluster, leadership: ShardLeadership) -> None:
         self._cluster, self._leadership = cluster, leadership
         self._led_ms = cluster.now_ms  #: when a leader of shard 0 was last known
 
     def tick(self) -> None:
-        """Check whether this node is adrift. If it is adrift, drained or leaving, hand over."""
+        """Check whether this node is adrift. If it is adrift, spared or leaving, hand over."""
         cluster = self._cluster
         if cluster.shard_zero.raft.leader:
             self._led_ms = cluster.now_ms
@@ -43,8 +45,22 @@ class Leaving:
             cluster.isolated = isolated
             cluster.log(f"node {cluster.node} {_ISOLATED if isolated else _FOUND}")
             self._leadership.announce()
-        if cluster.leaving or isolated or cluster.is_drained(cluster.node):
+        self._judge_disk()
+        if cluster.leaving or isolated or cluster.is_spared(cluster.node):
             self.go_on()
+
+    def _judge_disk(self) -> None:
+        cluster, disk = self._cluster, self._cluster.disk_speed
+        others_us = [
+            peer.write_us
+            for peer in cluster.peers.values()
+            if peer.write_us and cluster.can_lead(peer) and not cluster.is_drained(peer.node)
+        ]
+        if disk.judge(cluster.now_ms, others_us):
+            then = "other nodes take over its shards" if disk.is_slow else "it leads shards again"
+            takes = f"takes {disk.write_us / 1000:.0f} ms for a write"
+            cluster.log(f"the disk of node {cluster.node} {takes}, so {then}")
+            self._leadership.announce()
 
     def begin(self) -> None:
         """Begin to leave: from now on this node must not lead any shard."""
@@ -81,7 +97,7 @@ class Leaving:
         spared = {
             name: peer
             for name, peer in peers.items()
-            if peer.raft_id in stay and not cluster.is_drained(name)
+            if peer.raft_id in stay and not cluster.is_spared(name)
         }
         if spared or not (cluster.leaving or cluster.isolated):
             peers = spared

@@ -74,7 +74,7 @@ class ShardLeadership:
             peer = cluster.peers.get(cluster.names.get(preferred, ""))
             since = self._in_service_since.get(number, cluster.now_ms)
             settled = cluster.now_ms - since > BALANCE_AFTER_MS
-            if peer is None or not settled or not cluster.can_lead(peer):
+            if peer is None or not settled or not cluster.can_lead(peer) or peer.is_slow:
                 continue
             if shard.is_level(peer.raft_id):
                 self._in_service_since[number] = cluster.now_ms
@@ -84,6 +84,11 @@ class ShardLeadership:
     def _tell(self, shards: list[tuple[int, int]], busy_ms: int = 0) -> None:
         cluster = self._cluster
         leaving = cluster.leaving or cluster.isolated
-        leads = Leads(shards, leaving, cluster.clock_ms, True, cluster.unheard, busy_ms)
+        disk = cluster.disk_speed
+        leads = Leads(
+            *(shards, leaving, cluster.clock_ms, True, cluster.unheard, busy_ms),
+            write_us=disk.write_us,
+            is_slow=disk.is_slow,
+        )
         for peer in cluster.peers.values():
             peer.records.append(leads)

@@ -130,6 +130,8 @@ class Engine:
             disk=store.disk_id,
         )
         self.counters = cluster.counters
+        self.wrote = cluster.disk_speed.wrote
+        """Call this after each write, with the microseconds that it has taken."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
         self._services, self._questions = clients.services, clients.questions
         self.backups = BackupQuestions(clients.questions, config.shards, wake)

@@ -129,7 +129,7 @@ class HistoryService(Service):
     def signs(self) -> Signs:
         """Return what this node has noticed about itself."""
         history, counters = self._history, self._cluster.counters
-        files_open, files_max = self._files
+        (files_open, files_max), disk = self._files, self._cluster.disk_speed
         commits, since_ms = history.lately("commits"), self._cluster.unix_ms - DAY_MS
         return Signs(
             commit_ms=round(history.lately("commit_us") / commits / 1000, 1) if commits else 0.0,
@@ -147,6 +147,7 @@ class HistoryService(Service):
                 for number, shard in self._cluster.shards.items()
                 if shard.in_service
             },
+            slow_write_ms=max(0.1, round(disk.write_us / 1000, 1)) if disk.is_slow else 0.0,
             files_open=files_open,
             files_max=files_max,
             tasks_lost=history.lately("tasks_lost", ROWS),

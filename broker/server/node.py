@@ -492,9 +492,10 @@ class Node:
     def _write(self, writes: list[GroupWrite]) -> None:
         start = time.perf_counter()
         self._store.write(writes)
-        counters = self.engine.counters
+        taken_s, counters = time.perf_counter() - start, self.engine.counters
+        self.engine.wrote(int(taken_s * 1_000_000))
         counters.commits += 1
-        counters.commit_seconds += time.perf_counter() - start
+        counters.commit_seconds += taken_s
         counters.journaled = self._store.journaled
         counters.journal_bytes = self._store.journal_bytes
 

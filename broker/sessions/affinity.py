@@ -21,7 +21,7 @@ class Affinity:
         """Return host:port of a better node, or "". This resets the counts of the session."""
         uses, local.uses = local.uses, {}
         cluster = self._cluster
-        if cluster.is_drained(cluster.node):
+        if cluster.is_spared(cluster.node):
             return self._elsewhere(local.caller.session)
         config, total = cluster.config, sum(uses.values())
         if not 0 < config.move_client_uses_min <= total <= config.move_client_uses_max:
@@ -41,7 +41,7 @@ class Affinity:
         return "" if cluster.topology.owned_by(local.caller.session) else peer.address
 
     def _elsewhere(self, session: int) -> str:
-        """Return host:port of one of the nodes that are not drained; "" if the client must stay."""
+        """Return host:port of one of the nodes that are not spared; "" if the client must stay."""
         if any(holds(session) for holds in self._holds):
             return ""
         peers = self._cluster.peers.values()
@@ -50,4 +50,4 @@ class Affinity:
 
     def _takes_clients(self, peer: RemoteNode) -> bool:
         cluster = self._cluster
-        return not peer.unlisted and cluster.can_lead(peer) and not cluster.is_drained(peer.node)
+        return not peer.unlisted and cluster.can_lead(peer) and not cluster.is_spared(peer.node)

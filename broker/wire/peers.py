@@ -106,6 +106,8 @@ class Leads(Record, frozen=True, tag=8):
     unheard: list[str] = []  #: nodes that the sender does not hear over their own link
     busy_ms: int = 0  #: how long the sender may be silent, because it works on something large
     stopped: str = ""  #: why the sender stops: its last message
+    write_us: int = 0  #: how long a write to the sender's disk takes; 0: not known
+    is_slow: bool = False  #: that is far longer than elsewhere: give the sender nothing to lead
 
 
 class Lost(Record, frozen=True, tag=9):

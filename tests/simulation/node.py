@@ -272,7 +272,9 @@ class SimNode:
             self._busy, self._writing = True, writes
             if self._dies_by(writes):
                 return
-            self._world.after(self._disk_delay(), partial(self._end, self.boots))
+            delay_ms = self._disk_delay()
+            engine.wrote(int(1000 * delay_ms))
+            self._world.after(delay_ms, partial(self._end, self.boots))
 
     def _flush(self, boot: int) -> None:
         if self.boots == boot:

@@ -1,0 +1,88 @@
+"""A node with a slow disk gives its shards away, and takes them back; never in circles."""
+
+from __future__ import annotations
+
+from broker import protocol as p
+from broker.cluster.disk_speed import QUICK_FOR_MS, WRITES
+from broker.findings import findings
+from tests.broker.cluster.test_drain import choose, spread
+from tests.broker.cluster.test_leaving import SHARDS
+from tests.broker.cluster.test_membership import settled
+from tests.broker.three_nodes import ThreeNodes, hello
+
+TICKS_PER_S = 20
+
+
+def cluster() -> ThreeNodes:
+    three_nodes = settled(SHARDS)
+    three_nodes.run_until(lambda: spread(three_nodes) == [2, 2, 2])
+    write(three_nodes, 1, n1=1, n2=1, n3=1)
+    return three_nodes
+
+
+def write(three_nodes: ThreeNodes, seconds: float, **write_ms: int) -> None:
+    """The last writes of these nodes took so long, and time passes."""
+    for name, ms in write_ms.items():
+        for _ in range(WRITES):
+            three_nodes.engines[name].wrote(1000 * ms)
+    three_nodes.run(int(seconds * TICKS_PER_S))
+
+
+def elections(three_nodes: ThreeNodes) -> int:
+    return sum(engine.counters.elections for engine in three_nodes.engines.values())
+
+
+def test_shards_and_clients_leave_a_slow_disk_and_the_shards_come_back() -> None:
+    three_nodes = cluster()
+    three_nodes.say(hello())
+    write(three_nodes, 3, n1=300)
+    assert spread(three_nodes) == [0, 3, 3]
+    assert [each for each in three_nodes.told if isinstance(each, p.Beat)][-1].nearer
+    (finding,) = findings(three_nodes.engines["n1"].status())
+    assert finding.text.startswith("The disk of node n1 takes 300 ms for a write, so other nodes")
+    before = elections(three_nodes)
+    write(three_nodes, 20)
+    write(three_nodes, QUICK_FOR_MS / 1000 - 1, n1=1)
+    assert elections(three_nodes) == before
+    write(three_nodes, 5)
+    assert spread(three_nodes) == [2, 2, 2] and findings(three_nodes.engines["n1"].status()) == []
+
+
+def test_a_disk_that_is_slow_again_waits_twice_as_long() -> None:
+    three_nodes = cluster()
+    write(three_nodes, 3, n1=300)
+    write(three_nodes, 35, n1=1)
+    write(three_nodes, 3, n1=300)
+    write(three_nodes, 55, n1=1)
+    assert spread(three_nodes)[0] == 0
+    write(three_nodes, 10)
+    assert spread(three_nodes) == [2, 2, 2]
+
+
+def test_nothing_moves_for_a_stall_or_a_small_difference_or_if_all_are_slow() -> None:
+    three_nodes = cluster()
+    before = elections(three_nodes)
+    three_nodes.engines["n1"].wrote(900_000)
+    three_nodes.engines["n1"].wrote(900_000)
+    write(three_nodes, 5)
+    write(three_nodes, 1, n1=300)
+    write(three_nodes, 5, n1=40)
+    write(three_nodes, 5, n1=300, n2=100, n3=200)
+    assert elections(three_nodes) == before
+
+
+def test_two_slow_nodes_give_nothing_to_one_another() -> None:
+    three_nodes = cluster()
+    write(three_nodes, 5, n1=300, n2=200)
+    assert spread(three_nodes) == [0, 0, 6]
+    before = elections(three_nodes)
+    write(three_nodes, 20)
+    assert elections(three_nodes) == before
+
+
+def test_a_slow_node_leads_if_the_others_are_drained() -> None:
+    three_nodes = cluster()
+    write(three_nodes, 3, n1=300)
+    choose(three_nodes, "drain", "n2")
+    choose(three_nodes, "drain", "n3")
+    three_nodes.run_until(lambda: spread(three_nodes) == [6, 0, 0], ticks=60 * TICKS_PER_S)
