@@ -226,7 +226,7 @@ class Changes:
             if any(each.zone for each in members)
             else 0
         )
-        if peer.features < needed:
+        if peer.features < max(needed, cluster.shard_zero.machine.features):
             return _no(f"node {name} runs an earlier version of RaftMQ: upgrade it first")
         if not cluster.shard_zero.is_level(peer.raft_id):
             return _no(f"{name} does not have all of shard 0 yet: try again in a moment")

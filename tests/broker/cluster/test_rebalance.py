@@ -131,3 +131,15 @@ def test_the_size_of_a_copy_is_that_of_the_bodies_that_are_alive() -> None:
     three_nodes.run(400)
     assert shard.storage.first_index() > 1, "all bodies are in the log"
     assert 400_000 < copied_bytes(shard) - empty < 600_000
+
+
+def test_a_node_without_the_features_in_use_becomes_no_member() -> None:
+    three_nodes = settled(SHARDS)
+    assert three_nodes.engines["n1"]._cluster.uses(Feature.TASK_RECORDS)
+    three_nodes.on_frame = lambda source, target, frame: (
+        with_features(frame, int(Feature.TASK_ENDS)) if source == "n4" else frame
+    )
+    ask(three_nodes, "add", "n4", 4)
+    start_new(three_nodes, "n4", 4)
+    three_nodes.run(100)
+    assert "runs an earlier version" in ask(three_nodes, "promote", "n4")[1]
