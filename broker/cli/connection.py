@@ -17,6 +17,7 @@ from broker.cli.contexts import address_option
 from broker.cli.output import json_option as json_option
 from broker.cli.output import kept_clients
 from broker.cli.output import tell as tell
+from broker.cli.progress import ProgressLine
 from broker.errors import (
     AccessRefused,
     ConfigError,
@@ -58,7 +59,9 @@ def connected(url: str) -> Iterator[Client]:
     client = kept.pop(url, None) if kept is not None else None
     try:
         if client is None:
-            client = _opened(client_url(url))
+            with ProgressLine() as say:
+                say("connecting to the cluster")
+                client = _opened(client_url(url))
         yield client
         if kept is not None:
             kept[url] = client

@@ -24,10 +24,12 @@ from broker.client.queues.topology import TopologyCalls
 from broker.client.results import Results
 from broker.client.session.calls import WINDOW, WINDOW_BYTES, Call
 from broker.client.session.checks import check_sendable, checked_seconds
+from broker.client.session.sender import Build
 from broker.client.session.session import SessionSettings, check_above_0
 from broker.client.tasks.calls import Tasks
-from broker.errors import ConfigError
+from broker.errors import ConfigError, PreconditionFailed
 from broker.protocol import Describe
+from broker.wire.features import Feature
 
 
 class Client(Publishing, TopologyCalls, Messages, BlockingLocks, AccessCalls):
@@ -146,7 +148,14 @@ class Client(Publishing, TopologyCalls, Messages, BlockingLocks, AccessCalls):
     @property
     def tasks(self) -> Tasks:
         """What became of Celery's tasks: their history and numbers, and the workers that went."""
-        return Tasks(self.call)
+        return Tasks(self._call_about_tasks)
+
+    def _call_about_tasks(self, build: Build, timeout: float | None) -> Any:
+        core = self.io_thread(timeout).core
+        if core.feature is not None and core.feature < Feature.TASK_RECORDS:
+            why = f"node {core.node} runs a version without one; update the nodes"
+            raise PreconditionFailed(f"the cluster keeps no history of tasks yet: {why}")
+        return self.call(build, timeout)
 
     # --- caches ---------------------------------------------------------------------------
 

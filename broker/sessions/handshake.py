@@ -41,6 +41,7 @@ from broker.wire.commands import (
     SessionResume,
     encode,
 )
+from broker.wire.features import NEWEST
 from broker.wire.plans import TOPOLOGY, Caller
 
 SEQ_MAX = 1 << 63
@@ -304,7 +305,9 @@ class Handshakes:
         link.hello = None
         link.nodes = []  # the client counts on the last `Welcome`
         nodes = self.addresses.news(link, self.addresses.known())
-        welcome = converted(Welcome, moved, cluster.config, grace_ms=record.grace_ms, nodes=nodes)
+        welcome = converted(
+            Welcome, moved, cluster.config, grace_ms=record.grace_ms, nodes=nodes, feature=NEWEST
+        )
         local.say(welcome)
 
 

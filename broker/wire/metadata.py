@@ -48,6 +48,7 @@ class Welcome(Answer, frozen=True, tag=1):
     nodes: list[str]  #: host:port of every node, for reconnecting
     header_bytes_max: int = 1 << 20
     shards: int = 0  #: of the cluster, for `placement.cache_shard`
+    feature: int = 0  #: the newest `Feature` of this node; 0: one before `TASK_RECORDS`
 
 
 class Denied(Answer, frozen=True, tag=2):

@@ -120,6 +120,8 @@ class SessionCore:
         self.nodes: list[str] = []  #: host:port of all nodes, as the session's node last said
         self.body_bytes_max: int | None = None
         self.header_bytes_max: int | None = None
+        self.feature: int | None = None
+        """The newest `Feature` of the node. An operation that it does not know ends the session."""
         self.in_service = False  #: the node has accepted the session on this link
         #: the node's refusal, if it refused this link: try another node
         self.denied: Denied | None = None
@@ -303,7 +305,7 @@ class SessionCore:
         self._hello = replace(self._hello, session=answer.session, token=answer.token)
         self.node, self.boot = answer.node, answer.boot
         self.nodes, self.body_bytes_max = answer.nodes, answer.body_bytes_max
-        self.header_bytes_max = answer.header_bytes_max
+        self.header_bytes_max, self.feature = answer.header_bytes_max, answer.feature
         self.in_service, self.why = True, ""
         self._repeat_all = resumed
         for part in self.parts:

@@ -1,0 +1,35 @@
+"""Today's commands about tasks, with a node that has no history."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from broker.client import Client
+from broker.errors import PreconditionFailed
+from tests.end_to_end.asking import raftmq
+from tests.upgrade.earlier import SECOND, NoHistory, Versions, check_out
+
+pytestmark = pytest.mark.slow
+
+
+def test_they_use_the_result_or_say_what_is_missing(tmp_path: Path) -> None:
+    try:
+        code = check_out(tmp_path / "earlier", SECOND)
+    except NoHistory as why:
+        pytest.skip(str(why))
+    with Versions(tmp_path, code, nodes=1) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            with pytest.raises(PreconditionFailed, match="update the nodes"):
+                client.tasks.deploys()
+            client.declare_queue("celery")  # the session goes on
+            result = {"status": "FAILURE", "name": "pay", "args": [17], "kwargs": {}}
+            client.results.put("celery-task-meta-t", json.dumps(result).encode())
+        assert raftmq(cluster, "task", "show", "t")["state"] == "FAILURE"
+        assert "its result is FAILURE" in raftmq(cluster, "task", "find", "t", code=1, text=True)
+        new = raftmq(cluster, "task", "again", "t")["task_id"]
+        assert raftmq(cluster, "task", "show", new)["state"] == "QUEUED"
+        assert "no history of tasks" in raftmq(cluster, "task", "history", code=1, text=True)
