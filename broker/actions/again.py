@@ -138,7 +138,7 @@ def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
 
 def _left_out(seen: RerunView) -> str:
     reasons = (
-        (seen.already, "sent again before"),
+        (seen.already, "already sent again"),
         (seen.succeeded, "succeeded since"),
         (seen.without_message, "without a message in the history"),
         (seen.without_queue, "whose queue is gone"),

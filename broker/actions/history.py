@@ -40,6 +40,12 @@ class _Search(RunFilters, ReadAction, kw_only=True):
         super().__post_init__()
         self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
 
+    def _why_none(self, client: Client) -> str:
+        """Return a hint for somebody who has found nothing."""
+        if self.worker and "@" not in self.worker:
+            return "--worker needs the whole name, as in w1@web1; a part of it is found as a word"
+        return as_text.extent_text(client.tasks.size())
+
 
 class ListRuns(_Search, kw_only=True):
     """Search the history of tasks: the runs that have ended, the newest first.
@@ -89,7 +95,7 @@ class ListRuns(_Search, kw_only=True):
         return "\n".join(lines)
 
     def note(self, client: Client, answer: RunPage) -> str:
-        return "" if answer.runs else _extent(client)
+        return "" if answer.runs else self._why_none(client)
 
     def rows(self, answer: RunPage) -> Iterable[object]:
         return answer.runs
@@ -130,12 +136,7 @@ class ListFailures(_Search, kw_only=True):
         return "\n".join(lines)
 
     def note(self, client: Client, answer: list[FailureCause]) -> str:
-        return "" if answer else _extent(client)
-
-
-def _extent(client: Client) -> str:
-    """Return how far the history goes back, for somebody who has found nothing."""
-    return as_text.extent_text(client.tasks.size())
+        return "" if answer else self._why_none(client)
 
 
 class ShowNumbers(ReadAction, kw_only=True):

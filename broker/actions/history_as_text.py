@@ -140,7 +140,7 @@ def numbers_text(numbers: TaskNumbers, until: str) -> str:
     span = f"since {moment_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
     total = numbers.total
     if not total.runs:
-        return f"no such task has ended {span}"
+        return f"no task has ended {span}"
     failed = f"{total.failed:,} failed ({_share(total)})" if total.failed else "none failed"
     return f"{counted(total.runs, 'run')} {span}; {failed}\n\n{table_of(numbers.tasks, NUMBERS)}"
 

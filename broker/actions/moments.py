@@ -78,7 +78,7 @@ def unix_ms_of(field: str, text: str, now_ms: int) -> int:
         found = UNIX_MS_MAX
     if found >= UNIX_MS_MAX:
         raise ConfigError(f"{field} '{excerpt(text)}' is no time: {FORMS}")
-    return max(found, 0)
+    return found if found > 0 else int(text.strip() != "0")  # 0 means no limit
 
 
 def _read(text: str, now_ms: int) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
@@ -10,18 +11,21 @@ from broker.actions.action import ReadAction
 from broker.actions.history_as_text import counted
 from broker.actions.moments import check_moment, moment_ms
 from broker.actions.run_filters import Since, quoted
+from broker.errors import Refused
 from broker.tables import Columns, listed
 from broker.wire.status import moment_text, printable, process_text
-from broker.wire.tasks import GoneWorker
+from broker.wire.tasks import GoneWorker, LostTask
 
 if TYPE_CHECKING:
     from broker.client import Client
 
 LISTED_MAX: Final = 10
 """Lost tasks that the text lists of one worker."""
+NAMED_MAX: Final = 100
+"""Lost tasks whose messages are read, because no other worker has ended them yet."""
 
 LOST: Final[Columns] = {
-    "LOST TASK": lambda each: each.task or "(no other worker has ended it yet)",
+    "LOST TASK": lambda each: each.task or None,
     "TASK ID": lambda each: each.task_id or None,
     "QUEUE": lambda each: each.queue,
     "MESSAGE": lambda each: each.message,
@@ -50,17 +54,30 @@ class ListGoneWorkers(ReadAction):
 
     def act(self, client: Client) -> list[GoneWorker]:
         since_ms = moment_ms(client, "since", self.since) or 0
-        return [
+        gone = [
             each
             for each in client.tasks.gone_workers()
             if each.at_ms >= since_ms and (not self.died or each.lost or not each.goodbye)
         ]
+        _name_tasks(client, [task for each in gone for task in each.tasks if not task.task_id])
+        return gone
 
     def text(self, answer: list[GoneWorker]) -> str:
         if not answer:
             when = "in that time" if self.since else "in the last day"
             return f"no worker has {'died' if self.died else 'gone away'} {when}"
         return "\n".join(line for each in answer for line in _lines(each)).rstrip()
+
+
+def _name_tasks(client: Client, unended: list[LostTask]) -> None:
+    """Take names and ids of lost tasks from their messages, if the user may see those."""
+    by_queue: dict[str, dict[int, LostTask]] = {}
+    for task in unended[:NAMED_MAX]:
+        by_queue.setdefault(task.queue, {})[task.message] = task
+    for queue, tasks in by_queue.items():
+        with suppress(Refused):
+            for seen in client.browse(queue, ids=tasks, limit=NAMED_MAX, preview=0).messages:
+                tasks[seen.id].task_id, tasks[seen.id].task = seen.task_id, seen.task
 
 
 def _lines(gone: GoneWorker) -> list[str]:
@@ -77,9 +94,8 @@ def _lines(gone: GoneWorker) -> list[str]:
     if not gone.tasks:
         return lines
     below = "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
-    if any(each.task_id for each in gone.tasks):
-        which = f"--state lost --worker {quoted(gone.worker)}"
-        below.append(f"With their arguments: raftmq task history {which}")
+    which = f"--state lost --worker {quoted(gone.worker)}"
+    below.append(f"When another worker has ended them, run them again: raftmq task again {which}")
     return [*lines, *(f"  {line}" for line in below), ""]
 
 

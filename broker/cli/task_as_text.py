@@ -37,7 +37,8 @@ def task_text(seen: TaskView) -> str:
         ("since", None if seen.since_ms is None else moment_text(seen.since_ms)),
         ("due", None if seen.due_ms is None else moment_text(seen.due_ms)),
     ]
-    told = {} if run is None else _of_run(run)
+    told: dict[str, Cell] = {"task": seen.task or None, "arguments": seen.arguments or None}
+    told = told if run is None else _of_run(run)
     stored = {} if result is None else _of_result(result, has_run=run is not None)
     lines = fields([*known, *(told | stored).items(), *_of_again(seen, run)])
     if len(seen.runs) > 1:
@@ -57,7 +58,7 @@ def _of_run(run: TaskRun) -> dict[str, Cell]:
         "arguments": run.arguments or None,
         "queue": run.queue,
         "key": run.key or None,
-        "parent": run.parent_id or None,
+        "parent": None if run.parent_id in ("", run.task_id) else run.parent_id,
         "root": None if run.root_id in (run.task_id, run.parent_id) else run.root_id,
         "group": run.group_id or None,
         "sent": None if run.sent_ms is None else moment_text(run.sent_ms),
@@ -78,13 +79,19 @@ def _of_result(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
         "retries": result.retries or None,
     }
     value = _json(result.result) if result.traceback is None else None
-    return {"result": value} if has_run else {**cells, "result": value}
+    if has_run:
+        return {"result": None if result.status == "FAILURE" else value}
+    return {name: cell for name, cell in {**cells, "result": value}.items() if cell is not None}
 
 
 def _of_again(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
     if seen.again_id:
         return [("sent again", f"as {seen.again_id}")]
-    if run is not None and run.can_run_again and seen.state != "SUCCESS":
+    if (
+        run is not None
+        and run.can_run_again
+        and seen.state in ("FAILURE", "REJECTED", "LOST", "DEAD")
+    ):
         return [("run again", f"raftmq task again {quoted(seen.task_id)}")]
     return []
 

@@ -101,7 +101,10 @@ def _note(client: Client, view: MessageView) -> str:
 
 
 def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
-    """Return task id -> its state and a text, for tasks whose result or run the user may see."""
+    """Return task id -> its state and a text, for tasks whose result or run the user may see.
+
+    The state of a task that was sent again is "".
+    """
     from broker.http.tasks import result_of, view_of, with_past
 
     try:
@@ -113,7 +116,9 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
         view = view_of(id, [], None, result)
         if number < SEARCHED_MAX and view.state != "SUCCESS":
             view = with_past(client, view, None)
-        if view.lost is not None:
+        if view.again_id:
+            ended[id] = "", f"it failed, and was sent again as {view.again_id}"
+        elif view.lost is not None:
             ended[id] = view.state, f"it was {loss_text(view.lost)}"
         elif result is not None:
             ended[id] = result.status, f"its result is {result.status}"

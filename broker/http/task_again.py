@@ -125,9 +125,13 @@ def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -
     try:
         task = again_of(id, result)
     except Refused as error:
-        if past.end is None:
+        if result is not None and past.end is None:
             raise
-        why = f"its state is {past.end.state}, and the history has only messages of failed tasks"
+        why = "the history has no failed run of it"
+        if past.end is not None:
+            why = (
+                f"its state is {past.end.state}, and the history has only messages of failed tasks"
+            )
         raise Refused(f"{error}; {why}", error.code) from error
     target = target_of(result, queue)
     if target is None:

@@ -29,6 +29,7 @@ from broker.metadata.topics import matches, words_of
 from broker.protocol import Browse, FindTasks, task_key
 from broker.wire.queues import MessageView, PageView
 from broker.wire.results import GetResults
+from broker.wire.task_ends import EndState, end_of
 
 QUEUE: Final = "celery"
 ETA_LEAD_MS: Final = 5000
@@ -135,6 +136,8 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     since_ms: int | None = None  #: when that worker received the task
     due_ms: int | None = None  #: when a scheduled task runs
     result: TaskResult | None = None  #: null: there is no result, or the user may not see it
+    task: str = ""  #: its name, from its message or the history
+    arguments: str = ""  #: from there too, as Celery's `argsrepr` and `kwargsrepr` give them
     runs: list[TaskRun] = []  #: from the history, the newest first; for the role app
     lost: TaskLoss | None = None  #: null: it was not lost with a worker
     again_id: str = ""  #: the task that was sent in its place after it failed
@@ -307,6 +310,8 @@ def with_past(client: Client, view: TaskView, seen: MessageView | None) -> TaskV
         gone = lost_with(client, task_id=view.task_id)
         lost = TaskLoss(last.worker, last.ended_ms if gone is None else gone.at_ms)
     worker = (lost and lost.worker) or view.worker or (last and last.worker) or ""
+    if last is not None and seen is None:
+        view = msgspec.structs.replace(view, task=last.task, arguments=last.arguments)
     return msgspec.structs.replace(
         view, state=state, worker=worker, runs=list(past.runs), lost=lost, again_id=past.again_id
     )
@@ -340,6 +345,8 @@ def view_of(
         since_ms=holder.since_ms if holder is not None else None,
         due_ms=seen.due_ms if seen is not None else None,
         result=result,
+        task="" if seen is None else seen.task,
+        arguments="" if seen is None else end_of(seen.headers, EndState.RETRY, 0).arguments,
     )
 
 

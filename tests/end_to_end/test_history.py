@@ -207,7 +207,7 @@ def test_many_callers_run_each_failed_task_again_once(shop: Shop) -> None:
         answers = list(pool.map(click, shop.cluster.nodes * 2))
     assert sum(each["sent"] for each in answers) == 6
     assert {each["sent"] + each["already"] for each in answers} == {6}
-    assert "nothing to run again: 6 sent again before" in shop.says(*choice, "--yes")
+    assert "nothing to run again: 6 already sent again" in shop.says(*choice, "--yes")
     assert [shop.times("paid", order) for order in failed.values()] == [1] * 6
     for pair in dry["tasks"]:
         assert shop.http("GET", f"/tasks/{pair['task_id']}")["again_id"] == pair["new_id"]
@@ -294,13 +294,26 @@ def test_the_dry_run_names_what_cannot_run(shop: Shop) -> None:
 
 
 def test_a_dead_letter_goes_when_its_task_runs_again(shop: Shop) -> None:
-    client = shop.client
     waiting, dead = shop.failed("dead", 2)
-    for id, queue in ((dead, FAILED_TASKS), (waiting, "unserved")):
-        shop.app.send_task(PAY, (0,), task_id=id, queue=queue)
+    death = {"x-death": [{"queue": "celery", "reason": "rejected", "count": 1}]}
+    shop.app.send_task(PAY, (0,), task_id=dead, queue=FAILED_TASKS, headers=death)
+    shop.app.send_task(PAY, (0,), task_id=waiting, queue="unserved")
     answer = shop.http("POST", "/history/again", {"key": "dead"})
     assert ([each["task_id"] for each in answer["tasks"]], answer["already"]) == ([dead], 1)
-    assert client.find_tasks([dead]) == {dead: []}
+    assert shop.client.find_tasks([dead]) == {dead: []}
+    assert "is in a queue again" in shop.says("task", "again", waiting, code=1)
+
+
+def test_a_full_queue_takes_the_rest_later(shop: Shop) -> None:
+    with shop.worker("w5", "small") as worker:
+        worker.wait_ready()
+        shop.failed("full", 3, queue="small")
+    shop.says("policy", "set", "small", "^small$", "max-length=1", "overflow=reject-publish")
+    choice = ("task", "again", "--key", "full", "--yes")
+    assert "send only the rest" in shop.says(*choice, code=1)
+    shop.says("policy", "delete", "small", "--yes")
+    assert shop.json(*choice)["sent"] == 2
+    assert len(shop.client.browse("small").messages) == 3
 
 
 # --- workers and limits -------------------------------------------------------------------
@@ -314,12 +327,12 @@ def test_which_worker_died_and_with_what(shop: Shop) -> None:
         eventually(lambda: any(each.running for each in held()), LIMIT_S, "a running task")
         worker.kill()
     (gone,) = eventually(lambda: shop.http("GET", "/workers/gone?died=1"), 30, "its absence")
-    assert (gone["worker"], gone["lost"]) == ("w3@test", 1)
+    assert (gone["worker"], [each["task_id"] for each in gone["tasks"]]) == ("w3@test", [id])
     at = time.strftime("%H:%M:%S", time.gmtime(gone["at_ms"] // 1000))
     assert f"{at} UTC without a goodbye; 1 task was lost" in shop.says("worker", "gone")
     loss = {"worker": "w3@test", "at_ms": gone["at_ms"]}
     seen = shop.http("GET", f"/tasks/{id}")
-    assert (seen["state"], seen["lost"]) == ("LOST", loss)
+    assert (seen["state"], seen["lost"], seen["arguments"]) == ("LOST", loss, "(60,)")
     assert "lost with w3@test at" in shop.says("task", "find", id)
     with shop.worker("w4", "doomed"):
         shop.ended(task_id=id)

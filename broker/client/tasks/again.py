@@ -26,7 +26,6 @@ from broker.client.tasks.new_message import content_in, id_after, renewed
 from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
-from broker.wire.queues import FAILED_TASKS
 from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import DAY_MS, TaskFilter
 
@@ -150,11 +149,12 @@ def judged(
         notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
         results = client.results.get_many(RESULT_KEY + run.task_id for run in some)
         places = client.find_tasks(id for run in some for id in (run.task_id, run.new_id) if id)
+        letters = _dead_letters(client, some, places)
         for run, note, result in zip(some, notes, results, strict=True):
             own = places.get(run.task_id, [])
             if _is_success(result):
                 verdicts[run] = Verdict.SUCCEEDED
-            elif note is not None or places[run.new_id] or not all(map(_is_dead, own)):
+            elif note is not None or places[run.new_id] or not letters.issuperset(own):
                 verdicts[run] = Verdict.ALREADY
             elif own:
                 chosen.letters[run.task_id] = own
@@ -184,9 +184,26 @@ def _is_success(result: bytes | None) -> bool:
         return False
 
 
-def _is_dead(place: Found) -> bool:
-    """Whether a message is a dead letter, which no worker gets by itself."""
-    return place.state == "parked" or (place.queue == FAILED_TASKS and place.state == "ready")
+def _dead_letters(
+    client: Client, runs: Iterable[FailedRun], places: Mapping[str, list[Found]]
+) -> set[Found]:
+    """Return those messages of failed tasks that no worker gets by itself: parked ones, and those
+    that died into another queue without consumers. places: the messages, by task id."""
+    letters: set[Found] = set()
+    elsewhere: dict[str, dict[int, Found]] = {}
+    for run in runs:
+        for place in places.get(run.task_id, ()):
+            if place.state == "parked":
+                letters.add(place)
+            elif place.state == "ready" and place.queue != run.queue:
+                elsewhere.setdefault(place.queue, {})[place.id] = place
+    for queue, found in elsewhere.items():
+        with suppress(NotFound, ResourceLocked):
+            if not client.declare_queue(queue, passive=True).consumers:
+                for ids in _batches(found):
+                    seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
+                    letters.update(found[each.id] for each in seen if each.deaths)
+    return letters
 
 
 def has_queue(client: Client, queue: str) -> bool:
@@ -254,7 +271,11 @@ def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
                 return
 
     for some in _batches(messages() if left else ()):
-        send_once(client, chosen, some)
+        try:
+            send_once(client, chosen, some)
+        except Refused as error:
+            rest = "some tasks may be sent by now, and the same filters send only the rest"
+            raise type(error)(f"{error}; {rest}", error.code) from error
         say(f"sent {total - len(left):,} of {total:,} tasks")
     # The history has dropped them meanwhile.
     chosen.verdicts |= dict.fromkeys(left.values(), Verdict.WITHOUT_MESSAGE)
@@ -325,7 +346,7 @@ def note_sent(client: Client, run: FailedRun, queue: str, new_id: str) -> None:
     """Note that a task with an id of its own was sent in place of a failed run."""
     note, ttl = msgspec.json.encode(Note(new_id, queue)), _note_ttl(client)
     client.results.put(SENT_KEY + run.new_id, note, ttl=ttl, final=True, unless_final=False)
-    _drop(client, list(filter(_is_dead, client.find_tasks([run.task_id])[run.task_id])))
+    _drop(client, _dead_letters(client, [run], client.find_tasks([run.task_id])))
 
 
 def note_of(client: Client, new_id: str) -> Note | None:

@@ -1,0 +1,58 @@
+"""The message with which a failed task runs again."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from broker.client import Content
+from broker.client.tasks.new_message import content_in, renewed
+from broker.protocol import encode_content
+from broker.wire.task_ends import KeptMessage
+
+JSON = {"content_type": "application/json", "expiration": "5000", "correlation_id": "old"}
+HEADERS = {
+    "task": "pay",
+    "id": "old",
+    "root_id": "root",
+    "retries": 3,
+    "timelimit": [5, None],
+    "eta": "2030-01-31",
+    "expires": "2030-02-01",
+    "group": "g",
+    "group_index": 2,
+    "x-key": "ann",
+    "x-deduplication-id": "pay-1",
+    "x-death": [{}],
+}
+
+
+def test_what_was_meant_for_the_old_message_goes() -> None:
+    in_chord = {"task": "ship", "options": {"task_id": "s", "chord": {"a": 1}, "group_id": "g"}}
+    links = {"callbacks": [{"task": "thank"}], "chain": [in_chord], "chord": {"task": "sum"}}
+    body = b'[[0.10, 123456789012345678901234567890], {"a": 1e2}, %s]' % json.dumps(links).encode()
+    new = renewed(Content(JSON, HEADERS, body), "new")
+    assert new.properties == {"content_type": "application/json", "correlation_id": "new"}
+    assert {name: value for name, value in new.headers.items() if value is not None} == {
+        "task": "pay",
+        "id": "new",
+        "parent_id": "old",
+        "root_id": "root",
+        "retries": 0,
+        "timelimit": [5, None],
+        "x-key": "ann",
+    }
+    assert new.body.startswith(b'[[0.10, 123456789012345678901234567890],{"a": 1e2},')
+    chain = [{"task": "ship", "options": {"task_id": "s"}}]
+    assert json.loads(new.body)[2] == {**links, "chain": chain, "chord": None}
+
+
+@pytest.mark.parametrize("body", [b"x\x9c\xff", b"[[NaN], {}, {}]", b"{}", b""])
+def test_a_body_that_is_no_plain_json_stays(body: bytes) -> None:
+    assert renewed(Content(JSON, HEADERS, body), "new").body == body
+
+
+@pytest.mark.parametrize("payload", [b"\xc1", encode_content(Content(JSON, {}, b"{}"))])
+def test_only_messages_of_protocol_2_can_run_again(payload: bytes) -> None:
+    assert content_in(KeptMessage("", "celery", 0, payload)) is None

@@ -1,0 +1,33 @@
+"""An expensive answer is made once for all who ask the same."""
+
+from __future__ import annotations
+
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from broker.actions.history import ShowNumbers
+from broker.http.action_endpoints import endpoint
+from broker.http.shared_answers import ANSWERS_MAX, SharedAnswers
+
+
+def test_an_answer_is_kept_for_its_time_and_an_error_is_not() -> None:
+    now = [0.0]
+    shared, make = SharedAnswers(1.0, lambda: now[0]), count().__next__
+    assert [shared.get(question, make) for question in "aab"] == [0, 0, 1]
+    now[0] = 1.0
+    with pytest.raises(ZeroDivisionError):
+        shared.get("a", lambda: 1 / 0)
+    assert shared.get("a", make) == 2
+    for number in range(ANSWERS_MAX):
+        shared.get(number, lambda: None)
+    assert shared.get("a", make) == 3
+
+
+def test_virtual_hosts_and_filters_share_nothing() -> None:
+    made, numbers = endpoint(ShowNumbers, lambda change: change), count()
+    tasks = SimpleNamespace(numbers=lambda *_, **how: next(numbers))
+    shop, other = (SimpleNamespace(tasks=tasks, address=SimpleNamespace(vhost=v)) for v in "so")
+    asked = [(shop, ""), (shop, ""), (other, ""), (shop, "pay")]
+    assert [made.answer(client, task=task) for client, task in asked] == [b"0", b"0", b"1", b"2"]
