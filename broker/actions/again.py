@@ -124,9 +124,9 @@ class RunAgain(RunFilters, kw_only=True):
 def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
     from broker.client.tasks.again import Verdict
 
-    counts, sent = chosen.counts(), chosen.runs(Verdict.SENT)
+    sent = chosen.runs(Verdict.SENT)
     return RerunView(
-        **{verdict.value: counts[verdict] for verdict in Verdict},
+        **chosen.counts(),
         lost=sum(run.is_lost for run in sent),
         names=dict(Counter(run.task for run in sent).most_common()),
         tasks=[RerunTask(run.task_id, run.new_id) for run in sent[:LISTED_MAX]],

@@ -28,6 +28,7 @@ from broker.client.queues.topology import Policy, QueueInfo
 from broker.client.result_watches import Watcher
 from broker.client.results import Asked, ChordProgress, Results
 from broker.client.session.url import Address, parse_url
+from broker.client.tasks.again import run_again
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content
 from broker.wire.commands import Outcome
@@ -70,4 +71,5 @@ __all__ = [
     "TaskRun",
     "Watcher",
     "parse_url",
+    "run_again",
 ]

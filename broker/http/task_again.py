@@ -76,6 +76,7 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
     run = FailedRun.of(failed, has_message=True)
     queue = how.queue or run.queue
     if how.force:
+        again.announce(client, TaskFilter(task_id=id), 1)
         new_id = str(uuid4())
         message, options = renewed(content, new_id), {"key": task_key(new_id)}
         client.publish(message, "", queue, mandatory=True, priority=priority, options=options)
@@ -83,6 +84,7 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
         return NewRun(new_id, queue)
     chosen = again.judged(client, Selection(TaskFilter()), [run], queue=queue)
     if chosen.verdicts[run] is Verdict.SENT:
+        again.announce(client, TaskFilter(task_id=id), 1)
         new = NewMessage(run, renewed(content, run.new_id), priority)
         again.send_once(client, chosen, [new], queue)
     return _outcome(client, run, chosen.verdicts[run], queue)

@@ -41,6 +41,7 @@ DECISIONS: Final[Mapping[type, str]] = {
     p.BreakLock: "break lock",
     p.FlushCache: "flush cache",
     p.KeepHistory: "keep history",
+    p.AnnounceAgain: "run tasks again",
     p.MarkDeploy: "mark deploy",
 }
 """Operation -> what the log calls it."""

@@ -14,7 +14,7 @@ from broker.tasks.search import NEWEST, HistoryQuestion, Step
 from broker.tasks.views import NumbersQuestion, VhostQuestion
 from broker.wire import plans
 from broker.wire import tasks as wire
-from broker.wire.base import Replied, converted
+from broker.wire.base import Confirmed, Replied, converted
 from broker.wire.commands import encode
 from broker.wire.features import Feature
 from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX
@@ -68,6 +68,8 @@ class TaskRoutes:
             case wire.ShowHistory():
                 asked = dict.fromkeys((plans.TOPOLOGY, *self._shards), vhost)
                 return _gather(seq, SIZE, asked, wire.HistorySize, _joined_sizes)
+            case wire.AnnounceAgain():
+                return Confirmed((seq,))
             case wire.ListDeploys():
                 return plans.ask(plans.TOPOLOGY, DEPLOYS, vhost)
             case wire.MarkDeploy():

@@ -188,6 +188,13 @@ class HistorySize(msgspec.Struct, frozen=True, kw_only=True):
     oldest_ms: int | None = None  #: when the oldest task in it ended
 
 
+class AnnounceAgain(ClientOperation, frozen=True, tag=108):
+    """Say in the audit log that the client is about to send failed tasks again. Confirmed."""
+
+    chosen: Annotated[dict[str, str | int], Meta(max_length=32)]  #: by which filters
+    tasks: int
+
+
 # --- numbers for each task name -------------------------------------------------------------
 
 
@@ -317,7 +324,9 @@ class ListDeploys(ClientOperation, frozen=True, tag=107):
     """List the deploys of the virtual host, the newest first. Reply: a list of `Deploy`."""
 
 
-_HistoryOperation: TypeAlias = SearchHistory | ListFailures | KeepHistory | ShowHistory
+_HistoryOperation: TypeAlias = (
+    SearchHistory | ListFailures | KeepHistory | ShowHistory | AnnounceAgain
+)
 TaskOperation: TypeAlias = (
     _HistoryOperation | CountTasks | ListGoneWorkers | MarkDeploy | ListDeploys
 )

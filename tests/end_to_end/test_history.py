@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from celery import Celery, chord
 
-from broker.client import Client, TaskFilter, TaskRun
+from broker.client import Client, TaskFilter, TaskRun, run_again
 from broker.client.tasks import again
 from broker.wire.queues import FAILED_TASKS
 from tests.celery_worker import Worker, lines_of
@@ -228,6 +228,8 @@ def test_one_task_runs_again_once_unless_it_is_forced(shop: Shop) -> None:
     forced = shop.json("task", "again", id, "--force")["task_id"]
     assert shop.times("paid", order) == 2
     assert f"as {forced}" in shop.says("task", "show", id)
+    records = [each for each in shop.http("GET", "/audit") if each["did"] == "run tasks again"]
+    assert {"vhost": "/", "chosen": {"task_id": id}, "tasks": 1} in [r["what"] for r in records]
 
 
 def test_a_caller_that_died_before_its_note_makes_no_second_task(shop: Shop) -> None:
@@ -237,7 +239,7 @@ def test_a_caller_that_died_before_its_note_makes_no_second_task(shop: Shop) -> 
     (pair,) = shop.json("task", "again", "--key", "died", "--yes")["tasks"]
     assert shop.times("paid", order) == 1
     assert shop.client.results.delete(again.SENT_KEY + pair["new_id"])
-    assert shop.json("task", "again", "--key", "died", "--dry-run")["already"] == 1
+    assert run_again(shop.client, TaskFilter(key="died"), dry_run=True)["already"] == 1
     again.send(shop.client, stale)
     assert shop.times("paid", order) == 1
 

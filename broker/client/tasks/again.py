@@ -19,15 +19,15 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from broker.client.queues.messages import Found
 from broker.client.tasks.new_message import content_in, id_after, renewed
 from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
-from broker.wire.task_ends import FAILED, EndState
-from broker.wire.tasks import DAY_MS, TaskFilter
+from broker.wire.task_ends import FAILED, STATE_NAMES, EndState
+from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -91,8 +91,9 @@ class Selection:
     def runs(self, verdict: Verdict) -> list[FailedRun]:
         return [run for run, its in self.verdicts.items() if its is verdict]
 
-    def counts(self) -> Counter[Verdict]:
-        return Counter(self.verdicts.values())
+    def counts(self) -> dict[str, int]:
+        counted = Counter(self.verdicts.values())
+        return {verdict.value: counted[verdict] for verdict in Verdict}
 
 
 class NewMessage(NamedTuple):
@@ -112,6 +113,18 @@ class Note(msgspec.Struct, frozen=True):
 
 def _quiet(text: str) -> None:
     pass
+
+
+def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> dict[str, int]:
+    """Run the failed tasks again that meet a filter, each failed run at most once.
+
+    Return how many runs are `sent`, `already`, `succeeded`, `without_message` and `without_queue`.
+    dry_run: only count. After an error, the same call sends the rest.
+    """
+    chosen = choose(client, wanted)
+    if not dry_run:
+        send(client, chosen)
+    return chosen.counts()
 
 
 # --- which runs ---------------------------------------------------------------------------
@@ -262,6 +275,8 @@ def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
     that somebody else has sent meanwhile. After an error, choose and send again for the rest."""
     left = {run.new_id: run for run in chosen.runs(Verdict.SENT)}
     total = len(left)
+    if total:
+        announce(client, chosen.wanted, total)
 
     def messages() -> Iterator[NewMessage]:
         for found, kept in client.tasks.kept(chosen.wanted):
@@ -279,6 +294,14 @@ def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
         say(f"sent {total - len(left):,} of {total:,} tasks")
     # The history has dropped them meanwhile.
     chosen.verdicts |= dict.fromkeys(left.values(), Verdict.WITHOUT_MESSAGE)
+
+
+def announce(client: Client, wanted: TaskFilter, count: int) -> None:
+    """Let the audit log say that so many tasks are sent again. Their publishes have no record."""
+    given = {name: value for name, value in asdict(wanted).items() if value}
+    if wanted.states:
+        given["states"] = ",".join(STATE_NAMES[state] for state in wanted.states)
+    client.call(lambda seq: AnnounceAgain(seq, given, count), None)
 
 
 def send_once(
