@@ -15,7 +15,9 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client
 from broker.http.tasks import NewTask, message_of
+from broker.protocol import headers_of
 from broker.tls import Trust
+from broker.wire.task_ends import EndState, encode_end, end_of
 from tests.certificates import PASSWORD, Authority, secured_by
 from tests.cluster import Cluster, ClusterNode, eventually
 
@@ -85,6 +87,15 @@ PATHS = {
     "/queues/shop/pay": "looker shop keeper prometheus",
     "/queues/shop/pay/messages": "shop keeper",
     "/tasks/a?vhost=shop": "looker shop keeper prometheus",
+    "/history?vhost=shop": "shop keeper",
+    "/history/failures?vhost=shop": "shop keeper",
+    "/history/numbers?vhost=shop": "looker shop keeper prometheus",
+    "/history/size?vhost=shop": "looker shop keeper prometheus",
+    "/workers/gone?vhost=shop": "looker shop keeper prometheus",
+    "/deploys?vhost=shop": "looker shop keeper prometheus",
+    "POST /deploys": "shop keeper",
+    "POST /history/again": "shop keeper",
+    "PUT /history/limits": "",
     "/locks?vhost=shop": "looker shop keeper prometheus",
     "/locks/waits?vhost=shop": "looker shop keeper prometheus",
     "/locks/deadlocks?vhost=shop": "looker shop keeper prometheus",
@@ -120,6 +131,9 @@ PATHS = {
 """Path -> who may, beside the admin. "" for what is asked with GET: all users. nobody: he alone."""
 
 BODIES = {
+    "POST /deploys": {"vhost": "shop", "name": "v1"},
+    "POST /history/again": {"vhost": "shop", "since": "deploy"},
+    "PUT /history/limits": {"keep": "7d"},
     "POST /queues/shop/pay/purge": {"dry_run": True},
     "POST /tasks": {"vhost": "shop", "queue": "more", "task": "a"},
     "POST /locks/shop/gate/acquire": {"mode": "shared"},
@@ -134,6 +148,28 @@ def test_who_only_looks_sees_no_results_of_tasks(cluster: Cluster) -> None:
     seen = {name: ask(cluster.nodes[0], "/tasks/7?vhost=shop", basic(name))[1] for name in USERS}
     assert (seen["shop"]["state"], seen["shop"]["result"]["result"]) == ("SUCCESS", 5)
     assert (seen["looker"]["state"], seen["looker"]["result"]) == ("UNKNOWN", None)
+
+
+def test_a_monitor_sees_no_arguments_of_tasks(cluster: Cluster) -> None:
+    with client_of(cluster, "shop") as client:
+        client.declare_queue("fails")
+        for id in ("failed", "waiting"):
+            _, content, how = message_of(NewTask("pay", [SECRET], task_id=id), "test")
+            client.publish(content, "", "fails", options=how)
+        channel = client.channel()
+        channel.set_prefetch(1)
+        channel.consume("fails")
+        taken = client.next_event(WAIT_S)
+        taken.end = encode_end(end_of(headers_of(taken.message.payload), EndState.FAILURE, 1))
+        taken.ack()
+        channel.close()
+        eventually(lambda: client.tasks.history().runs, WAIT_S, "the failed run")
+    for id in ("failed", "waiting"):
+        for user, sees in (("shop", True), ("looker", False)):
+            status, seen, _ = ask(cluster.nodes[0], f"/tasks/{id}?vhost=shop", basic(user))
+            assert (status, SECRET in json.dumps(seen)) == (200, sees)
+    with client_of(cluster, "shop") as client:
+        client.delete_queue("fails")
 
 
 def test_who_only_looks_sees_numbers_of_messages_and_no_arguments(cluster: Cluster) -> None:
