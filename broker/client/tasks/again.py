@@ -30,7 +30,7 @@ from broker.wire.task_ends import FAILED, STATE_NAMES, EndState
 from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
 
 if TYPE_CHECKING:
-    from broker.client import Client
+    from broker.client.client import Client
 
 RUNS_MAX: Final = 200_000
 """Most failed runs in one selection."""

@@ -14,7 +14,7 @@ from broker.wire.task_ends import FAILED, STATE_NAMES
 from broker.wire.tasks import GoneWorker, TaskFilter
 
 if TYPE_CHECKING:
-    from broker.client import Client
+    from broker.client.client import Client
 
 RUNS_MAX: Final = 100
 """Most runs of one task that are looked up."""
