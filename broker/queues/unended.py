@@ -132,9 +132,8 @@ class Unended:
         """The number of tasks that are not at a worker."""
         return len(self.unsorted) + len(self.waiting) + len(self.following) + len(self.marked)
 
-    @property
-    def is_empty(self) -> bool:
-        return not (self.unsorted or self.waiting or self.following or self.out or self.marked)
+    def __bool__(self) -> bool:
+        return bool(self.unsorted or self.waiting or self.following or self.out or self.marked)
 
     def sort(self, id: int, *, is_awaited: bool, has_room: bool) -> bool:
         """Keep an unsorted message for a worker, or forget it. Return False if it is not here."""
@@ -253,7 +252,7 @@ class ShardEnds:
             self.made(vhost, name).unsorted.groups.append((cause, ids))
 
     def tidy(self) -> None:
-        for name in [name for name, each in self.by_name.items() if each.is_empty]:
+        for name in [name for name, each in self.by_name.items() if not each]:
             del self.by_name[name]
 
 

@@ -10,6 +10,7 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery import Celery
 from celery.contrib.testing.worker import start_worker
+from celery.exceptions import TaskRevokedError
 
 from broker.client import Client
 from broker.client.queues.deliveries import Delivery
@@ -63,11 +64,15 @@ def begin_and_leave(cluster: Cluster, queue: str) -> None:
 def test_a_task_ends_whether_its_worker_is_lost_or_not(single: Cluster, app: Celery) -> None:
     queue = app.conf.task_default_queue
     task = app.tasks["is_known_to_run"]
+    purged = task.delay(single.url, queue)
+    app.control.purge()
     lost = task.delay(single.url, queue)
     begin_and_leave(single, queue)
     follow_tasks(app)
     with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30):
         with pytest.raises(WorkerLostError):
             lost.get(timeout=10)
+        with pytest.raises(TaskRevokedError, match="purged"):
+            purged.get(timeout=10)
         assert task.delay(single.url, queue).get(timeout=10 + KNOWN_S)
         eventually(lambda: single.queue(queue).checked_out == 0, 5, "no task left")

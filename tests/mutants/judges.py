@@ -83,6 +83,12 @@ TASK_ENDS = Judge(
 )
 """A worker of Celery in this process, at a real node."""
 
+UNENDED = Judge("unended", lambda seed: _run_tests("tests/broker/queues/test_unended.py"), seeds=1)
+"""Three engines whose tasks are purged, merged and so on."""
+
+COUNTS = Judge("counts", lambda seed: _run_tests("tests/broker/tasks/test_machine.py"), seeds=1)
+"""The history and the numbers of one shard, with its checkpoints."""
+
 LEASE_TESTS = ("test_leases", "test_news", "test_lease_storm")
 
 LEASES = Judge(

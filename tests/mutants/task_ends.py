@@ -5,13 +5,26 @@ from __future__ import annotations
 import pytest
 
 from broker.client.queues.consuming import Consuming
-from broker.queues import checkpoint, message_attributes
+from broker.queues import (
+    checkpoint,
+    end_delivery,
+    end_sorting,
+    message_attributes,
+    queue,
+    state,
+    unended,
+)
+from broker.queues.deduplication import SeenIds
+from broker.queues.end_sorting import EndSorting
 from broker.queues.machine import QueueMachine
 from broker.queues.queue import Queue
-from kombu_transport import task_ends
+from broker.queues.unended import Unended
+from broker.tasks.history import ShardHistory
+from broker.tasks.numbers import ShardNumbers
+from kombu_transport import removed_tasks, task_ends
 from kombu_transport.message import Message
-from tests.mutants.edit import edit
-from tests.mutants.judges import CLUSTER, MACHINES, RULES, TASK_ENDS
+from tests.mutants.edit import edit, edit_everywhere
+from tests.mutants.judges import CLUSTER, COUNTS, MACHINES, RULES, TASK_ENDS, UNENDED
 from tests.mutants.mutant import mutant
 
 
@@ -122,3 +135,102 @@ def lost_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> Non
 def lost_task_counts_as_revoked(patch: pytest.MonkeyPatch) -> None:
     """Callers hear that somebody revoked a task, though its worker was lost."""
     patch.setattr(task_ends, "_TEXTS", {})
+
+
+# --- tasks that never run -----------------------------------------------------------------
+
+
+@mutant(RULES)
+def expired_task_gets_no_end(patch: pytest.MonkeyPatch) -> None:
+    """A task expires or is dropped, and nobody hears of it."""
+    edit(patch, Queue, "_dead_letter", "reason in ENDINGS and self.ends.is_on", "False")
+
+
+@mutant(UNENDED)
+def purge_gives_scheduled_tasks_no_end(patch: pytest.MonkeyPatch) -> None:
+    """Only the ready tasks of a purged queue get an end."""
+    edit(patch, Queue, "note_waiting", "(*self.by_priority, *later)", "self.by_priority")
+
+
+@mutant(RULES)
+def removed_task_goes_to_any_consumer(patch: pytest.MonkeyPatch) -> None:
+    """A consumer that cannot end tasks gets a removed one, and runs it."""
+    able = "any(map((consumer.arguments or {}).get, abilities))"
+    edit(patch, end_delivery, "_with_room", able, "True")
+
+
+@mutant(RULES)
+def end_is_lost_with_its_worker(patch: pytest.MonkeyPatch) -> None:
+    """A worker returns a removed task or goes away with it, and no other one gets it."""
+    returned = "outcome == Outcome.REQUEUE"
+    edit_everywhere(patch, "settle_removed", returned, "False", end_delivery, queue)
+
+
+@mutant(RULES)
+def merged_call_is_never_woken(patch: pytest.MonkeyPatch) -> None:
+    """Its first call has ended, and it goes on waiting."""
+    patch.setattr(EndSorting, "_wake", lambda *_: None)
+
+
+@mutant(UNENDED)
+def repeated_publish_is_a_merged_call(patch: pytest.MonkeyPatch) -> None:
+    """A task is merged into itself, and its callbacks run twice."""
+    edit(patch, SeenIds, "merge", "first.task_id == task_id", "False")
+
+
+@mutant(UNENDED)
+def task_that_runs_elsewhere_is_revoked(patch: pytest.MonkeyPatch) -> None:
+    """A dead letter goes to a queue with workers, and its caller hears that it will not run."""
+    patch.setattr(EndSorting, "_goes_on", lambda *_, **__: False)
+
+
+@mutant(UNENDED)
+def task_with_callbacks_is_only_counted(patch: pytest.MonkeyPatch) -> None:
+    """Nobody wants its result, but its chain waits for its end."""
+    edit(patch, end_sorting, "_may_be_awaited", "task.body.endswith(_NO_CALLBACKS)", "True")
+
+
+@mutant(UNENDED)
+def ends_are_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """After a restart, no worker gets the tasks that were purged before."""
+    edit_everywhere(patch, "ends_state", "_packed(each.waiting)", "[]", unended, state)
+
+
+@mutant(UNENDED)
+def body_of_a_removed_task_is_swept_away(patch: pytest.MonkeyPatch) -> None:
+    """The log does not keep the messages that wait for a worker."""
+    patch.setattr(Unended, "between", lambda *_: None)
+
+
+@mutant(TASK_ENDS)
+def removed_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> None:
+    """A worker gets a purged task to end it, and tells only the broker."""
+    patch.setattr(removed_tasks, "_end", lambda request: None)
+
+
+# --- counting -----------------------------------------------------------------------------
+
+
+@mutant(RULES)
+def removed_task_is_counted_by_its_worker_too(patch: pytest.MonkeyPatch) -> None:
+    """The broker has made its record, and takes that of the worker as well."""
+    edit(patch, QueueMachine, "_note_ends", "queue.ending_of(id) < REMOVED", "True")
+
+
+@mutant(UNENDED)
+def removed_task_is_counted_by_each_leader(patch: pytest.MonkeyPatch) -> None:
+    """Two leaders have sorted the same message, and both records count."""
+    edit(patch, Unended, "sort", "return False", "return True")
+
+
+@mutant(RULES)
+def end_is_counted_twice_in_the_numbers(patch: pytest.MonkeyPatch) -> None:
+    """The numbers say more than the history."""
+    count = "counts.count(end, now_ms)"
+    edit(patch, ShardNumbers, "count", count, f"{count}; {count}")
+
+
+@mutant(COUNTS)
+def block_is_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """After a restart, the history lacks its oldest block."""
+    edit(patch, ShardHistory, "state", "packed_numbers([column])", "packed_numbers([column[1:]])")

@@ -14,7 +14,7 @@ from tests import warm_start
 from tests.cluster import ROOT, Cluster, ClusterNode, python_environment
 from tests.warm_start import Process, Starter
 
-FIRST, SECOND = "70b00d3", "fee275f9"
+FIRST, SECOND, THIRD = "70b00d3", "fee275f9", "e932b954"
 PACKAGES = ("broker", "kombu_transport", "raftlog")
 
 

@@ -20,9 +20,9 @@ app.conf.update(
 
 
 def _work(path: str, number: int, seconds: float) -> int:
-    append(path, number, "begins")
+    append(path, number, "begins", time.time())
     time.sleep(seconds)
-    append(path, number, "ends")
+    append(path, number, "ends", time.time())
     return number
 
 

@@ -3,16 +3,22 @@
 early acknowledgement   it ran at most once: SUCCESS, or FAILURE with WorkerLostError
 late acknowledgement    SUCCESS
 chord                   its body ran, or it failed because a part did
+expired, revoked        REVOKED, and it never ran
+merged                  the end of its first call
+history                 one final row for each task, which says what its caller saw
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import random
 import signal
+import statistics
 import threading
 import time
+import uuid
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -23,11 +29,12 @@ import psutil
 from amqp.exceptions import AMQPError
 from billiard.exceptions import WorkerLostError
 from celery import chord, states
-from celery.exceptions import ChordError
+from celery.exceptions import BackendError, ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
-from celery.result import AsyncResult
 from kombu.exceptions import KombuError
 
+from broker.client import Client
+from broker.errors import RaftMQError
 from tests.celery_worker import Worker, lines_of
 from tests.chaos.faults import Faults
 from tests.chaos.log import now_ms
@@ -40,8 +47,11 @@ POOLS = (("prefork", 2), ("solo", 1), ("threads", 3), ("gevent", 4))
 SHARDS = 4
 END_S = 30.0
 """After the last fault: the grace of a session, and the tasks that wait."""
-CHORD_EVERY, CHORD_SIZE = 10, 3
+CHORD_SIZE = 3
 RUN_S = 2.0
+BUSY = 4
+"""So many of the ten places in the pools are busy on average, at any rate."""
+CATCH_UP_S = 5.0
 START_S = 10.0
 """Workers need some time to start."""
 KILL_EVERY_S = (2.0, 6.0)
@@ -55,12 +65,19 @@ class TaskReport:
     faults: Counter[str]
     ends: Counter[str] = field(default_factory=Counter)
     violations: list[str] = field(default_factory=list)
+    waited_s: float = 0.0  #: the longest time from a publish until its `get()` returned
+    lost_s: list[float] = field(default_factory=list)
+    """For lost tasks for which the caller waited: from their beginning until it heard."""
 
     def lines(self) -> list[str]:
         """For people."""
+        times = self.lost_s or [0.0]
+        lost = f"{statistics.median(times):.1f} s in the median, {max(times):.1f} s at most"
         return [
             f"{self.seconds:.0f} s of faults: {counts(self.faults)}",
             f"  ends        {counts(self.ends)}",
+            f"  get()       waited {self.waited_s:.1f} s at most",
+            f"  lost tasks  heard of after {lost}, from their beginning ({len(self.lost_s)} timed)",
             f"  violations  {len(self.violations)}",
             *[f"    {violation}" for violation in self.violations[:50]],
         ]
@@ -151,14 +168,17 @@ def run(directory: Path, *, seconds: float, per_s: float, seed: int) -> TaskRepo
         sender = Sender(path, per_s, random.Random(seed))
         try:
             faults = Faults(cluster, [1, 2, 3], "workers", workers.mortals, chance, workers.strike)
+            caller = Caller(sender.sent)
             sender.start()
+            caller.start()
             faults.run(now_ms() + seconds * 1000)
             cluster.wait_ready(30)
             workers.replace_dead()
             sender.end()
             faults.counts["workers killed"] += workers.kills
             report = TaskReport(seconds, faults.counts)
-            _judge(report, path, sender.sent, sender.chords)
+            caller.end()
+            _judge(report, path, sender.sent, _history(cluster.url, sender.sent))
         finally:
             workers.end()
     return report
@@ -174,21 +194,39 @@ def _application(cluster: Cluster) -> Iterator[None]:
     app._pool, app._backend_cache = None, None
 
 
+@dataclass
+class Sent:
+    """A task or a chord that the broker has confirmed, and what its caller saw."""
+
+    id: str
+    kind: str  #: early, late or chord
+    number: int = -1
+    fate: str = ""  #: expires, revoked or merged; "": it is to run
+    at_s: float = field(default_factory=time.time)
+    end: str = "none"  #: SUCCESS, or the name of the error
+    value: Any = None
+    heard_s: float = 0.0  #: when `get()` returned
+    had_waited: bool = False  #: `get()` was called before the task had ended
+    first: Sent | None = None  #: the call into which it is merged
+
+
 class Sender(threading.Thread):
     """Sends tasks, and remembers those that were confirmed."""
 
     def __init__(self, path: Path, per_s: float, chance: random.Random) -> None:
         super().__init__(daemon=True)
-        self.sent: list[tuple[int, Any, AsyncResult]] = []  #: number, task, result
-        self.chords: list[AsyncResult] = []
+        self.sent: list[Sent] = []
         self._path, self._per_s, self._chance = path, per_s, chance
         self._number = 0
         self._ends = threading.Event()
 
     def run(self) -> None:
-        while not self._ends.wait(1 / self._per_s):
+        due = time.monotonic()
+        while not self._ends.wait(max(0.0, due - time.monotonic())):
+            before = self._number
             with contextlib.suppress(KombuError, AMQPError):  # while no node answers
                 self._send()
+            due = max(due, time.monotonic() - CATCH_UP_S) + (self._number - before) / self._per_s
 
     def end(self) -> None:
         """Send nothing more."""
@@ -196,51 +234,134 @@ class Sender(threading.Thread):
         self.join(60)
 
     def _send(self) -> None:
-        """Send a task, or now and then a chord of some."""
-        size = 1 if self._number % CHORD_EVERY else CHORD_SIZE
-        numbers = range(self._number, self._number + size)
-        self._number += size
-        kinds = [self._chance.choice((tasks.early, tasks.late)) for _ in numbers]
-        parts = [
-            kind.s(str(self._path), number, self._chance.uniform(0, RUN_S))
-            for number, kind in zip(numbers, kinds, strict=True)
-        ]
-        if size == 1:
-            results = [parts[0].delay()]
-        else:
-            body = chord(parts, tasks.total.s())()
-            self.chords.append(body)
-            results = body.parent.results
-        self.sent += zip(numbers, kinds, results, strict=True)
+        """Send a task, or now and then a chord, or a task that will not run."""
+        luck = self._chance.random()
+        if luck < 0.1:
+            made = [self._task() for _ in range(CHORD_SIZE)]
+            body = chord([part for part, _ in made], tasks.total.s())()
+            self.sent += [*(sent for _, sent in made), Sent(body.id, "chord")]
+            return
+        task, sent = self._task()
+        if luck < 0.12:
+            sent.fate = "expires"
+            task.set(expiration=0.001)
+        elif luck < 0.13:
+            sent.fate = "revoked"
+            task.set(countdown=3600)
+        elif luck < 0.16:
+            task.set(headers={"x-deduplication-id": sent.id})
+        result = task.delay()
+        if sent.fate == "revoked":
+            result.revoke()
+        self.sent.append(sent)
+        if "headers" in task.options:
+            second, merged = self._task()
+            merged.fate, merged.first = "merged", sent
+            second.apply_async(headers={"x-deduplication-id": sent.id})
+            self.sent.append(merged)
+
+    def _task(self) -> tuple[Any, Sent]:
+        number, self._number = self._number, self._number + 1
+        kind, id = self._chance.choice(("early", "late")), str(uuid.uuid4())
+        seconds = self._chance.uniform(0, min(RUN_S, 2 * BUSY / self._per_s))
+        task = getattr(tasks, kind).s(str(self._path), number, seconds).set(task_id=id)
+        return task, Sent(id, kind, number)
 
 
-def _judge(report: TaskReport, path: Path, sent: list[Any], chords: list[Any]) -> None:
-    """Wait for all ends, and compare them with what the tasks have written."""
-    deadline = time.monotonic() + END_S
-    ends = [(n, kind is tasks.late, _end_of(result, deadline)) for n, kind, result in sent]
+class Caller(threading.Thread):
+    """Calls `get()` for one task after the other. So the longest wait is that of a real caller."""
+
+    def __init__(self, sent: list[Sent]) -> None:
+        super().__init__(daemon=True)
+        self._sent, self._deadline = sent, math.inf
+
+    def run(self) -> None:
+        at = 0
+        while at < len(self._sent) or self._deadline == math.inf:
+            if at == len(self._sent):
+                time.sleep(0.01)
+            elif self._get(self._sent[at]) or time.monotonic() > self._deadline:
+                at += 1
+
+    def end(self) -> None:
+        """Wait for the tasks that were sent, but not for ever."""
+        self._deadline = time.monotonic() + END_S
+        self.join()
+
+    def _get(self, sent: Sent) -> bool:
+        result = tasks.app.AsyncResult(sent.id)
+        try:
+            sent.had_waited |= not result.ready()
+            value = result.get(
+                timeout=0.1 if time.monotonic() > self._deadline else 1, propagate=False
+            )
+        except (CeleryTimeoutError, BackendError, KombuError, RaftMQError):  # no node may answer
+            return False
+        sent.end = type(value).__name__ if isinstance(value, Exception) else str(states.SUCCESS)
+        sent.value, sent.heard_s = value, time.time()
+        return True
+
+
+_LOST, _REVOKED = WorkerLostError.__name__, TaskRevokedError.__name__
+_IN_HISTORY = {states.SUCCESS: "success", _LOST: "lost", _REVOKED: "revoked"}
+
+
+def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, list[str]]) -> None:
+    """Compare what callers saw with what the tasks have written, and with the history."""
     lines = lines_of(path)
-    begun = Counter(int(number) for number, word in lines if word == "begins")
-    ended = {int(number) for number, word in lines if word == "ends"}
-    for number, is_late, end in ends:
-        what = f"{'late' if is_late else 'early'} {end}"
+    begun = Counter(int(number) for number, word, _ in lines if word == "begins")
+    begun_s = {int(number): float(at) for number, word, at in lines if word == "begins"}
+    ended = {int(number) for number, word, _ in lines if word == "ends"}
+    for one in sent:
+        what = " ".join(filter(None, (one.kind, one.fate, one.end)))
         report.ends[what] += 1
-        if end != states.SUCCESS and (is_late or end != WorkerLostError.__name__):
-            report.violations.append(f"task {number}: {what}")
-        if end == states.SUCCESS and number not in ended:
-            report.violations.append(f"task {number} has a success, and never ended")
+        name = f"{one.kind} {one.number} ({one.id})"
+        if one.end not in _allowed(one):
+            report.violations.append(f"{name}: {what}")
+        if one.had_waited and one.heard_s:
+            report.waited_s = max(report.waited_s, one.heard_s - one.at_s)
+            if one.end == _LOST and one.number in begun_s:
+                report.lost_s.append(one.heard_s - begun_s[one.number])
+        if one.kind == "chord":
+            continue
+        ran = (one.first or one).number
+        if one.end == states.SUCCESS and (ran not in ended or one.value != ran):
+            report.violations.append(f"{name} has the result {one.value} of no run")
+        if begun[one.number] and (one.first or one.end == _REVOKED):
+            report.violations.append(f"{name} has run, and is {what}")
         # It died before the cluster knew that it had begun.
-        report.ends["early, begun twice"] += not is_late and begun[number] > 1
-    for body in chords:
-        end = _end_of(body, deadline)
-        report.ends[f"chord {end}"] += 1
-        if end not in (states.SUCCESS, ChordError.__name__):
-            report.violations.append(f"chord {body.id}: {end}")
+        report.ends["early, begun twice"] += one.kind == "early" and begun[one.number] > 1
+        said = [state for state in rows.get(one.id, ()) if state != "retry"]
+        if (one.end, said) == (states.SUCCESS, ["lost"]):
+            report.ends["lost, and its worker finished it after all"] += 1
+        elif said != ["merged" if one.first else _IN_HISTORY.get(one.end)]:
+            report.violations.append(f"{name} is {what}, and the history says {said}")
 
 
-def _end_of(result: AsyncResult, deadline: float) -> str:
-    """SUCCESS, or the name of the error; "none" if nobody tells its end."""
-    try:
-        value = result.get(timeout=max(0.1, deadline - time.monotonic()), propagate=False)
-    except CeleryTimeoutError:
-        return "none"
-    return type(value).__name__ if isinstance(value, Exception) else str(states.SUCCESS)
+def _allowed(one: Sent) -> set[str]:
+    """Return how a task may end."""
+    if one.kind == "chord":
+        return {states.SUCCESS, ChordError.__name__}
+    if one.first is not None:
+        return _allowed(one.first)
+    if one.fate == "revoked":
+        return {_REVOKED}
+    lost = [_LOST] if one.kind == "early" else []
+    return {states.SUCCESS, *lost, *([_REVOKED] if one.fate else [])}
+
+
+def _history(url: str, sent: list[Sent]) -> dict[str, list[str]]:
+    """Return the states of each task's runs. A record may come a little after the result."""
+    deadline = time.monotonic() + END_S
+    with Client(url) as client:
+        while True:
+            rows: dict[str, list[str]] = {}
+            page = None
+            while page is None or page.next is not None:
+                page = client.tasks.history(after=page and page.next, limit=1000)
+                for each in page.runs:
+                    rows.setdefault(each.task_id, []).append(each.state)
+            ids = (one.id for one in sent if one.kind != "chord")
+            if all({*rows.get(id, ())} - {"retry"} for id in ids) or time.monotonic() > deadline:
+                return rows
+            time.sleep(1)

@@ -20,20 +20,23 @@ from broker.protocol import (
     RevokeTasks,
     SetPolicy,
     WakeMessages,
+    headers_of,
     task_key,
 )
 from broker.wire.commands import Outcome
-from broker.wire.queues import ENDS_TASKS
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
+from broker.wire.task_ends import EndState, TaskEnd, encode_end
 from tests.simulation.client import Confirmed, SimClient
 from tests.simulation.node import EPOCH_MS
+from tests.simulation.rules.ends import as_published, task_payload
 from tests.simulation.rules.ledger import Travels
 from tests.simulation.rules.result_client import Choir, ResultClient
-from tests.simulation.rules.roles import FANOUT, role_of
+from tests.simulation.rules.roles import FANOUT, UNCONSUMED, role_of
 
-UNCONSUMED = ("retry", "astray", "fleeting")
 LATEST_MS = 8000
 KEYS = 40
 """Tasks share so many keys, so that a revoke mostly finds some."""
+_WORKER = {ENDS_TASKS: True, ENDS_REMOVED: True}
 
 
 class RulesClient(SimClient):
@@ -52,6 +55,7 @@ class RulesClient(SimClient):
         self.choir = choir
         self.peace = False
         self._can_end = arguments[1].chance(f"which consumers of {arguments[0]} end tasks")
+        self._tasks = arguments[1].chance(f"which messages of {arguments[0]} are tasks")
         super().__init__(*arguments, **named)
         self._world.after(500.0, self._tell_later)
         if keeps:
@@ -88,7 +92,8 @@ class RulesClient(SimClient):
         # The priority of a consumer is nothing but another order.
         priority = self._chance.choice([0, 0, 0, 5])
         number = len(self._consumers) + 1
-        ends = {ENDS_TASKS: True} if self.peace or self._can_end.random() < 0.3 else None
+        luck = 0.0 if self.peace else self._can_end.random()
+        ends = _WORKER if luck < 0.2 else {ENDS_TASKS: True} if luck < 0.3 else None
         consumer = Consumer(
             number, queue, None, str(number), window, priority=priority, arguments=ends
         )
@@ -99,7 +104,7 @@ class RulesClient(SimClient):
         """From now on each of its consumers is a worker that ends tasks."""
         self.peace = True
         for consumer in list(self._consumers):
-            if not consumer.arguments and consumer.id in self.core.consuming.consumers:
+            if consumer.arguments != _WORKER and consumer.id in self.core.consuming.consumers:
                 self.core.consuming.cancel(Call(), consumer)
                 self._consume(consumer.queue, consumer.window)
 
@@ -155,7 +160,13 @@ class RulesClient(SimClient):
         self, queue: str, priority: int = 0, options: dict[str, Any] | None = None
     ) -> bytes:
         self._count += 1
-        payload = f"{self.name}/{self.sessions}/{self._count}".encode()
+        name = f"{self.name}/{self.sessions}/{self._count}"
+        payload = name.encode()
+        if self._tasks.random() < 0.6:
+            payload = task_payload(name, is_awaited=self._tasks.random() < 0.8)
+            options = {"key": task_key(name), **(options or {})}
+            if "dedup_id" in options:  # two calls with one key would be the same call
+                options["key"] = task_key(name)
         self.history.published[payload] = queue
         call = Call()
         call.waiters.append(Confirmed(self.history, payload, call))
@@ -168,6 +179,9 @@ class RulesClient(SimClient):
         if core is not self.core or core.error is not None or self.stopped:
             return
         luck = 1.0 if self.peace else self._chance.random()
+        if id := headers_of(delivery.payload).get("id"):
+            state = EndState.LOST if delivery.message.ending else EndState(int(luck < 0.3))
+            delivery.end = encode_end(TaskEnd("sim", id, state))
         if self._end_begun(delivery):
             pass
         elif luck < 0.15:
@@ -180,7 +194,7 @@ class RulesClient(SimClient):
 
     def _record(self, delivery: Delivery) -> None:
         message, history = delivery.message, self.history
-        payload = delivery.payload
+        payload = as_published(delivery.payload)
         history.delivered.setdefault(payload, []).append((message.id, message.count))
         if payload not in history.published:
             history.faults.append(("nothing unexpected", f"{payload!r} was never published"))

@@ -45,7 +45,7 @@ from broker.wire.effects import (
     Refuse,
     Reply,
 )
-from broker.wire.queues import ENDS_TASKS_LOGGED, Ending, Reason, Transfer
+from broker.wire.queues import ENDS_TASKS_LOGGED, REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import Overflow, QueueSettings
 from tests.simulation.rules.causes import causes_of
 from tests.simulation.rules.lives import Now, Place, State, look
@@ -114,7 +114,7 @@ class Ledger:
     active: dict[int, tuple[int, int]] = field(default_factory=dict)
     """Queue with a single active consumer -> (session, consumer) that was served last."""
 
-    def take(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
+    def take(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> _Step:
         """An entry that the machine has applied, and what that asked for."""
         self._use(index, commands, effects)
         step = _Step(self, index, commands, effects)
@@ -123,6 +123,7 @@ class Ledger:
         for queue in step.causes.configured:
             if self.machine[QueueMachine].knows(queue):
                 self.former[queue] = self.settings(queue)
+        return step
 
     def _use(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
         """When queues were used, and that they expire no sooner than they may."""
@@ -183,6 +184,8 @@ class _Step:
                     self.refused[effect.session, effect.seq] = effect
                 case Misrouted():
                     misrouted.add((effect.session, effect.seq))
+                case Deliver(ending=ending) if ending >= REMOVED:
+                    pass  # it has left its queue: see ends.py
                 case Deliver() | MessageFetched():
                     if isinstance(effect, MessageFetched):
                         self.replied.add((effect.session, effect.seq))

@@ -17,6 +17,7 @@ from typing import Any
 Arguments = Mapping[str, Any]
 
 FANOUT = "dying"
+UNCONSUMED = ("retry", "astray", "fleeting")
 
 
 def draw_roles(seed: int) -> dict[str, dict[str, Any]]:

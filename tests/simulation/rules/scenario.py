@@ -81,6 +81,7 @@ class RulesChecker(Checker):
         for book in self.books.values():
             book.count()
             assert isinstance(book, RulesBook)
+            book.ends.finish()
             if book.ledger.lives:
                 text = f"shard {book.shard} still has {list(book.ledger.lives.values())[:3]}"
                 raise Violation("all is drained", text)
@@ -171,6 +172,11 @@ class RulesScenario(Scenario):
             for book in self.checker.books.values()
             if isinstance(book, RulesBook)
         )
+        for book in self.checker.books.values():
+            assert isinstance(book, RulesBook)
+            counts = {f"counted: {state.name.lower()}": n for state, n in book.ends.counted.items()}
+            for what, count in {**counts, "removed tasks ended": len(book.ends.ended)}.items():
+                found.seen[what] = found.seen.get(what, 0) + count
         found.seen["transfers"] = len(travels.left)
         found.seen["duplicates left out"] = len(travels.twins)
         found.seen["refused"] = len(travels.refused)
@@ -214,6 +220,9 @@ class RulesScenario(Scenario):
                         unrest.append(f"{node.name}: {name} of shard {number} has {tally}")
                 if leaving := shard.machine[QueueMachine].transfer_count:
                     unrest.append(f"{node.name}: {leaving} leave {number}")
+        for book in self.checker.books.values():
+            assert isinstance(book, RulesBook)
+            unrest += book.ends.unrest()
         unrest += [f"{group} is not ended" for group in self.choir.open]
         for client in self.clients.values():
             assert isinstance(client, RulesClient)

@@ -23,3 +23,6 @@ def test_no_rule_is_broken_under_faults() -> None:
         assert seen[f"ended: {end}"], end
     for what in ("duplicates left out", "refused", "transfers", "reads of results", "chords"):
         assert seen[what], what
+    for state in ("success", "lost", "revoked", "merged"):
+        assert seen[f"counted: {state}"], state
+    assert seen["removed tasks ended"]
