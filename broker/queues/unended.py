@@ -21,6 +21,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -31,6 +32,8 @@ from broker.queues.ready_ids import ReadyIds, ready_ids_from
 from broker.queues.task_keys import KeyLog
 from broker.wire.queues import DEAD_LETTER, Ending
 
+UNSORTED_MAX: Final = 5_000_000
+"""With so many unsorted messages of a queue, further ones get neither an end nor a record."""
 WAITING_MAX: Final = 1_000_000
 """Most removed tasks of a queue that wait for a worker. Further ones only get their record."""
 MERGED_MAX: Final = 100_000
@@ -42,6 +45,8 @@ OVERTAKING_MAX: Final = 50
 OVERTAKING_MS: Final = 1000
 GROUPS_MAX: Final = 64
 """With so many different causes, further ones do not say who it was."""
+TIDIED_MAX: Final = 16
+"""Most queues that one entry looks at, to forget those without such tasks."""
 HOUR_MS: Final = 3_600_000
 AGAIN_MS: Final = (250, 500, 1000, 2000, 4000, 8000)
 """How long a merged call waits after a worker has found no result for it: each time longer."""
@@ -215,7 +220,7 @@ class Unended:
     def check(self) -> None:
         """Assert the invariants that hold between two entries."""
         ids = [*self.messages(), *self.out]
-        assert ids and len(ids) == len(set(ids))
+        assert len(ids) == len(set(ids))
         assert all(each for _, each in (*self.unsorted.groups, *self.waiting.groups))
         assert self.following.keys() <= self.merged.keys()
         assert set(ids) >= {*self.merged, *self.counts}
@@ -233,7 +238,7 @@ class ShardEnds:
     keys: KeyLog = field(default_factory=KeyLog)  #: a message with a key may be a task
     is_on: bool = False  #: see `EndsBegin`
     by_name: dict[tuple[str, str], Unended] = field(default_factory=dict)
-    """By virtual host and name of the queue. Between two entries none is empty."""
+    """By virtual host and name of the queue. An empty one goes within some entries."""
 
     def made(self, vhost: str, name: str) -> Unended:
         found = self.by_name.get((vhost, name))
@@ -244,16 +249,22 @@ class ShardEnds:
     def note(self, vhost: str, name: str, id: int, cause: Cause) -> None:
         """Keep a message that was removed, if it may be a task."""
         if self.is_on and self.keys.has_between(id, id):
-            self.made(vhost, name).unsorted.add(id, cause)
+            unsorted = self.made(vhost, name).unsorted
+            if len(unsorted) < UNSORTED_MAX:
+                unsorted.add(id, cause)
 
     def note_all(self, vhost: str, name: str, ids: ReadyIds, cause: Cause) -> None:
         """Do the same for a whole set, which is not copied."""
         if self.is_on and ids and self.keys.has_between(ids.first, 1 << 64):
-            self.made(vhost, name).unsorted.groups.append((cause, ids))
+            unsorted = self.made(vhost, name).unsorted
+            if len(unsorted) < UNSORTED_MAX:
+                unsorted.groups.append((cause, ids))
 
     def tidy(self) -> None:
-        for name in [name for name, each in self.by_name.items() if not each]:
-            del self.by_name[name]
+        """Forget the first queues if they are empty. Otherwise they go to the end."""
+        for name in list(islice(self.by_name, TIDIED_MAX)):
+            if unended := self.by_name.pop(name):
+                self.by_name[name] = unended
 
 
 # --- checkpoints --------------------------------------------------------------------------

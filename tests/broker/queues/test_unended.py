@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
-from broker.queues import end_sorting, machine, queue
+from broker.queues import end_sorting, machine, queue, unended
 from broker.queues.machine import QueueMachine
 from broker.queues.unended import HOUR_MS, OUT_MAX, OVERTAKING_MAX
 from broker.wire import commands as c
@@ -224,6 +224,14 @@ def test_the_ends_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     assert shop.bodies() == 2
     shop.cluster.later(2 * HOUR_MS)
     assert shop.bodies() == 0
+
+
+def test_the_ends_that_wait_to_be_counted_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unended, "UNSORTED_MAX", 2)
+    shop = Shop({"x-max-length": 1})
+    shop.send("a", "b", "c", "d")
+    shop.ask(p.PurgeQueue, "q")
+    assert [id for id, *_ in shop.history()] == ["a", "b"]
 
 
 def test_a_purge_makes_room_on_a_full_disk() -> None:
