@@ -43,12 +43,12 @@ _TEXTS = {
 _UNTOLD = "Its worker went away before it could say more: see the result."
 
 
-def follow_tasks(app: Any, worker: str = "") -> None:
+def follow_tasks(app: Any, worker: str = "", consumer: Any = None) -> None:
     """Let the requests of all tasks of a worker's application tell the broker what they do, and its
-    consumers that they can end tasks. worker: its name."""
+    consumers that they can end tasks. worker: its name. consumer: Celery's, of this worker."""
     extend_requests(app, FollowedRequest)
     kind = extended(app.amqp.Consumer, WorkerConsumer)
-    said = {"request_part": FollowedRequest, "worker_name": worker}
+    said = {"request_part": FollowedRequest, "worker_name": worker, "known_worker": consumer}
     app.amqp.Consumer = type(kind.__name__, (kind,), said)
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from celery import states
 from celery.exceptions import InvalidTaskError, NotRegistered
@@ -38,23 +38,24 @@ class WorkerConsumer(Consumer):
 
     request_part: type  #: that the requests of the worker's tasks have
     worker_name = ""
+    known_worker: Any = None  #: Celery's own consumer, if `follow_tasks` has got it
     on_decode_error: Any
-    _worker: Any = None  #: Celery's own consumer, if this one belongs to it
+    _ends: _Ends | None = None  #: None: this consumer does not belong to the worker
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        worker = getattr(self.on_decode_error, "__self__", None)
-        if not isinstance(worker, Worker):
+        # Celery gives its consumer of tasks this method, which an application may have replaced.
+        worker = self.known_worker or getattr(self.on_decode_error, "__self__", None)
+        if not isinstance(worker, Worker) or worker.on_decode_error != self.on_decode_error:
             return
-        self._worker = worker
-        self.on_decode_error = self._before(type(worker).on_decode_error)
-        # Celery reads these after each new connection, when it begins to consume.
-        worker.on_decode_error = _Bound(worker, self.on_decode_error)
-        worker.on_unknown_task = self._before(type(worker).on_unknown_task)
-        worker.on_invalid_task = self._before(type(worker).on_invalid_task)
+        self._ends = ends = _Ends(worker, self.request_part)
+        for name in ("on_decode_error", "on_unknown_task", "on_invalid_task"):
+            if not isinstance(refuse := getattr(worker, name), _EndOrRefuse):
+                setattr(worker, name, _EndOrRefuse(ends, refuse))
+        self.on_decode_error = worker.on_decode_error
 
     def consume(self, no_ack: bool | None = None) -> None:
-        if self._worker is not None:
+        if self._ends is not None:
             said: dict[str, Any] = {ENDS_TASKS: True, ENDS_REMOVED: True}
             if self.worker_name:
                 said[WORKER] = self.worker_name
@@ -63,38 +64,27 @@ class WorkerConsumer(Consumer):
         super().consume(no_ack)
 
     def _receive_callback(self, message: Any) -> Any:
-        if message.ending < REMOVED:
+        if self._ends is None or getattr(message, "ending", 0) < REMOVED:
             return super()._receive_callback(message)
         if self.accept is not None:
             message.accept = self.accept
-        return end_removed(message, self._request_for)
+        return end_removed(message, self._ends.request_for)
 
-    def _before(self, refuse: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a method with which Celery refuses a message. Its last arguments are the message and
-        the error."""
 
-        def end_or_refuse(*args: Any) -> Any:
-            message, error = args[-2:]
-            if not isinstance(message, Message) or not message.is_task:
-                return refuse(self._worker, *args)
-            try:
-                if message.ending:
-                    return self._request_for(message).revoked()
-                self._fail(message, error)
-            except Exception:  # of any result backend; it would end the worker, and then the next
-                logger.exception("Cannot end the task %s", message.headers["id"])
-            return refuse(self._worker, *args)
+class _Ends(NamedTuple):
+    """Ends tasks without Celery's way of receiving them."""
 
-        return end_or_refuse
+    worker: Any
+    request_part: type
 
-    def _fail(self, message: Message, error: BaseException) -> None:
+    def fail(self, message: Message, error: BaseException) -> None:
         """Tell those who wait for a task that this worker cannot run it."""
-        record_refusal(message.delivery, message.headers, self._worker)
-        request, name = self._request_for(message), message.headers["task"]
-        is_unknown = name not in self._worker.strategies
+        record_refusal(message.delivery, message.headers, self.worker)
+        request, name = self.request_for(message), message.headers["task"]
+        is_unknown = name not in self.worker.strategies
         error = NotRegistered(name) if is_unknown else InvalidTaskError(f"cannot read it: {error}")
         backend, context = request.task.backend, request._context
-        # Celery stores the result of an unknown task itself, but only after the errbacks.
+        # Celery stores the result of an unknown task too, but the errbacks may want to read it.
         backend.mark_as_failure(
             request.id, error, request=context, store_result=request.store_errors
         )
@@ -103,9 +93,9 @@ class WorkerConsumer(Consumer):
             with contextlib.suppress(Exception):
                 backend.on_chord_part_return(context, states.FAILURE, error)
 
-    def _request_for(self, message: Message) -> Any:
+    def request_for(self, message: Message) -> Any:
         """Return a request that is only good for an end, whatever the message is like."""
-        worker, name = self._worker, message.headers["task"]
+        worker, name = self.worker, message.headers["task"]
         task = worker.app.tasks.get(name) or _stand_in(worker.app, name)
         return extended(symbol_by_name(task.Request), self.request_part)(
             message,
@@ -122,14 +112,22 @@ class WorkerConsumer(Consumer):
         )
 
 
-class _Bound:
-    """A function in place of a method of Celery's consumer, which the next connection finds."""
+class _EndOrRefuse:
+    """Stands for a method with which Celery refuses a message: (..., message, error)."""
 
-    def __init__(self, worker: Any, call: Callable[..., Any]) -> None:
-        self.__self__, self._call = worker, call
+    def __init__(self, ends: _Ends, refuse: Callable[..., Any]) -> None:
+        self.__self__, self._ends, self._refuse = ends.worker, ends, refuse
 
     def __call__(self, *args: Any) -> Any:
-        return self._call(*args)
+        message, error = args[-2:]
+        if isinstance(message, Message) and message.is_task:
+            try:
+                if message.ending:
+                    return self._ends.request_for(message).revoked()
+                self._ends.fail(message, error)
+            except Exception:  # of any result backend; it would end the worker, and then the next
+                logger.exception("Cannot end the task %s", message.headers["id"])
+        return self._refuse(*args)
 
 
 def _body_of(message: Message) -> Any:

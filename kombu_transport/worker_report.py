@@ -314,7 +314,7 @@ def _on_worker_setup(instance: Any, **_: Any) -> None:
         app.conf.broker_transport_options = {"read_ahead": True, **options}
     declare_for_worker(instance)
     retry_follow_ups(app)
-    follow_tasks(app, instance.hostname)
+    follow_tasks(app, instance.hostname, getattr(instance, "consumer", None))
 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from billiard.exceptions import WorkerLostError
-from celery import Celery
+from celery import Celery, signals
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import TaskRevokedError
 
@@ -69,6 +70,12 @@ def test_a_task_ends_whether_its_worker_is_lost_or_not(single: Cluster, app: Cel
     lost = task.delay(single.url, queue)
     begin_and_leave(single, queue)
     follow_tasks(app)
+    revoked: list[str] = []
+
+    @signals.task_revoked.connect  # by a weak reference, so it ends with the test
+    def note(request: Any, **_: object) -> None:
+        revoked.append(request.id)
+
     with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30):
         with pytest.raises(WorkerLostError):
             lost.get(timeout=10)
@@ -76,3 +83,4 @@ def test_a_task_ends_whether_its_worker_is_lost_or_not(single: Cluster, app: Cel
             purged.get(timeout=10)
         assert task.delay(single.url, queue).get(timeout=10 + KNOWN_S)
         eventually(lambda: single.queue(queue).checked_out == 0, 5, "no task left")
+    assert revoked == [purged.id]
