@@ -33,8 +33,8 @@ from broker.wire.queues import DEATHS, Enqueue, Reason, Transfer
 AUTOMATIC: Final = (Reason.EXPIRED, Reason.MAXLEN)
 """Reasons that need no consumer. A message that dies of these alone may circulate for ever."""
 
-_SPENT = ("ttl_ms", "dead_ttl_ms", "not_before_ms", "dedup_id", "dedup_ms", "died_in")
-_SPENT_BY_MOVING = ("dedup_id", "dedup_ms", "died_in")
+_SPENT_BY_MOVING = ("dedup_id", "dedup_ms", "dedup_task", "died_in")
+_SPENT = ("ttl_ms", "dead_ttl_ms", "not_before_ms", *_SPENT_BY_MOVING)
 
 
 class _DeathTable(msgspec.Struct):

@@ -7,16 +7,32 @@ no turn in the rotation: a pause or a single active consumer holds up no end.
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from broker.queues.consumers import COUNT_MAX, COUNT_SHIFT, Subscription
+from broker.queues.consumers import COUNT_MAX, COUNT_SHIFT, Rotation, Subscription
+from broker.queues.message_attributes import Attributes
 from broker.queues.unended import OUT_MAX, Out, Unended
 from broker.queues.waiting import SINCE_SHIFT
+from broker.shard.contract import Context
 from broker.wire.effects import Deliver
-from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome, Reason
 
-if TYPE_CHECKING:
-    from broker.queues.queue import Queue
+
+class Queue(Protocol):
+    """What this module needs of a queue."""
+
+    id: int
+    context: Context
+    consumers: dict[tuple[int, int], Subscription]
+    checked_out: dict[int, Subscription]
+    rotation: Rotation
+
+    @property
+    def unended(self) -> Unended | None: ...
+
+    def made_attributes(self) -> Attributes: ...
+
+    def park(self, id: int, priority: int, deliveries: int, reason: Reason) -> None: ...
 
 
 def deliver_marked(queue: Queue, unended: Unended) -> None:

@@ -21,7 +21,7 @@ from broker.queues.machine import QueueMachine
 from broker.queues.unended import HOUR_MS, Cause, Unended
 from broker.shard.shard import Shard
 from broker.wire import commands as c
-from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, why_ended
+from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, MessageState, why_ended
 from broker.wire.task_ends import MESSAGE_MAX, EndState, cut, encode_end, end_of
 
 SORTED_MAX: Final = 250
@@ -103,7 +103,8 @@ class EndSorting:
             again_ms = unended.following.get(id)
             if again_ms is None or again_ms > self._cluster.unix_ms:
                 continue
-            if record is None or not queues.holds(record.id, unended.merged[id].message):
+            first = None if record is None else queues.seen(record.id, unended.merged[id].message)
+            if first is None or first.state is MessageState.PARKED:
                 due.append(id)
                 if len(due) == SORTED_MAX:
                     break

@@ -8,7 +8,6 @@ from itertools import chain
 from typing import Any
 
 from broker.errors import Code
-from broker.protocol import headers_of
 from broker.queues.consumers import Subscription, count_in
 from broker.queues.pages import browse, held_count, seen, tally
 from broker.queues.queue import ENDINGS, Queue
@@ -464,7 +463,7 @@ class QueueMachine(Machine):
                 others = [each for each in queues if each.has_seen(options.dedup_hash)]
                 queues = [each for each in queues if each not in others]
                 if options.key is not None and self._state.ends.is_on:
-                    task_id = _task_id(command.payload)
+                    task_id = _task_id(command.options)
             for queue in queues:
                 text = self._refusal(queue, options)
                 if text:
@@ -778,11 +777,10 @@ class QueueMachine(Machine):
             ]
 
 
-def _task_id(payload: bytes) -> str:
-    """Return the id of the task in a message; "" if it has none."""
-    headers = headers_of(payload)
-    id = headers.get("id")
-    return id if type(id) is str and len(id) <= NAME_MAX and "task" in headers else ""
+def _task_id(options: Mapping[str, object] | None) -> str:
+    """Return the id of the task in a message with a deduplication id; "" if it has none."""
+    id = (options or {}).get("dedup_task")
+    return id if type(id) is str and len(id) <= NAME_MAX else ""
 
 
 def _ttl_ms(options: MessageOptions, queue: Queue) -> int | None:

@@ -6,6 +6,7 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import content_fault, headers_of
+from broker.queues.first_calls import with_task_id
 from broker.queues.metrics import QueueCounts
 from broker.queues.places import Places
 from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
@@ -43,6 +44,8 @@ class PublishPlans:
                 )
             if wrong := options_fault(operation.options, limits.name_bytes_max):
                 plans.refuse_if(wrong)
+            if "dedup_id" in operation.options:
+                operation = with_task_id(operation)
         if not 0 <= operation.priority <= 9:
             plans.refuse_if(f"priority {operation.priority} is not between 0 and 9")
         exchange, payload = operation.exchange, operation.payload

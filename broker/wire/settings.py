@@ -27,6 +27,7 @@ The options of a message are in `Publish.options`:
     not_before_ms  int, Unix time before which nobody gets the message
     dedup_id       str, each queue takes only one message with this id within the window
     dedup_ms       int, that window; without it the queue's own window applies
+    dedup_task     str, the id of its task: a node adds it, so that merged calls get its result
     key            int, 0 to 2^64 - 1, see `task_key`
 
 Any other option is passed on as it is. Routers refuse wrong values before they get into a log. A

@@ -317,6 +317,15 @@ def test_a_merged_call_waits_until_the_first_has_left(first: str) -> None:
     assert shop.last[0].count == 2 and shop.bodies() == 0
 
 
+def test_a_merged_call_does_not_wait_for_a_parked_one() -> None:
+    shop = Shop({"x-delivery-limit": 0})
+    worker = shop.consumer()
+    shop.send("a", "b", options=SAME)
+    assert shop.got(worker, Outcome.REQUEUE) == [("a", 0, "")]
+    assert shop.got(worker) == [("a", Ending.UNDELIVERABLE, "")]
+    assert shop.got(worker) == [("b", Ending.MERGED, "a")] and shop.tally().parked == 1
+
+
 def test_a_call_is_merged_into_the_first_of_its_own_window(monkeypatch) -> None:
     monkeypatch.setattr(queue, "MERGED_MAX", 1)
     shop = Shop({"x-deduplication-window": 1000})
