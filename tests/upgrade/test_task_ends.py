@@ -95,8 +95,14 @@ def test_no_earlier_worker_runs_what_only_needs_an_end(tmp_path: Path, release: 
             for id in ("n2", "n3"):
                 replace(cluster, id, kill=id == "n2")
             assert is_run_by(new, "upgraded")
-        with new.worker():  # only now may a node tell the queue that it has workers
-            pass
+            with Client(cluster.url) as client:  # each task is counted as soon as the shard knows
+
+                def counts_a_purge() -> bool:
+                    app.send_task("note", ("purged",), countdown=600, ignore_result=True)
+                    app.control.purge()
+                    return any(run.state == "revoked" for run in client.tasks.history().runs)
+
+                eventually(counts_a_purge, READY_S, "ends of all tasks")
 
         lost = app.send_task("note", ("lost",))
         begin_and_leave(cluster, "ends")

@@ -289,16 +289,24 @@ class Caller(threading.Thread):
         self.join()
 
     def _get(self, sent: Sent) -> bool:
-        result = tasks.app.AsyncResult(sent.id)
         try:
+            result = tasks.app.AsyncResult(sent.id)
             sent.had_waited |= not result.ready()
             value = result.get(
                 timeout=0.1 if time.monotonic() > self._deadline else 1, propagate=False
             )
-        except (CeleryTimeoutError, BackendError, KombuError, RaftMQError):  # no node may answer
+        except (
+            CeleryTimeoutError,
+            BackendError,
+            KombuError,
+            RaftMQError,
+            OSError,
+        ):  # no node may answer
             return False
         sent.end = type(value).__name__ if isinstance(value, Exception) else str(states.SUCCESS)
         sent.value, sent.heard_s = value, time.time()
+        if time.monotonic() < self._deadline < math.inf:  # the workers may have a backlog
+            self._deadline = max(self._deadline, time.monotonic() + END_S)
         return True
 
 

@@ -15,6 +15,7 @@ from broker.protocol import Content, encode_content, headers_of
 from broker.queues.machine import QueueMachine
 from broker.shard.machine import ShardMachine
 from broker.tasks.machine import TaskMachine
+from broker.tasks.numbers import with_slice
 from broker.wire import commands as c
 from broker.wire.effects import Deliver, Effect, MessageFetched
 from broker.wire.queues import DEATHS, ENDS_REMOVED, ENDS_TASKS_LOGGED, REMOVED, Reason
@@ -203,7 +204,8 @@ class Ends:
             raise Violation(_ONCE, f"the history lacks {+self.owed}")
         if missing := sorted(self.awaited - self.ended):
             raise Violation("every task comes to an end", f"no worker has ended {missing}")
-        totals = self.machine[TaskMachine].numbers.up_to_date().values()
+        kept = self.machine[TaskMachine].numbers
+        totals = with_slice(kept.trends, kept.fine.open, kept.fine.start_ms).values()
         numbers = Counter({state: sum(each.states[state] for each in totals) for state in EndState})
         if +numbers != +self.counted:
             raise Violation(_ONCE, f"the numbers have {+numbers}, the history {self.counted}")
