@@ -18,7 +18,7 @@ from broker.wire.effects import Deliver
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome, Reason
 
 
-class Queue(Protocol):
+class EndingQueue(Protocol):
     """What this module needs of a queue."""
 
     id: int
@@ -35,7 +35,7 @@ class Queue(Protocol):
     def park(self, id: int, priority: int, deliveries: int, reason: Reason) -> None: ...
 
 
-def deliver_marked(queue: Queue, unended: Unended) -> None:
+def deliver_marked(queue: EndingQueue, unended: Unended) -> None:
     """Deliver the marked messages, as long as a worker has room."""
     workers = _with_room(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
     room = sum(worker.window - len(worker.held) for worker in workers)
@@ -44,7 +44,7 @@ def deliver_marked(queue: Queue, unended: Unended) -> None:
         _check_out(queue, workers, id, priority, deliveries + 1, (ending, ""))
 
 
-def deliver_removed(queue: Queue, unended: Unended, most: int) -> int:
+def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
     """Deliver at most so many removed messages, as long as a worker has room; return how many."""
     most = min(most, OUT_MAX - len(unended.out))
     workers = _with_room(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
@@ -61,7 +61,7 @@ def deliver_removed(queue: Queue, unended: Unended, most: int) -> int:
     return done
 
 
-def settle_removed(queue: Queue, id: int, count: int, outcome: int) -> None:
+def settle_removed(queue: EndingQueue, id: int, count: int, outcome: int) -> None:
     """Process a removed message that a worker no longer holds. count: its deliveries."""
     unended = queue.unended
     assert unended is not None
@@ -81,7 +81,7 @@ def settle_removed(queue: Queue, id: int, count: int, outcome: int) -> None:
         unended.forget(id)
 
 
-def _with_room(queue: Queue, *abilities: str) -> list[Subscription]:
+def _with_room(queue: EndingQueue, *abilities: str) -> list[Subscription]:
     return [
         consumer
         for consumer in queue.consumers.values()
@@ -91,7 +91,7 @@ def _with_room(queue: Queue, *abilities: str) -> list[Subscription]:
 
 
 def _check_out(
-    queue: Queue,
+    queue: EndingQueue,
     workers: list[Subscription],
     id: int,
     priority: int,
