@@ -12,7 +12,8 @@ A node remembers the time that each other node last reported. It adds the time s
 that nobody can set.
 
 In a machine, time passes only with its entries. If something is due and no entry comes, the leader
-of the shard proposes a `Tick`, one at a time.
+of the shard proposes a `Tick`, one at a time. It looks at each of the node's ticks, and once in
+between if something falls due then: a rate of 10 a second would lose 5 % by waiting for the next.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import Final
 from broker.cluster.cluster import Cluster
 from broker.shard.machine import ShardMachine
 from broker.shard.shard import Shard
+from broker.structures.due_times import NEVER
 from broker.wire.commands import Tick
 
 
@@ -40,9 +42,11 @@ class TimeEntries:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._proposed: dict[int, _Proposed] = {}
+        self.next_ms = NEVER  #: when the next thing will be due that was not at the last look
 
     def tick(self) -> None:
         """Propose a `Tick` for each shard in which something is due."""
+        self.next_ms = NEVER
         for number, shard in self._cluster.shards.items():
             if not shard.in_service:
                 self._proposed.pop(number, None)
@@ -55,7 +59,10 @@ class TimeEntries:
     def _is_due(self, machine: ShardMachine) -> bool:
         # An earlier leader's clock may have been ahead. So the machine's own time counts too.
         due = machine.due_ms()
-        return due is not None and due <= max(self._cluster.unix_ms, machine.now_ms)
+        if due is not None and due <= max(self._cluster.unix_ms, machine.now_ms):
+            return True
+        self.next_ms = min(self.next_ms, due or NEVER)
+        return False
 
     def _is_on_its_way(self, shard: Shard) -> bool:
         """Return whether the last `Tick` may still wait: no later entry was applied."""

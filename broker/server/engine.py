@@ -264,6 +264,18 @@ class Engine:
         self._sender.tick()
         self._receiver.tick()
 
+    def due_in_ms(self) -> int | None:
+        """Return after how long to call `pass_time`; None if nothing is due before the next tick.
+        Call this after `tick`."""
+        left_ms = self._upkeep.timekeeper.next_ms - self._cluster.unix_ms
+        return left_ms if left_ms < self._config.tick_ms else None
+
+    def pass_time(self, unix_ms: int) -> None:
+        """Let the next turn do what has become due in a shard since the last tick."""
+        self._cluster.idle = False
+        self._clock.look(unix_ms)
+        self._upkeep.timekeeper.tick()
+
     def _pass_ticks(self, ticks: int) -> bool:
         """Count ticks. Return whether leaders may be idle if nothing happens in their shard.
 

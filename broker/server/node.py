@@ -302,6 +302,8 @@ class Node:
         self._ticked, self._idle_ticks = now, 1
         with self._guard:
             self.engine.tick(_boot_ms(), _unix_ms(), passed)
+            if (due_ms := self.engine.due_in_ms()) is not None:
+                self._loop.call_later((due_ms + 1) / 1000, self._pass_time)  # timers are rounded
         self._follow()
         self._ticks += 1
         if self._ticks % DISK_TICKS == 1:
@@ -321,6 +323,12 @@ class Node:
         due = min(self._next_tick, now)  # a frame may have ended the idle time early
         self._next_tick = max(due + self._idle_ticks * tick_s, self._loop.time())
         self._timer = self._loop.call_at(self._next_tick, self._tick)
+
+    def _pass_time(self) -> None:
+        if self._exit is not None and not self._exit.done():
+            with self._guard:
+                self.engine.pass_time(_unix_ms())
+            self._wake()
 
     def _collect_garbage(self) -> None:
         """Collect the store's garbage if there was no write since the last tick.

@@ -31,13 +31,13 @@ class Upkeep:
     ) -> None:
         self._cluster, self._clients, self._peers = cluster, clients, peers
         self._leadership, self._limiter = leadership, limiter
-        self._silence, self._timekeeper = PeerLog(cluster), TimeEntries(cluster)
+        self._silence, self.timekeeper = PeerLog(cluster), TimeEntries(cluster)
         self._due: dict[str, int] = {}
 
     def tick(self) -> None:
         """Do the work that is due."""
         self._peers.auditor.propose()
-        self._timekeeper.tick()
+        self.timekeeper.tick()
         self._clients.tick()
         if self._is_due("again", AGAIN_MS):
             self._clients.ask_again()

@@ -55,6 +55,22 @@ def test_a_scheduled_message_comes_at_its_time() -> None:
     assert ticks(three_nodes.led(1)) == 1
 
 
+def test_what_is_due_between_two_ticks_does_not_wait_for_the_second() -> None:
+    three_nodes = declared()
+    three_nodes.say(p.Consume(2, 1, "q", 10))
+    options = {"not_before_ms": three_nodes.now_ms + 2 * TICK_MS + 7}
+    three_nodes.say(p.Publish(3, "", "q", True, 0, options, CONTENT))
+    leader = three_nodes.engines[three_nodes.leader_of(1)]
+    three_nodes.run(1)
+    assert leader.due_in_ms() is None
+    three_nodes.run(1)
+    assert leader.due_in_ms() == 7 and not deliveries(three_nodes)
+    three_nodes.now_ms += 7
+    leader.pass_time(three_nodes.now_ms)
+    three_nodes.say()
+    assert deliveries(three_nodes) == 1
+
+
 def test_far_away_timers_cost_nothing() -> None:
     three_nodes = declared()
     for number in range(20):
