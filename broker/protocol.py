@@ -25,6 +25,7 @@ from broker.wire.access import *
 from broker.wire.base import *
 from broker.wire.cache import *
 from broker.wire.commands import AnyAnswer as AnyAnswer
+from broker.wire.keys import *
 from broker.wire.locks import *
 from broker.wire.metadata import *
 from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, refuse_deep
@@ -55,9 +56,8 @@ class ProtocolError(ValueError):
     """These bytes are not a frame of this protocol version."""
 
 
-ServiceOperation: TypeAlias = (
-    QueueOperation | ResultOperation | LocksOperation | CacheOperation | TaskOperation
-)
+_OnQueues: TypeAlias = QueueOperation | KeyOperation | TaskOperation
+ServiceOperation: TypeAlias = _OnQueues | ResultOperation | LocksOperation | CacheOperation
 AnyOperation: TypeAlias = MetadataOperation | AccessOperation | ServiceOperation
 
 

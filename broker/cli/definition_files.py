@@ -21,7 +21,7 @@ from broker.cli.whole_arguments import PACKED, for_file, from_file
 from broker.metadata.policies import ALTERNATE
 from broker.metadata.routing import KINDS, PREDECLARED
 from broker.wire.access import EVERYWHERE, ROLES
-from broker.wire.settings import RULES, without_unlimited
+from broker.wire.settings import POLICY_SETTINGS, without_unlimited
 
 
 class ExchangeDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -155,7 +155,7 @@ def read(text: str, vhost: str) -> FileContents:
 
 _PARTS: Final = ("exchanges", "queues", "bindings", "policies", "users", "limits", "vhosts")
 _T = TypeVar("_T")
-_OF_QUEUES: Final = frozenset(name for name, rule in RULES.items() if rule.in_policies)
+_OF_QUEUES: Final = frozenset(POLICY_SETTINGS)
 _REASONS: Final = {
     "ha-": "each queue has copies on several nodes without it",
     "federation": "there is no federation",

@@ -10,7 +10,7 @@ import msgspec
 
 from broker.wire.settings import POLICY_FLAGS, POLICY_NUMBERS
 
-DURATIONS = ("message-ttl", "expires", "deduplication-window")
+DURATIONS = ("message-ttl", "expires", "deduplication-window", "rate-margin")
 """Settings in milliseconds. Their values may have another unit."""
 SIZES = ("max-length-bytes",)
 

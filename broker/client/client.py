@@ -19,6 +19,7 @@ from broker.client.queues.channel import Channel
 from broker.client.queues.consuming import Consuming
 from broker.client.queues.deliveries import Delivery
 from broker.client.queues.events import Event
+from broker.client.queues.keys import KeyCalls
 from broker.client.queues.messages import Messages
 from broker.client.queues.topology import TopologyCalls
 from broker.client.results import Results
@@ -32,7 +33,7 @@ from broker.protocol import Describe
 from broker.wire.features import Feature
 
 
-class Client(Publishing, TopologyCalls, Messages, BlockingLocks, AccessCalls):
+class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, AccessCalls):
     """A client of the cluster. It connects at the first call.
 
     url              the nodes, the user and the virtual host: see `broker.client.session.url`

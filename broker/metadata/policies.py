@@ -10,10 +10,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from operator import itemgetter
 
+import msgspec
+
 from broker.metadata.pattern import Pattern, PatternFault
 from broker.metadata.records import PolicyRecord
 from broker.wire.base import word_for
 from broker.wire.commands import Arguments, PolicySet
+from broker.wire.key_limits import KEY_SETTINGS, limits_of
 from broker.wire.settings import NAME_SHOWN, NUMBER_MAX, QueueSettings, setting_fault, settings_of
 
 QUEUES, EXCHANGES, ALL = "queues", "exchanges", "all"
@@ -86,6 +89,8 @@ def policy_fault(command: PolicySet) -> str:
     if not command.settings:
         return "settings of a policy are empty: name at least one"
     for name, value in command.settings.items():
+        if command.has_limits and name in KEY_SETTINGS:
+            continue  # the client's node has checked it
         if fault := _setting_fault(command.apply_to, name, value):
             return fault
     try:
@@ -100,15 +105,21 @@ def alternate_fault(value: object) -> str:
     return "" if type(value) is str else f"must be a string, not {word_for(value)}"
 
 
-def settings_under(arguments: Arguments | None, policy: PolicyRecord | None) -> QueueSettings:
-    """Return the settings of a queue from its arguments and its policy. Both were checked
-    before."""
+def settings_under(
+    arguments: Arguments | None, policy: PolicyRecord | None, *, has_limits: bool
+) -> QueueSettings:
+    """Return the settings of a queue from its arguments and its policy. Both were checked before.
+
+    has_limits: all nodes know the limits of `key_limits.py`. Until then they have no effect.
+    """
     settings = {} if policy is None else policy.settings
+    others = (ALTERNATE, *KEY_SETTINGS)
     found = settings_of(
-        arguments, {name: value for name, value in settings.items() if name != ALTERNATE}
+        arguments, {name: value for name, value in settings.items() if name not in others}
     )
     assert isinstance(found, QueueSettings), found
-    return found
+    limits = limits_of(arguments, settings) if has_limits else None
+    return found if limits is None else msgspec.structs.replace(found, limits=limits)
 
 
 def alternate_under(arguments: Arguments | None, policy: PolicyRecord | None) -> str | None:

@@ -66,3 +66,4 @@ class TopologyState(msgspec.Struct, frozen=True, array_like=True):
     policies_index: int = 0
     paused: list[int] | None = None
     """The queues that are paused by name, ascending; None: no version that pauses was needed yet"""
+    has_limits: bool = False  #: limits among the arguments of queues count

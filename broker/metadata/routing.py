@@ -295,13 +295,13 @@ class VirtualHost:
 
     # --- policies -------------------------------------------------------------------------
 
-    def govern(self, record: QueueRecord) -> Governed:
+    def govern(self, record: QueueRecord, *, has_limits: bool) -> Governed:
         """Return the settings that a queue gets from its arguments and policies."""
         governed = self.governed.get(record.name)
         if governed is None:
             policy = self.policies.of_queue(record.name)
             name = "" if policy is None else policy.name
-            settings = settings_under(record.arguments, policy)
+            settings = settings_under(record.arguments, policy, has_limits=has_limits)
             if record.name in self.paused:
                 settings = msgspec.structs.replace(settings, paused=True)
             governed = Governed(name, settings)

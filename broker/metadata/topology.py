@@ -45,6 +45,7 @@ class Topology:
     def __init__(self, context: Context) -> None:
         self.version = 0
         self.policies_index = 0  #: index of the entry that changed a policy last; 0 if none has
+        self.has_limits = False  #: a queue or a policy has had limits
         self._context = context
         self._vhosts: dict[str, routing.VirtualHost] = {}
         self._queues: dict[int, QueueRecord] = {}
@@ -96,7 +97,7 @@ class Topology:
 
     def governed(self, record: QueueRecord) -> routing.Governed:
         """Return the settings that an existing queue gets from its arguments and policies."""
-        return self._vhosts[record.vhost].govern(record)
+        return self._vhosts[record.vhost].govern(record, has_limits=self.has_limits)
 
     @property
     def has_paused(self) -> bool:
@@ -207,6 +208,8 @@ class Topology:
     def declare_queue(self, vhost: str, command: c.QueueDeclare) -> QueueRecord | Refusal:
         name = command.name
         record = self.queue_named(vhost, name)
+        if command.has_limits:
+            self.enable_limits()
         if record is not None:
             return self._declare_again(record, command)
         if command.passive:
@@ -313,6 +316,8 @@ class Topology:
         if there is None and count >= self._context.limits.policies_max:
             return _exhausted("policies", self._context.limits.policies_max)
         self._vhost(vhost).put_policy(record)
+        if command.has_limits:
+            self.enable_limits()
         if "paused" in record.settings and self._paused is None:
             self._paused = set()
         self._policies_changed()
@@ -340,6 +345,14 @@ class Topology:
             self._policies_changed()
         return None
 
+    def enable_limits(self) -> None:
+        """Let limits among the arguments of queues count from now on: all nodes know them."""
+        if not self.has_limits:
+            self.has_limits = True
+            for vhost in self._vhosts.values():
+                vhost.governed.clear()
+            self._policies_changed()
+
     # --- checkpoints ----------------------------------------------------------------------
 
     def state(self) -> TopologyState:
@@ -357,6 +370,7 @@ class Topology:
             policies=[policy for vhost in vhosts for policy in vhost.policies],
             policies_index=self.policies_index,
             paused=None if self._paused is None else sorted(self._paused),
+            has_limits=self.has_limits,
         )
 
     def load(self, state: TopologyState) -> None:
@@ -381,7 +395,7 @@ class Topology:
         self._paused = None if state.paused is None else set()
         for id in state.paused or ():
             self._mark(self._queues[id], paused=True)
-        self.policies_index = state.policies_index
+        self.policies_index, self.has_limits = state.policies_index, state.has_limits
         self.version = state.version
 
     # --- indexes --------------------------------------------------------------------------

@@ -12,6 +12,8 @@ from broker.queues.consumers import (
     consumer_from,
     consumer_state,
 )
+from broker.queues.keys.checkpoint import TurnsState, turns_state
+from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.message_attributes import AttributesState, attributes_from, attributes_state
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
@@ -53,6 +55,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     retired: bool = False
     ends_tasks: bool = False
+    turns: TurnsState | None = None  #: None: it has neither keys nor limits
 
 
 _ALIKE: Final = (
@@ -83,6 +86,7 @@ def queue_state(queue: Queue) -> QueueState:
         rotation=[(consumer.session, consumer.id) for consumer in queue.rotation],
         attributes=attributes_state(queue.attributes),
         active=None if active is None else (active.session, active.id),
+        turns=turns_state(queue.turns) if isinstance(queue, KeyedQueue) else None,
     )
 
 

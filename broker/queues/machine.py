@@ -9,6 +9,9 @@ from typing import Any
 
 from broker.errors import Code
 from broker.queues.consumers import Subscription, count_in
+from broker.queues.keys.commands import TOO_MANY_KEYS, KeyCommands, has_room_for
+from broker.queues.keys.keyed_queue import KeyedQueue
+from broker.queues.keys.turns import Turns
 from broker.queues.pages import browse, held_count, seen, tally
 from broker.queues.queue import ENDINGS, Queue
 from broker.queues.state import SessionHolders, ShardQueues
@@ -83,6 +86,7 @@ class QueueMachine(Machine):
             c.EndsSort: self._change_unended,
             c.EndsWake: self._change_unended,
             c.EndsForget: self._change_unended,
+            **KeyCommands(self._state).commands(),
         }
 
     # --- time -----------------------------------------------------------------------------
@@ -95,6 +99,8 @@ class QueueMachine(Machine):
         """Forget some keys whose messages are gone."""
         if self._state.ends.by_name:
             self._state.ends.tidy()
+        if self._state.keyed:
+            self._state.end_entry()
         if self._state.keys.overgrown:
             self._state.keys.compact(ids_between)
 
@@ -183,6 +189,11 @@ class QueueMachine(Machine):
         known."""
         found = self._state.queues.get(queue)
         return QueueTally() if found is None else tally(found)
+
+    def turns(self, queue: int) -> Turns | None:
+        """Return the keys of a queue, only to be read; None if it has neither keys nor limits."""
+        found = self._state.queues.get(queue)
+        return found.turns if isinstance(found, KeyedQueue) else None
 
     def browse(
         self, queue: int, state: MessageState, after: tuple[int, ...] | None, limit: int
@@ -348,11 +359,15 @@ class QueueMachine(Machine):
             ends=state.ends,
         )
         queue.touch()
+        if queue.settings.limits is not None:
+            state.with_keys(queue)
 
     def _configure(self, command: c.Configure) -> None:
         """Change the settings of a queue, unless its settings are newer."""
         queue = self._state.queues.get(command.queue)
         if queue is not None and command.topology > queue.settings_index:
+            if command.settings.limits is not None:
+                queue = self._state.with_keys(queue)
             queue.configure(command.settings, command.topology)
             queue.deliver()
 
@@ -367,7 +382,10 @@ class QueueMachine(Machine):
         """Remove transfers that have arrived, and take back those for which there is no queue."""
         transfers, queues = self._state.transfers, self._state.queues
         for number in command.done:
-            self._note_dead(transfers.remove(number))
+            transfer = transfers.remove(number)
+            self._note_dead(transfer)
+            if transfer is not None and isinstance(left := queues.get(transfer.queue), KeyedQueue):
+                left.may_have_left(transfer.id)
         for number in command.unroutable:
             transfer = transfers.remove(number)
             if transfer is not None and transfer.queue in queues:
@@ -478,6 +496,9 @@ class QueueMachine(Machine):
         for queue in queues:
             if command.session >= 0 and options.dedup_hash is not None:
                 queue.remember(options.dedup_hash, options.dedup_ms, task_id)
+            if options.key_name and has_room_for(queue, options.key_name):
+                queue = self._state.with_keys(queue)
+                queue.turns.name(id, options.key_name, self._context.now_ms)
             ttl_ms = _ttl_ms(options, queue)
             if queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)
@@ -495,6 +516,8 @@ class QueueMachine(Machine):
                 f"{queue.seen_count} deduplication ids are remembered, which is the limit of a "
                 "queue: shorten their window (x-deduplication-window), or send fewer"
             )
+        if options.key_name and not has_room_for(queue, options.key_name):
+            return TOO_MANY_KEYS
         if options.due_ms is not None and options.due_ms > self._context.now_ms:
             return ""  # the queue's own limits apply to ready messages only
         return queue.refusal()

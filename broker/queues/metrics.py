@@ -8,6 +8,7 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from broker.wire.keys import LARGEST
 from broker.wire.queues import Reason
 from broker.wire.status import QueueStatus
 
@@ -102,6 +103,16 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
         "1 for a queue that is paused; others have no series.",
         labels=["vhost", "queue"],
     )
+    keys = GaugeMetricFamily(
+        "raftmq_queue_keys",
+        "Keys that a queue knows; a queue without keys and limits has no series.",
+        labels=["vhost", "queue"],
+    )
+    of_keys = GaugeMetricFamily(
+        "raftmq_key_messages",
+        f"Ready and running messages of the {LARGEST} keys of a queue that have the most ready.",
+        labels=["vhost", "queue", "key", "state"],
+    )
     for queue in _most_telling(queues):
         labels = [queue.vhost, queue.name]
         for state in ("ready", "scheduled", "checked_out", "parked", "departing"):
@@ -112,7 +123,12 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
             paused.add_metric(labels, 1)
         for what in ("publish", "deliver", "ack"):
             rates.add_metric([*labels, what], getattr(queue, f"{what}_rate"))
-    yield from (messages, consumers, oldest, rates, paused)
+        if queue.keys is not None:
+            keys.add_metric(labels, queue.keys)
+        for key in queue.largest_keys:
+            of_keys.add_metric([*labels, key.key, "ready"], key.ready)
+            of_keys.add_metric([*labels, key.key, "running"], key.running)
+    yield from (messages, consumers, oldest, rates, paused, keys, of_keys)
     yield GaugeMetricFamily("raftmq_queues", "Number of queues.", value=len(queues))
     yield GaugeMetricFamily(
         "raftmq_queues_without_series",

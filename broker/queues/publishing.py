@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import content_fault, headers_of
 from broker.queues.first_calls import with_task_id
+from broker.queues.keys.routes import KeyPlans
 from broker.queues.metrics import QueueCounts
 from broker.queues.places import Places
 from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
@@ -21,8 +24,8 @@ _SCALARS = frozenset({int, str, bytes, float, bool, type(None)})
 class PublishPlans:
     """Plans the commands for published messages, by this node's copy of the topology."""
 
-    def __init__(self, cluster: Cluster, places: Places) -> None:
-        self._topology, self._places = cluster.topology, places
+    def __init__(self, cluster: Cluster, places: Places, keys: KeyPlans) -> None:
+        self._topology, self._places, self._keys = cluster.topology, places, keys
         self._limits, self._counters = cluster.config, cluster.counters.of(QueueCounts)
 
     def plan(self, caller: plans.Caller, operation: p.Publish, fresh: bool) -> plans.Plan:
@@ -57,8 +60,9 @@ class PublishPlans:
         targets = self._topology.route(caller.vhost, exchange, key, lambda: headers_of(payload))
         if not targets:
             return self._unroutable(caller, operation, targets is not None, fresh)
+        options = self._keys.logged_options(operation)
         sends = [
-            plans.Send(place, self._enqueue(caller, operation, queues))
+            plans.Send(place, self._enqueue(caller, operation, queues, options))
             for place, queues in self._places.by_place(targets).items()
         ]
         if sends and len(sends[0].command) - len(operation.payload) > limits.header_bytes_max:
@@ -70,7 +74,12 @@ class PublishPlans:
         return sends
 
     @staticmethod
-    def _enqueue(caller: plans.Caller, operation: p.Publish, queues: tuple[int, ...]) -> bytes:
+    def _enqueue(
+        caller: plans.Caller,
+        operation: p.Publish,
+        queues: tuple[int, ...],
+        options: dict[str, Any] | None,
+    ) -> bytes:
         return encode(
             c.Enqueue(
                 caller.session,
@@ -80,7 +89,7 @@ class PublishPlans:
                 operation.exchange,
                 operation.routing_key,
                 operation.priority,
-                operation.options,
+                options,
                 operation.payload,
             )
         )

@@ -195,7 +195,7 @@ class Queue(WaitingMessages):
 
     def _arrive(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
         """Deliver a message that becomes ready, or keep it until a consumer has room."""
-        if self.rotation.first and not self.filled:
+        if self._may_pass(id):
             if expires is not None:
                 self.made_attributes().out[id] = expires
             self._check_out(id, priority, deliveries + 1)
@@ -203,6 +203,10 @@ class Queue(WaitingMessages):
             self._dead_letter(id, priority, deliveries, Reason.EXPIRED)
         else:
             self._make_ready(id, priority, deliveries, expires)
+
+    def _may_pass(self, id: int) -> bool:
+        """Whether a consumer has room for a message, and no other one comes before it."""
+        return bool(self.rotation.first) and not self.filled
 
     def _make_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
         self.add_ready(id, priority, deliveries, expires)
@@ -230,7 +234,9 @@ class Queue(WaitingMessages):
         while self.filled and rotation.first:
             if not room and self._has_expired():
                 return
-            id, priority = self.take()
+            if (taken := self.take()) is None:
+                return
+            id, priority = taken
             if self.attributes is not None and self._is_dead(id, priority):
                 room -= 1
                 continue
@@ -247,7 +253,9 @@ class Queue(WaitingMessages):
         while self.filled:
             if not room and self._has_expired():
                 return None
-            id, priority = self.take()
+            if (taken := self.take()) is None:
+                return None
+            id, priority = taken
             if self.attributes is not None and self._is_dead(id, priority):
                 room -= 1
                 continue
@@ -412,6 +420,10 @@ class Queue(WaitingMessages):
         expires = None if self.attributes is None else self.attributes.expiries.next_due()
         return expires is not None and expires <= self.context.now_ms
 
+    def _is_behind(self) -> bool:
+        """Whether consumers have to wait, because more was due than one step may do."""
+        return self._has_expired()
+
     def _remove_dead(self, id: int, reason: Reason) -> None:
         """Take out a waiting message that has expired or exceeds a limit."""
         gone = self.withdraw(id)
@@ -538,6 +550,7 @@ class Queue(WaitingMessages):
                 continue
             if id in self.checked_out:
                 self.made_attributes().out.pop(id, None)  # it must reach a consumer, however late
+                self.made_attributes().voided[id] = _REVOKED
                 marked += 1
             elif self._keeps_marked_apart and (gone := self.withdraw(id)) is not None:
                 self._spare(id, gone)
@@ -546,11 +559,9 @@ class Queue(WaitingMessages):
                 waited += 1
                 continue
             elif self.waits(id):
+                self.made_attributes().voided[id] = _REVOKED
                 self._expedite(id)
                 waited += 1
-            else:
-                continue
-            self.made_attributes().voided[id] = _REVOKED
         return waited, marked
 
     def _expedite(self, id: int) -> None:
@@ -722,10 +733,12 @@ class Queue(WaitingMessages):
             if done == room:
                 self.due_queues.plan(self.id, 0)
                 break
-            id = self.ready_ids((self.filled & -self.filled).bit_length() - 1).first
-            self._remove_dead(id, Reason.MAXLEN)
+            self._remove_dead(self._first_to_drop(), Reason.MAXLEN)
             done += 1
         return done
+
+    def _first_to_drop(self) -> int:
+        return self.ready_ids((self.filled & -self.filled).bit_length() - 1).first
 
     def _has_room(self, messages: int, size: int) -> bool:
         """Whether so many more messages may be ready, which have this size together."""
@@ -854,7 +867,7 @@ class Queue(WaitingMessages):
 
     def check(self) -> None:
         """Assert the invariants that hold between two commands. Goes through all messages."""
-        assert not (self.filled and self.rotation.first) or self._has_expired()
+        assert not (self.rotation.first and self.has_turn()) or self._is_behind()
         self.check_waiting()
         for id, holder in self.checked_out.items():
             assert id in holder.held and not self.waits(id)

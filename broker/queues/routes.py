@@ -16,6 +16,7 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
+from broker.queues.keys.routes import KeyPlans
 from broker.queues.message_routes import MessagePlans, OfMessages, Selecting
 from broker.queues.places import Places
 from broker.sessions.checks import check_fields
@@ -39,8 +40,8 @@ _OF_WORKERS = frozenset({ENDS_TASKS, WORKER, WORKER_LOGGED})
 class QueueRoutes:
     """Plans operations on queues, their consumers and their messages."""
 
-    def __init__(self, host: Host, places: Places) -> None:
-        cluster = host.cluster
+    def __init__(self, host: Host, places: Places, keys: KeyPlans) -> None:
+        cluster, self._keys = host.cluster, keys
         self._cluster, self._sessions, self._places = cluster, host.sessions, places
         self._topology, self._limits = cluster.topology, cluster.config
         self._messages = MessagePlans(cluster.topology, cluster.config)
@@ -63,10 +64,14 @@ class QueueRoutes:
             case p.CreditConsumer() | p.Cancel() | p.AttachSession():
                 command = command_for(operation, caller)
                 return self._at(caller, operation, command)
+            case p.StartMessage() | p.HoldMessage():
+                return self._at(caller, operation, self._keys.of_consumer(caller, operation))
             case p.DeclareQueue() | p.DeleteQueue() | p.PurgeQueue() if not operation.name:
                 raise plans.OperationRefused(
                     Code.INVALID_ARGUMENT, "the name of the queue is empty"
                 )
+            case p.DeclareQueue() if self._keys.has_limits(caller, operation):
+                return self._declare(caller, operation, has_limits=True)
             case p.DeclareQueue() if floor < seq or not self._is_there(caller, operation):
                 # Earlier operations of the session may still change the answer.
                 return self._declare(caller, operation)
@@ -95,6 +100,9 @@ class QueueRoutes:
         | p.DeleteQueue
         | p.DeclareQueue
         | p.Browse
+        | p.SetKey
+        | p.HoldKey
+        | p.ListKeys
         | Selecting,
         fresh: bool,
     ) -> plans.Plan:
@@ -113,6 +121,8 @@ class QueueRoutes:
             raise _no_queue(caller.vhost, name)
         if isinstance(operation, p.Browse):
             return self._messages.browse(operation, record, place)  # of anybody's: it only looks
+        if isinstance(operation, p.SetKey | p.HoldKey | p.ListKeys):
+            return self._keys.on_queue(caller, operation, record.id, place)
         if record.owner and record.owner != caller.session:
             text = f"queue '{name}' is exclusive to another connection"
             raise plans.OperationRefused(Code.RESOURCE_LOCKED, text)
@@ -190,10 +200,12 @@ class QueueRoutes:
             return False  # an earlier copy could declare the queue after somebody has deleted it
         return self._topology.has(caller.vhost, _command(caller, operation))
 
-    def _declare(self, caller: plans.Caller, operation: p.DeclareQueue) -> plans.Saga:
+    def _declare(
+        self, caller: plans.Caller, operation: p.DeclareQueue, *, has_limits: bool = False
+    ) -> plans.Saga:
         """Declare a queue. What only counts comes here if its question was refused."""
         seq = operation.seq
-        declare = _command(caller, operation)
+        declare = msgspec.structs.replace(_command(caller, operation), has_limits=has_limits)
         while True:
             declared = yield plans.Send(plans.TOPOLOGY, encode(declare))
             if not isinstance(declared, ReplyRecord):
@@ -215,7 +227,12 @@ class QueueRoutes:
     def _at(
         self,
         caller: plans.Caller,
-        operation: p.SettleMessages | p.CreditConsumer | p.Cancel | p.AttachSession,
+        operation: p.SettleMessages
+        | p.CreditConsumer
+        | p.Cancel
+        | p.AttachSession
+        | p.StartMessage
+        | p.HoldMessage,
         command: c.Command,
     ) -> plans.Plan:
         shard = operation.shard

@@ -9,6 +9,8 @@ from broker import protocol as p
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.end_sorting import EndSorting
+from broker.queues.keys.routes import KeyPlans
+from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.queues.places import Places
@@ -28,6 +30,7 @@ from broker.wire import effects as fx
 from broker.wire.base import converted
 from broker.wire.commands import command_id, decode
 from broker.wire.features import Feature
+from broker.wire.keys import KeyOperation
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.queues import QueueOperation
 
@@ -40,7 +43,7 @@ class QueueService(Service):
     """Keeps messages until consumers have acknowledged them."""
 
     machine = QueueMachine
-    operations = (*get_args(QueueOperation), p.DeclareQueue, p.DeleteQueue)
+    operations = (*get_args(QueueOperation | KeyOperation), p.DeclareQueue, p.DeleteQueue)
     delayed = (c.Settle,)
     effects = (
         fx.Deliver,
@@ -62,13 +65,16 @@ class QueueService(Service):
         )
         self._places = places = Places(cluster)
         routes = TransferRoutes(cluster.topology, places)
-        self._publishing, self._routes = PublishPlans(cluster, places), QueueRoutes(host, places)
+        keys = KeyPlans(cluster)
+        self._publishing = PublishPlans(cluster, places, keys)
+        self._routes = QueueRoutes(host, places, keys)
         self._views, self.queues = QueueViews(cluster), QueueReconciler(cluster, places)
         self._transfers = TransferSender(cluster, routes, host.reads)
         self._memory_transfers = MemoryTransfers(cluster, routes)
         self._sorting = EndSorting(cluster)
         self._rates = Rates(cluster.now_ms)
         self._know_ends = False  #: all nodes know `Outcome.BEGUN`
+        self._know_keys = False
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         if type(operation) is p.Publish:
@@ -156,8 +162,18 @@ class QueueService(Service):
                 self._know_ends and is_stored,
                 sent_ms,
                 effect.detail,
+                self._know_keys,
+                self._is_counted(entry, effect),
             ),
         )
+
+    def _is_counted(self, entry: AppliedEntry, effect: fx.Deliver) -> bool:
+        """Whether a rate waits to hear when the work on a delivered message begins."""
+        cluster = self._cluster
+        shard = cluster.memory if entry.shard == MEMORY_SHARD else cluster.shards[entry.shard]
+        turns = shard.machine[QueueMachine].turns(effect.queue)
+        running = None if turns is None else turns.running.get(effect.id)
+        return running is not None and running.is_open
 
     def _machine_time(self, shard: int) -> int:
         """Return the time by which the machine of a shard decides whether a message is due."""
@@ -238,6 +254,7 @@ class QueueService(Service):
         self._counters.overflowed = self._cluster.memory.dropped
         self._rates.tick(self._cluster.now_ms)
         self._know_ends = not self._cluster.lacks(Feature.TASK_ENDS)
+        self._know_keys = not self._cluster.lacks(Feature.KEYS)
         self._transfers.tick()
         self._sorting.tick()
 
@@ -281,6 +298,7 @@ class QueueService(Service):
         age_s = None
         if tally.oldest_id:
             age_s = max(0, self._cluster.unix_ms - machine.time_of(tally.oldest_id)) / 1000
+        turns = machine[QueueMachine].turns(record.id)
         return converted(
             Counts,
             tally,
@@ -288,4 +306,6 @@ class QueueService(Service):
             publish_rate=rate.published,
             deliver_rate=rate.delivered,
             ack_rate=rate.acked,
+            keys=None if turns is None else len(turns.by_name),
+            largest_keys=[] if turns is None else largest_keys(turns),
         )

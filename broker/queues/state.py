@@ -11,12 +11,15 @@ from broker.queues.checkpoint import QueueState, queue_from, queue_state
 from broker.queues.consumers import (
     Subscription,
 )
+from broker.queues.keys.checkpoint import turns_from
+from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.task_keys import KeyLog, keylog_from
 from broker.queues.unended import ShardEnds, ends_from, ends_state
 from broker.shard.contract import Context, MachineState
 from broker.structures.due_times import DueQueues
+from broker.wire.key_limits import NO_LIMITS
 
 
 @dataclass(slots=True)
@@ -53,6 +56,8 @@ class ShardQueues:
     ends: ShardEnds = field(init=False)
     queues: dict[int, Queue] = field(default_factory=dict)
     sessions: dict[int, SessionHolders] = field(default_factory=dict)
+    keyed: dict[int, None] = field(default_factory=dict)
+    """The queues with keys that this entry has changed."""
 
     def __post_init__(self) -> None:
         self.ends = ShardEnds(self.keys)
@@ -64,6 +69,19 @@ class ShardQueues:
         before. Shard 0 has neither, and is not told here that a session ends.
         """
         return self.sessions.get(id) or SessionHolders(id)
+
+    def with_keys(self, queue: Queue) -> KeyedQueue:
+        """Return a queue as one whose keys take turns. The argument must not be used any more."""
+        if not isinstance(queue, KeyedQueue):
+            queue = self.queues[queue.id] = KeyedQueue(queue, self.keyed)
+        return queue
+
+    def end_entry(self) -> None:
+        """Let the queues with keys finish what this entry has begun."""
+        for uid in self.keyed:
+            if isinstance(queue := self.queues.get(uid), KeyedQueue):
+                self.queues[uid] = queue.end_entry()
+        self.keyed.clear()
 
     def pass_time(self, limit: int) -> None:
         """Process what is due by now, with about `limit` messages; the rest stays due."""
@@ -120,6 +138,10 @@ class ShardQueues:
             queue, kept = queue_from(
                 state, self.context, self.transfers, self.due_queues, self.ends
             )
+            if state.turns is not None:
+                turns = turns_from(state.turns, queue.settings.limits or NO_LIMITS)
+                queue = KeyedQueue(queue, self.keyed, turns)
+                self.due_queues.plan(queue.id, queue.next_due())
             self.queues[state.id] = queue
             former_consumers.update(
                 {

@@ -13,6 +13,7 @@ from typing import Any, Final
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import Content, ProtocolError, decode_content
+from broker.queues.keys.views import keys_view
 from broker.queues.machine import QueueMachine
 from broker.queues.timeline import timeline_of
 from broker.queues.waiting import WORKER_ID
@@ -21,6 +22,7 @@ from broker.shard.contract import Refusal
 from broker.wire import queues as wire
 from broker.wire.base import converted
 from broker.wire.commands import Enqueue, command_id
+from broker.wire.keys import KEYS, KeysQuestion, KeysView
 from broker.wire.queues import DEATHS
 
 BATCH: Final = 50
@@ -47,17 +49,17 @@ CUT: Final = "…"
 
 
 class QueueViews:
-    """Answers `BrowseQuestion`, `FindQuestion` and `CountQuestion`."""
+    """Answers `BrowseQuestion`, `FindQuestion`, `CountQuestion` and `KeysQuestion`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def register(self, questions: Questions) -> None:
-        """Register the questions. A turn has one of the first two, as each may take
-        milliseconds."""
+        """Register the questions. A turn has only one of those that may take milliseconds."""
         questions.register(wire.BROWSE, wire.BrowseQuestion, self.browse, WEIGHT_PER_TURN)
         questions.register(wire.FIND, wire.FindQuestion, self.find, WEIGHT_PER_TURN)
         questions.register(wire.COUNT, wire.CountQuestion, self.count)
+        questions.register(KEYS, KeysQuestion, self.keys, WEIGHT_PER_TURN)
 
     def browse(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         """Return a page of a queue's messages."""
@@ -100,6 +102,14 @@ class QueueViews:
         if counted is None:
             return Refusal(Code.NOT_FOUND, f"queue '{question.name}' is to be asked by a command")
         return question.name, *counted
+
+    def keys(self, view: View, question: KeysQuestion) -> KeysView:
+        """Return keys of a queue."""
+        turns = view.machine[QueueMachine].turns(question.queue)
+        if turns is None:
+            return KeysView()
+        now_ms = max(self._cluster.unix_ms, view.machine.now_ms)
+        return keys_view(turns, question, now_ms, view.machine.time_of)
 
     def _chosen(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         page = _PageBuilder(view, len(question.ids))

@@ -107,8 +107,13 @@ class WaitingMessages:
         """Keep a dead message that can go nowhere else."""
         self.made_attributes().parked[id] = Parked(priority, deliveries, reason)
 
-    def take(self) -> tuple[int, int]:
-        """Take out the first ready message: (id, priority). `counts` and `attributes` keep it."""
+    def has_turn(self) -> bool:
+        """Whether a ready message only waits for a consumer with room."""
+        return self.filled != 0
+
+    def take(self) -> tuple[int, int] | None:
+        """Take out the next of the ready messages: (id, priority). `counts` and `attributes` keep
+        it. None: they all have to wait, which only keys make them do."""
         priority = self.filled.bit_length() - 1
         ready_ids = self.ready_ids(priority)
         id = ready_ids.take()

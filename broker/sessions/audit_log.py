@@ -31,6 +31,8 @@ DECISIONS: Final[Mapping[type, str]] = {
     p.SetPolicy: "set policy",
     p.DeletePolicy: "delete policy",
     p.PauseQueue: "pause queue",
+    p.SetKey: "set key",
+    p.HoldKey: "hold key",
     p.DeleteExchange: "delete exchange",
     p.DeleteQueue: "delete queue",
     p.PurgeQueue: "purge queue",

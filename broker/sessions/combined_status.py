@@ -19,6 +19,7 @@ from broker.wire.access import AuditRecord
 from broker.wire.base import shown
 from broker.wire.cache import DirectoryView
 from broker.wire.commands import QueueFlag
+from broker.wire.keys import KeyCount
 from broker.wire.settings import described
 from broker.wire.status import (
     Hour,
@@ -48,6 +49,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     publish_rate: float = 0.0
     deliver_rate: float = 0.0
     ack_rate: float = 0.0
+    keys: int | None = None
+    largest_keys: list[KeyCount] = []
 
 
 class Known(msgspec.Struct, array_like=True):

@@ -38,6 +38,7 @@ LEAST: Final[Mapping[type, Role]] = {
     # Names and numbers.
     p.Inspect: Role.MONITOR,
     p.FindTasks: Role.MONITOR,
+    p.ListKeys: Role.MONITOR,
     p.ListLocks: Role.MONITOR,
     p.ShowLock: Role.MONITOR,
     p.ListWaits: Role.MONITOR,
@@ -50,6 +51,8 @@ LEAST: Final[Mapping[type, Role]] = {
     p.SetPolicy: Role.OPERATOR,
     p.DeletePolicy: Role.OPERATOR,
     p.PauseQueue: Role.OPERATOR,
+    p.SetKey: Role.OPERATOR,
+    p.HoldKey: Role.OPERATOR,
     p.BreakLock: Role.OPERATOR,
     p.EndSession: Role.OPERATOR,
     # Users and security.

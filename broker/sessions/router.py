@@ -25,6 +25,7 @@ from broker.wire.access import ACCESS_CHANGES
 from broker.wire.base import ClientOperation
 from broker.wire.commands import command_for, encode
 from broker.wire.features import Feature
+from broker.wire.key_limits import limits_fault, named_limits
 from broker.wire.metadata import METADATA_CHANGES, Bind, ExchangeBind, ExchangeDeclare
 from broker.wire.plans import (
     STALE,
@@ -70,6 +71,8 @@ class Router:
                 return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, text)
             case p.PauseQueue() | p.SetPolicy() if why := self._too_early(operation):
                 return p.RefusedAnswer(seq, Code.PRECONDITION_FAILED, why)
+            case p.SetPolicy(apply_to="queues" | "all") if named_limits(operation.settings):
+                return self._limit(caller, operation)
         command = command_for(operation, caller)
         send = Send(TOPOLOGY, encode(command))
         if (
@@ -89,6 +92,14 @@ class Router:
         if not pauses or self._topology.has_paused:
             return ""
         return self._cluster.lacks(Feature.PAUSES)
+
+    def _limit(self, caller: Caller, operation: p.SetPolicy) -> Plan:
+        """Set a policy with limits on running tasks or their starts."""
+        if fault := limits_fault(operation.settings):
+            raise OperationRefused(Code.INVALID_ARGUMENT, f"policy '{operation.name}': {fault}")
+        if not self._cluster.uses(Feature.KEYS):
+            raise OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(Feature.KEYS))
+        return [Send(TOPOLOGY, encode(command_for(operation, caller, has_limits=True)))]
 
     def _list(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
         """List parts of the newest topology, so that a client sees its own changes."""

@@ -30,13 +30,14 @@ import msgspec
 from broker.wire.access import *
 from broker.wire.base import *
 from broker.wire.cache import *
+from broker.wire.keys import *
 from broker.wire.locks import *
 from broker.wire.metadata import *
 from broker.wire.queues import *
 from broker.wire.results import *
 from broker.wire.tasks import *
 
-QueueCommand: TypeAlias = MessageCommand | UpkeepCommand
+QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
 _ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
 AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand

@@ -273,6 +273,7 @@ class QueueDeclare(ClientCommand, frozen=True, tag=52):
     passive: bool
     arguments: Arguments | None
     gone: int = 0
+    has_limits: bool = False  #: it has limits of `key_limits.py`, and all nodes know them
 
 
 class DeleteQueue(ClientOperation, frozen=True, tag=13):
@@ -347,6 +348,7 @@ class PolicySet(ClientCommand, frozen=True, tag=56):
     apply_to: str  #: queues, exchanges, all
     priority: int  #: the matching policy with the highest priority applies
     settings: dict[str, Any]  #: by the names of arguments, without `x-`
+    has_limits: bool = False  #: it has limits of `key_limits.py`, and all nodes know them
 
 
 class DeletePolicy(ClientOperation, frozen=True, tag=25):

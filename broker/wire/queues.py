@@ -117,6 +117,8 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     may_begin: bool = False  #: all nodes know `Outcome.BEGUN`
     sent_ms: int = 0  #: Unix time of a task's publish; 0: it is no task, or the node is too old
     detail: str = ""  #: of the ending, see `why_ended`
+    may_hold: bool = False  #: all nodes know `HoldMessage`
+    is_counted: bool = False  #: a rate waits to hear when the work begins: see `StartMessage`
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):
@@ -174,6 +176,8 @@ class Fetched(Answer, frozen=True, tag=7):
     may_begin: ClassVar[bool] = False
     sent_ms: ClassVar[int] = 0
     detail: ClassVar[str] = ""
+    may_hold: ClassVar[bool] = False
+    is_counted: ClassVar[bool] = False
     seq: int
     shard: int
     queue: int

@@ -15,6 +15,7 @@ x-deduplication-window               ms, from 0                               th
 x-single-active-consumer             true or false                            not in a policy
 x-max-priority                       1 to 255; above 9 means 9                not in a policy
 paused, only in a policy             true or false
+x-running, x-rate and others         see `key_limits.py`
 
 Any other argument is kept and shown, but has no effect. In a policy it is an error. RabbitMQ 4 has
 values that mean "no limit": `without_unlimited` leaves them out.
@@ -44,6 +45,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from broker.wire.base import word_for
+from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, described_limits
+from broker.wire.keys import KEY, KEY_LOGGED
 
 PRIORITY_MAX = 9
 DEDUP_MS = 300_000
@@ -86,6 +89,7 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True):
     priority_max: int = PRIORITY_MAX
     dedup_ms: int = DEDUP_MS  #: how long a `dedup_id` is remembered; 0: not at all
     paused: bool = False  #: the queue takes messages and delivers none
+    limits: KeyLimits | None = None  #: on running tasks and their starts
 
 
 class _Number(NamedTuple):
@@ -124,8 +128,12 @@ RULES: Mapping[str, _Rule] = {
 }
 """By the name in a policy. A queue's argument has `x-` before this name."""
 
+POLICY_SETTINGS = (*(name for name, rule in RULES.items() if rule.in_policies), *KEY_SETTINGS)
+"""All settings of a policy for queues."""
 POLICY_NUMBERS = tuple(
-    name for name, rule in RULES.items() if rule.in_policies and isinstance(rule.values, _Number)
+    name
+    for name in POLICY_SETTINGS
+    if name in KEY_NUMBERS or (name in RULES and isinstance(RULES[name].values, _Number))
 )
 """Settings of a policy whose value is a number."""
 POLICY_FLAGS = tuple(
@@ -192,7 +200,7 @@ def described(settings: QueueSettings) -> dict[str, int | str | bool]:
         value = getattr(settings, rule.field)
         if value != getattr(_DEFAULTS, rule.field):
             told[name] = _OVERFLOW_NAMES[value] if rule.field == "overflow" else value
-    return told
+    return told if settings.limits is None else {**told, **described_limits(settings.limits)}
 
 
 def setting_fault(name: str, value: object) -> str:
@@ -214,12 +222,11 @@ def unknown_setting(settings: Iterable[str]) -> str:
 
     Routers refuse it before it gets into a log. So this text may name settings of any version.
     """
-    known = [name for name, rule in RULES.items() if rule.in_policies]
     for name in settings:
-        if name not in known:
+        if name not in POLICY_SETTINGS:
             shown = name[:NAME_SHOWN]
             return f"setting '{shown}' is none that a policy can give a queue, which are " + (
-                ", ".join(known)
+                ", ".join(POLICY_SETTINGS)
             )
     return ""
 
@@ -280,6 +287,8 @@ def options_fault(options: Mapping[str, object], name_bytes_max: int) -> str:
             if not 1 <= length <= name_bytes_max:
                 bounds = f"1 to {name_bytes_max} are allowed (name_bytes_max)"
                 return f"option 'dedup_id' has {length} bytes; {bounds}"
+        elif name == KEY_LOGGED:
+            return f"option '{name}' is the broker's own: put the key into the header {KEY}"
     return ""
 
 
@@ -295,13 +304,14 @@ class MessageOptions(NamedTuple):
     key: int | None  #: see `protocol.task_key`
     dedup_hash: int | None  #: hash of the deduplication id
     dedup_ms: int | None  #: the window for this id; None: that of the queue
+    key_name: str = ""  #: see `keys.py`
 
 
 NO_OPTIONS = MessageOptions(None, None, None, None, None, None)
 
 
 def options_of(options: Mapping[str, object]) -> MessageOptions:
-    dedup = options.get("dedup_id")
+    dedup, key_name = options.get("dedup_id"), options.get(KEY_LOGGED)
     return MessageOptions(
         due_ms=_number(options.get("not_before_ms")),
         ttl_ms=_number(options.get("ttl_ms")),
@@ -310,6 +320,7 @@ def options_of(options: Mapping[str, object]) -> MessageOptions:
         # A hash of 8 bytes, because there may be a million in a queue.
         dedup_hash=_hash(dedup) if type(dedup) is str else None,
         dedup_ms=_number(options.get("dedup_ms")),
+        key_name=key_name if type(key_name) is str else "",
     )
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.wire.cache import DirectoryView
+from broker.wire.keys import KeyCount
 from broker.wire.tasks import Deploy, GoneWorker
 
 LATELY_MS: Final = 300_000
@@ -96,6 +97,8 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     defaults."""
     paused_since_ms: int | None = None  #: None: it is not paused, or nobody knows
     paused_by: str = ""  #: the user; "": the same, or there are no users
+    keys: int | None = None  #: that the queue knows; None: it has neither keys nor limits
+    largest_keys: list[KeyCount] = []  #: those with the most ready messages, 20 at most
 
     @property
     def is_paused(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 from broker import protocol as p
 from broker.client.queues.consuming import Consuming
 from broker.client.queues.deliveries import FETCHER, Consumer, Delivery
+from broker.client.queues.keys import hold_ms_of
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
 from broker.client.session.checks import (
@@ -165,6 +166,28 @@ class Channel:
     def end(self, delivery: Delivery) -> None:
         """Note that the work on a message is over for which `begin` was called."""
         self._live().submit(self._consuming.end, delivery)
+
+    def start(self, delivery: Delivery) -> None:
+        """Note that the work on a message begins now, for the rates of its queue and its key.
+
+        Without this or `begin`, a message counts for them until a window after it is settled. The
+        method does not wait.
+        """
+        if delivery.message.is_counted:
+            self._live().submit(self._consuming.start, delivery)
+
+    def hold(self, delivery: Delivery, seconds: float, *, has_begun: bool = False) -> None:
+        """Return a message to its place, and let its key wait for so long. Other keys go on.
+
+        The delivery does not count for the queue's delivery limit. has_begun: `begin` was called,
+        and this is in place of `end`. The method does not wait. It raises `InvalidArgument` unless
+        `delivery.message.may_hold`.
+        """
+        if not delivery.message.may_hold:
+            raise InvalidArgument(
+                "the message cannot hold its key: it was fetched, or a node runs an older version"
+            )
+        self._live().submit(self._consuming.hold, delivery, hold_ms_of(seconds), has_begun)
 
     def recover(self) -> None:
         """Requeue all messages that this channel holds. The method does not wait."""

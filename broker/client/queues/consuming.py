@@ -25,7 +25,7 @@ The application gets 4 5, then 6 7 8 9.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from broker import protocol as p
@@ -160,6 +160,25 @@ class Consuming(Part):
             self._settling.setdefault((None, checkouts, _ENDED), []).append(id)
             if delivery.end:
                 self._ends[checkouts, id] = delivery.end
+
+    def start(self, delivery: Delivery) -> None:
+        """The work on a message begins, which a rate counts."""
+        if not delivery.checkouts.lost:
+            self._sender.send(lambda seq: p.StartMessage(seq, *_named(delivery)))
+
+    def hold(self, delivery: Delivery, hold_ms: int, has_begun: bool) -> None:
+        """Release a message, and let its key wait. One operation does both."""
+        self._flush_settlements()
+        if not has_begun:
+            self.settle((delivery,), _RELEASE)
+        elif not delivery.checkouts.lost:
+            self._release(delivery.checkouts, delivery.message)
+        if self._settling:
+            (consumer, checkouts, _), ids = self._settling.popitem()
+            answered = self._when_settled(consumer, checkouts, _RELEASE, tuple(ids))
+            self._sender.send(
+                lambda seq: p.HoldMessage(seq, *_named(delivery), hold_ms), answered, answered
+            )
 
     def recover(self, window: ChannelWindow) -> None:
         """Requeue all messages that a channel holds."""
@@ -441,6 +460,23 @@ class Consuming(Part):
         ids: tuple[int, ...],
         ends: tuple[bytes, ...],
     ) -> None:
+        # A refusal counts as success, because the queue or its messages no longer exist.
+        answered = self._when_settled(consumer, checkouts, outcome, ids)
+        self._sender.send(
+            lambda seq: p.SettleMessages(seq, checkouts.shard, checkouts.queue, outcome, ids, ends),
+            answered,
+            answered,
+        )
+
+    def _when_settled(
+        self,
+        consumer: Consumer | None,
+        checkouts: QueueCheckouts,
+        outcome: int,
+        ids: tuple[int, ...],
+    ) -> Callable[[object], None]:
+        """Return what has to be done when the broker has answered a settlement."""
+
         def answered(_: object) -> None:
             if consumer is not None and consumer.credit is not None:
                 consumer.window.settle_confirmed(consumer.credit, len(ids))
@@ -457,12 +493,7 @@ class Consuming(Part):
             if consumer is None or consumer.id not in self.consumers:
                 self._drop_idle(checkouts)
 
-        # A refusal counts as success, because the queue or its messages no longer exist.
-        self._sender.send(
-            lambda seq: p.SettleMessages(seq, checkouts.shard, checkouts.queue, outcome, ids, ends),
-            answered,
-            answered,
-        )
+        return answered
 
     def _drop_idle(self, checkouts: QueueCheckouts) -> None:
         """Forget a queue if the session has neither consumers nor messages of the queue."""
@@ -663,3 +694,9 @@ def _parts(count: int, ends: list[bytes]) -> Iterator[slice]:
             start, size = at, 0
     for first in range(start, count, IDS_MAX):
         yield slice(first, first + IDS_MAX)
+
+
+def _named(delivery: Delivery) -> tuple[int, int, int, int]:
+    """Return (shard, queue, message id, token) of a delivery."""
+    checkouts = delivery.checkouts
+    return checkouts.shard, checkouts.queue, delivery.message.id, delivery.token

@@ -13,7 +13,7 @@ from broker.wire.base import converted
 from broker.wire.commands import COMMANDS, AnyCommand
 from broker.wire.plans import Caller
 
-MODULES = ("access", "base", "cache", "locks", "metadata", "queues", "results")
+MODULES = ("access", "base", "cache", "keys", "locks", "metadata", "queues", "results")
 NAMES = {"queue", "key", "group", "part"}
 """Fields whose names the routes replace by ids or digests."""
 
@@ -21,7 +21,9 @@ NAMES = {"queue", "key", "group", "part"}
 @pytest.mark.parametrize(("operation", "command"), COMMANDS.items())
 def test_a_command_gets_each_field_from_its_operation_or_the_session(operation, command) -> None:
     mine, given = {*operation.__struct_fields__}, {"session", "floor", "vhost"}
-    wanted = {*command.__struct_fields__} - {"crowded"} - ({"by"} - mine)  # a node adds these
+    wanted = (
+        {*command.__struct_fields__} - {"crowded", "has_limits"} - ({"by"} - mine)
+    )  # a node adds these
     assert wanted <= mine | given | NAMES
     # The place is chosen by these alone, or is part of what replaces a name.
     assert mine - wanted <= {"shard", "cache", "domain", "name"}

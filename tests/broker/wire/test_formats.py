@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["94a61479461dc9c70617b57fbb8915c6", "55812a730535dfa594e7ed2b47b91b1c"]
+HASHES = ["e1136be7b7667636f1210d949af5f2d0", "31a26b0d8227c1b32eb3027ae306f372"]
 
 
 class AnotherGroup(MemoryGroup):

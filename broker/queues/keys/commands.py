@@ -1,0 +1,72 @@
+"""Apply the commands about keys to the queues of a shard."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.errors import Code
+from broker.queues.keys.keyed_queue import KeyedQueue
+from broker.queues.queue import Queue
+from broker.queues.state import ShardQueues
+from broker.queues.waiting import SINCE_SHIFT
+from broker.shard.contract import Answer, Apply, Refusal
+from broker.shard.machine import MISROUTED
+from broker.wire import commands as c
+from broker.wire.base import Command
+from broker.wire.keys import KEYS_PER_QUEUE_MAX, USUAL
+
+TOO_MANY_KEYS: Final = (
+    f"the queue knows {KEYS_PER_QUEUE_MAX} keys, which is its limit: use fewer keys, or more queues"
+)
+
+
+def has_room_for(queue: Queue, key: str) -> bool:
+    """Whether a queue knows this key, or may know one more."""
+    return not isinstance(queue, KeyedQueue) or queue.turns.has_room_for(key)
+
+
+class KeyCommands:
+    """The part of `QueueMachine` for `Start`, `Hold` and `KeyChange`."""
+
+    def __init__(self, state: ShardQueues) -> None:
+        self._state = state
+
+    def commands(self) -> dict[type[Command], Apply]:
+        return {c.Start: self._start, c.Hold: self._hold, c.KeyChange: self._change}
+
+    def _queue_of(self, command: c.Start | c.Hold) -> Queue | None:
+        """Return the queue of a message, if the session still holds this delivery of it."""
+        queue = self._state.queues.get(command.queue)
+        holder = None if queue is None else queue.checked_out.get(command.id)
+        if holder is None or holder.session != command.session:
+            return None
+        return queue if holder.held[command.id] >> SINCE_SHIFT == command.token else None
+
+    def _start(self, command: c.Start) -> None:
+        queue = self._queue_of(command)
+        if isinstance(queue, KeyedQueue):
+            queue.start(command.id)
+            queue.deliver()
+
+    def _hold(self, command: c.Hold) -> None:
+        found = self._queue_of(command)
+        if found is None:
+            return
+        queue = self._state.with_keys(found)
+        queue.hold(command.id, command.hold_ms)
+        queue.settle(command.session, c.Outcome.RELEASE, (command.id,))
+        self._state.sessions[command.session].forget_former_consumers()
+        queue.deliver()
+        queue.drop_beyond_limits()
+
+    def _change(self, command: c.KeyChange) -> Answer:
+        found = self._state.queues.get(command.queue)
+        if found is None or found.retired:
+            return MISROUTED
+        if not has_room_for(found, command.key):
+            is_needless = command.settings in (None, USUAL) and not command.hold_ms
+            return None if is_needless else Refusal(Code.RESOURCE_EXHAUSTED, TOO_MANY_KEYS)
+        queue = self._state.with_keys(found)
+        queue.change(command.key, command.settings, command.hold_ms)
+        queue.deliver()
+        return None

@@ -1,0 +1,252 @@
+"""A queue whose keys take turns, within limits.
+
+    Queue --a message with a key, a limit, a hold--> KeyedQueue --no key, no limit, empty--> Queue
+
+So a queue that has none of these pays nothing for them. A `KeyedQueue` keeps its messages as any
+queue does. It tells its `Turns` which of them are ready and which run, and asks which one is next.
+
+Between two commands, no consumer has room, or every key with ready messages has to wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import fields
+from typing import Final
+
+from broker.queues.consumers import Subscription
+from broker.queues.keys.turns import ENDINGS, Key, Turns
+from broker.queues.queue import Queue
+from broker.queues.waiting import SINCE_SHIFT, Withdrawn
+from broker.structures.due_times import NEVER
+from broker.wire.key_limits import NO_LIMITS
+from broker.wire.keys import KeySettings
+from broker.wire.queues import Outcome, Reason
+from broker.wire.settings import QueueSettings
+
+_FIELDS: Final = tuple(each.name for each in fields(Queue))
+_RELEASE: Final = int(Outcome.RELEASE)
+
+
+class KeyedQueue(Queue):
+    """A queue with keys or limits."""
+
+    __slots__ = ("_changed", "_left", "turns")
+
+    def __init__(self, queue: Queue, changed: dict[int, None], turns: Turns | None = None) -> None:
+        """Take the place of a queue, which must not be used any more.
+
+        changed: the shard's queues for which it has to call `end_entry`. turns: of a checkpoint.
+        """
+        for name in _FIELDS:
+            setattr(self, name, getattr(queue, name))
+        self.plain = False
+        self._changed = changed
+        self._left: list[int] = []  #: messages that may have left the queue in this entry
+        self.turns = turns or Turns(self.settings.limits or NO_LIMITS)
+        if turns is None:
+            self._adopt()
+            changed[self.id] = None
+
+    def _adopt(self) -> None:
+        """Give the key "" to the messages that are here."""
+        turns, now = self.turns, self.context.now_ms
+        if self.filled:
+            ready = [(p, ids.packed()) for p, ids in enumerate(self.by_priority) if ids]
+            turns.add_unnamed(ready, now)
+        for id in () if self.attributes is None else sorted(self.attributes.voided):
+            for priority, ready_ids in enumerate(self.by_priority):
+                if ready_ids is not None and id in ready_ids:
+                    turns.remove(id, priority, now)
+                    turns.add(turns.endings, id, priority, now)
+        for id in sorted(self.checked_out):
+            turns.place(turns.adopt(self._key(id), id).key, now)
+
+    def end_entry(self) -> Queue:
+        """Forget the keys of messages that have left; return the queue that goes on from here."""
+        turns, now = self.turns, self.context.now_ms
+        for id in self._left:
+            if not self.holds(id) and self.transfers.number_of(self.id, id) is None:
+                turns.forget(id, now)
+        self._left.clear()
+        if (unnamed := turns.by_name.get("")) is not None and not unnamed.filled:
+            turns.place(unnamed, now)  # it may have been made for a message that expired at once
+        self.due_queues.plan(self.id, self.next_due())
+        if turns.by_name or self.filled or self.checked_out or self.settings.limits is not None:
+            return self
+        return Queue(**{name: getattr(self, name) for name in _FIELDS})
+
+    def may_have_left(self, id: int) -> None:
+        """Note that a message may be gone at the end of this entry."""
+        self._left.append(id)
+        self._changed[self.id] = None
+
+    def _key(self, id: int) -> Key:
+        """Return the key as which a message takes its turn."""
+        self._changed[self.id] = None
+        return self.turns.endings if self.ending_of(id) else self.turns.key(id)
+
+    # --- ready messages -------------------------------------------------------------------
+
+    def _may_pass(self, id: int) -> bool:
+        if not self.rotation.first or self.has_turn():
+            return False
+        key = self._key(id)
+        if key.filled or not self.turns.may_run(key, self.context.now_ms):
+            return False
+        self.turns.line_up(key)
+        return True
+
+    def has_turn(self) -> bool:
+        return self.turns.first(self.context.now_ms) is not None
+
+    def add_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
+        super().add_ready(id, priority, deliveries, expires)
+        self.turns.add(self._key(id), id, priority, self.context.now_ms)
+
+    def take(self) -> tuple[int, int] | None:
+        key = self.turns.first(self.context.now_ms)
+        if key is None:
+            return None
+        id, priority = self.turns.take(key)
+        ready_ids = self.ready_ids(priority)
+        ready_ids.discard(id)
+        if not ready_ids:
+            self.filled ^= 1 << priority
+        return id, priority
+
+    def _is_dead(self, id: int, priority: int) -> bool:
+        is_dead = super()._is_dead(id, priority)
+        if is_dead:
+            self.turns.place(self.turns.key(id), self.context.now_ms)
+        return is_dead
+
+    def withdraw(self, id: int) -> Withdrawn | None:
+        gone = super().withdraw(id)
+        if gone is not None:
+            self.may_have_left(id)
+            if gone.due_ms is None and gone.parked is None:
+                self.turns.remove(id, gone.priority, self.context.now_ms)
+        return gone
+
+    def _dead_letter(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
+        super()._dead_letter(id, priority, deliveries, reason)
+        self.may_have_left(id)
+
+    def _first_to_drop(self) -> int:
+        """Take it from the key with the most ready messages, whose flood has filled the queue."""
+        key = next(self.turns.largest(1), None)
+        if key is None or not key.filled:
+            return super()._first_to_drop()
+        return self.turns.oldest(key, (key.filled & -key.filled).bit_length() - 1)
+
+    def clear(self, out: Collection[int]) -> int:
+        count = super().clear(out)
+        staying = (*self.messages(), *self.transfers.ids(self.id))
+        self.turns.keep_only(staying, self.context.now_ms)
+        self._changed[self.id] = None
+        return count
+
+    # --- deliveries -----------------------------------------------------------------------
+
+    def deliver(self) -> None:
+        self._changed[self.id] = None
+        super().deliver()
+
+    def _check_out(self, id: int, priority: int, count: int) -> None:
+        super()._check_out(id, priority, count)
+        self.turns.run(self._key(id), id, self.context.now_ms)
+
+    def fetch(self, former_consumer: Subscription) -> tuple[int, int] | None:
+        found = super().fetch(former_consumer)
+        if found is not None:
+            self.turns.run(self._key(found[0]), found[0], self.context.now_ms)
+        return found
+
+    def begin(self, worker: Subscription, ids: Iterable[int]) -> None:
+        held = self._held_by(worker.session, ids)
+        super().begin(worker, held)
+        for id in held:
+            self.start(id)
+
+    def start(self, id: int) -> None:
+        """Note that the work on a message has begun. Call `deliver` afterwards."""
+        if id in self.turns.running:
+            self.turns.start(id, self.context.now_ms)
+
+    def hold(self, id: int, hold_ms: int) -> None:
+        """Let the key of a message wait on which work has begun. A longer hold stays."""
+        now, running = self.context.now_ms, self.turns.running.get(id)
+        if running is not None and running.key.number != ENDINGS:
+            self.turns.start(id, now)
+            self.turns.hold(running.key, max(running.key.held_ms, now + hold_ms), now)
+
+    def settle(self, session: int, outcome: int, ids: Iterable[int]) -> None:
+        held = self._held_by(session, ids)
+        super().settle(session, outcome, held)
+        for id in held:
+            self._stop(id, self.turns.undo if outcome == _RELEASE else self.turns.end)
+
+    def take_back(self, holder: Subscription) -> None:
+        held = sorted(holder.held.items())
+        super().take_back(holder)
+        for id, packed in held:
+            is_unseen = packed >> SINCE_SHIFT == self.context.index  # the delivery is withdrawn
+            self._stop(id, self.turns.undo if is_unseen else self.turns.end)
+
+    def _stop(self, id: int, how: Callable[[int, int], None]) -> None:
+        if id in self.turns.running:  # what `end_delivery.py` hands out has taken no turn
+            how(id, self.context.now_ms)
+        self.may_have_left(id)
+
+    def _held_by(self, session: int, ids: Iterable[int]) -> list[int]:
+        """Return those of these messages that a session holds, each once."""
+        holders = self.checked_out
+        return [id for id in dict.fromkeys(ids) if id in holders and holders[id].session == session]
+
+    # --- settings and time ----------------------------------------------------------------
+
+    def change(self, name: str, settings: KeySettings | None, hold_ms: int | None) -> None:
+        """Replace the settings of a key, or its hold; None stays. Call `deliver` afterwards."""
+        turns, now = self.turns, self.context.now_ms
+        if settings is not None:
+            turns.set(turns.named(name), settings, now)
+        if hold_ms is not None:
+            turns.hold(turns.named(name), now + hold_ms, now)
+
+    def configure(self, settings: QueueSettings, index: int) -> None:
+        self.turns.configure(settings.limits or NO_LIMITS, self.context.now_ms)
+        super().configure(settings, index)
+        self.plain = False
+
+    def next_due(self) -> int | None:
+        turns, other = self.turns, super().next_due()
+        due = turns.next_due()
+        if len(turns.round) and self.rotation.first:
+            due = min(due, turns.free_at())
+        return other if due == NEVER or (other is not None and other < due) else due
+
+    def _is_behind(self) -> bool:
+        due = self.next_due()
+        return super()._is_behind() or (due is not None and 0 < due <= self.context.now_ms)
+
+    def pass_time(self, limit: int) -> int:
+        self._changed[self.id] = None
+        done = self.turns.pass_time(self.context.now_ms, limit)
+        return done + super().pass_time(limit - done)
+
+    def check(self) -> None:
+        super().check()
+        turns = self.turns
+        turns.check(self.context.now_ms)
+        assert not self._left and not self.plain
+        assert turns.limits == (self.settings.limits or NO_LIMITS)
+        assert turns.running.keys() <= self.checked_out.keys()
+        assert all(id in turns.running or self.ending_of(id) for id in self.checked_out)
+        here = {*self.messages(), *self.transfers.ids(self.id)}
+        assert all(id in here for id, _ in turns.key_of)
+        assert len(turns.lanes) == self.ready
+        for lane, id in turns.lanes:
+            number, priority = divmod(lane, 16)
+            assert id in self.ready_ids(priority)
+            assert (number == ENDINGS) == bool(self.ending_of(id))

@@ -1,0 +1,48 @@
+"""Show the keys of a queue to people."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from broker.queues.keys.turns import Key, Turns
+from broker.wire.key_limits import described_limits
+from broker.wire.keys import LARGEST, USUAL, KeyCount, KeysQuestion, KeysView, KeyView
+
+
+def largest_keys(turns: Turns) -> list[KeyCount]:
+    """Return the keys with the most ready messages, without those that have no messages at work."""
+    keys = turns.largest(LARGEST)
+    return [KeyCount(key.name, key.ready, key.running) for key in keys if key.ready or key.running]
+
+
+def keys_view(
+    turns: Turns, question: KeysQuestion, now_ms: int, time_of: Callable[[int], int]
+) -> KeysView:
+    """Return the keys that somebody asks for. time_of: returns when a message came, in Unix ms."""
+    if question.key is None:
+        keys = list(turns.largest(question.limit))
+        keys.sort(key=lambda key: (-key.ready, -key.running, key.name))
+    else:
+        keys = [turns.by_name[question.key]] if question.key in turns.by_name else []
+    return KeysView(
+        keys=[_view(turns, key, now_ms, time_of) for key in keys],
+        total=len(turns.by_name),
+        limits=described_limits(turns.limits),
+    )
+
+
+def _view(turns: Turns, key: Key, now_ms: int, time_of: Callable[[int], int]) -> KeyView:
+    priorities = [p for p in range(key.filled.bit_length()) if key.filled >> p & 1]
+    oldest = min((turns.oldest(key, priority) for priority in priorities), default=None)
+    return KeyView(
+        key=key.name,
+        ready=key.ready,
+        running=key.running,
+        oldest_age_s=None if oldest is None else max(0, now_ms - time_of(oldest)) / 1000,
+        waits_for=turns.waits_for(key, now_ms) if key.ready else "",
+        held_until_ms=key.held_ms if key.held_ms > now_ms else None,
+        weight=key.settings.weight,
+        running_max=turns.running_max(key),
+        rate=str(turns.rate(key) or ""),
+        has_settings=key.settings is not USUAL,
+    )

@@ -1,0 +1,154 @@
+"""The limits on a queue's running tasks and on their starts, with the checks of their values.
+
+argument, in a policy without `x-`   value                          when both say it
+x-running, x-running-per-key         tasks at a time, from 1        the smaller
+x-rate, x-rate-per-key               "60/m", "10/5s"; 7 is "7/s"    the slower
+x-rate-margin                        ms, from 0                     the argument
+
+Earlier releases kept such arguments whatever their values, and refused such policies. So only
+commands with `has_limits` have them checked, and a wrong value in a log is ignored.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from broker.wire.base import word_for
+
+RUNNING_MAX: Final = 1_000_000
+STARTS_MAX: Final = 1_000_000
+"""Most starts in the window of a rate. A shard remembers each of them in 8 bytes."""
+WINDOW_MS_MAX: Final = 31 * 86_400_000
+MARGIN_MS: Final = 100
+MARGINS_PER_WINDOW: Final = 50
+"""Without a setting the margin of a rate is this part of its window, and at least `MARGIN_MS`."""
+
+_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+_UNIT_NAMES: Final = {
+    **{unit: unit for unit in _UNITS_MS},
+    **dict.fromkeys(("sec", "secs", "second", "seconds"), "s"),
+    **dict.fromkeys(("min", "mins", "minute", "minutes"), "m"),
+    **dict.fromkeys(("hr", "hour", "hours"), "h"),
+    **dict.fromkeys(("day", "days"), "d"),
+}
+_RATE: Final = re.compile(r"([0-9]{1,12})(?: */ *([0-9]{0,12}) *([a-z]+))?", re.ASCII)
+
+
+class Rate(msgspec.Struct, frozen=True, array_like=True):
+    """In any span of `window_ms`, wherever it begins, at most `starts` tasks begin."""
+
+    starts: int
+    window_ms: int
+
+    def __str__(self) -> str:
+        unit, size = next(item for item in _UNITS_MS.items() if not self.window_ms % item[1])
+        return f"{self.starts}/{'' if self.window_ms == size else self.window_ms // size}{unit}"
+
+    def is_slower_than(self, other: Rate) -> bool:
+        return self.starts * other.window_ms < other.starts * self.window_ms
+
+
+class KeyLimits(msgspec.Struct, frozen=True, array_like=True):
+    """The limits of a queue, and of each key in it; None is no limit."""
+
+    running: int | None = None
+    running_per_key: int | None = None
+    rate: Rate | None = None
+    rate_per_key: Rate | None = None
+    rate_margin: int | None = None  #: in ms; None: see `MARGINS_PER_WINDOW`
+
+    def margin_ms(self, rate: Rate | None) -> int:
+        """Return how long after its start a task may still do what a rate counts."""
+        if rate is None:
+            return 0
+        if self.rate_margin is not None:
+            return self.rate_margin
+        return max(MARGIN_MS, rate.window_ms // MARGINS_PER_WINDOW)
+
+
+NO_LIMITS: Final = KeyLimits()
+
+KEY_SETTINGS: Final = tuple(name.replace("_", "-") for name in KeyLimits.__struct_fields__)
+"""By the name in a policy. A queue's argument has `x-` before this name."""
+
+KEY_NUMBERS: Final = {
+    "running": (1, RUNNING_MAX),
+    "running-per-key": (1, RUNNING_MAX),
+    "rate-margin": (0, WINDOW_MS_MAX),
+}
+"""Settings whose value is a whole number -> its bounds."""
+
+
+def rate_of(value: object) -> Rate | str:
+    """Return the rate that a value means, or what is wrong with the value."""
+    hint = "must be a rate such as 50/s, 60/m, 1000/h or 1/5s"
+    if type(value) is not int and type(value) is not str:
+        return f"{hint}, not {word_for(value)}"
+    found = _RATE.fullmatch(str(value).strip())
+    unit = None if found is None else _UNIT_NAMES.get(found[3] or "s")
+    if found is None or unit is None:
+        return f"{hint}, with whole numbers"
+    rate = Rate(int(found[1]), int(found[2] or 1) * _UNITS_MS[unit])
+    if not 1 <= rate.starts <= STARTS_MAX:
+        return f"must allow 1 to {STARTS_MAX} starts, not {rate.starts}"
+    if not 1 <= rate.window_ms <= WINDOW_MS_MAX:
+        return "must have a time between 1 ms and 31 days"
+    return rate
+
+
+def _value(name: str, value: object) -> int | Rate | str:
+    """Return the value of a setting as `KeyLimits` has it, or what is wrong with it."""
+    if name not in KEY_NUMBERS:
+        return rate_of(value)
+    least, most = KEY_NUMBERS[name]
+    if type(value) is not int:
+        unit = " of milliseconds" if name == "rate-margin" else ""
+        return f"must be a whole number{unit}, not {word_for(value)}"
+    return value if least <= value <= most else f"must be between {least} and {most}, not {value}"
+
+
+def named_limits(table: Mapping[str, object] | None, prefix: str = "") -> dict[str, object]:
+    """Return the limits in a policy, or with the prefix `x-` among a queue's arguments."""
+    table = table or {}
+    return {name: table[prefix + name] for name in KEY_SETTINGS if prefix + name in table}
+
+
+def limits_fault(table: Mapping[str, object] | None, prefix: str = "") -> str:
+    """Return what is wrong with the first of these limits that is wrong; "" if none is."""
+    for name, value in named_limits(table, prefix).items():
+        if isinstance(fault := _value(name, value), str):
+            return f"{'argument' if prefix else 'setting'} '{prefix}{name}' {fault}"
+    return ""
+
+
+def limits_of(
+    arguments: Mapping[str, object] | None, policy: Mapping[str, object] | None = None
+) -> KeyLimits | None:
+    """Return the limits of a queue with these arguments under this policy; None if it has none."""
+    values: dict[str, Any] = {}
+    for name, given in (*named_limits(arguments, "x-").items(), *named_limits(policy).items()):
+        field, value = name.replace("-", "_"), _value(name, given)
+        if isinstance(value, str):
+            continue
+        before = values.get(field)
+        if before is None or (
+            value.is_slower_than(before)
+            if isinstance(value, Rate)
+            else value < before and name != "rate-margin"
+        ):
+            values[field] = value
+    return KeyLimits(**values) if values else None
+
+
+def described_limits(limits: KeyLimits | None) -> dict[str, int | str]:
+    """Return the limits that are set, as a policy has them."""
+    values = zip(KEY_SETTINGS, msgspec.structs.astuple(limits or NO_LIMITS), strict=True)
+    return {
+        name: str(value) if isinstance(value, Rate) else value
+        for name, value in values
+        if value is not None
+    }

@@ -1,0 +1,217 @@
+"""Keys beside the other rules of a queue, and what a queue remembers of them."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+import pytest
+
+from broker.errors import Code
+from broker.queues.keys import turns as turns_module
+from broker.queues.keys.turns import Turns
+from broker.queues.machine import DUE_MAX, QueueMachine
+from broker.wire import commands as c
+from broker.wire import effects as e
+from broker.wire.commands import Outcome, command_id
+from broker.wire.key_limits import KeyLimits, Rate
+from broker.wire.keys import KEY_LOGGED, KeySettings
+from broker.wire.queues import AWAITED, ENDS_REMOVED, ENDS_TASKS_LOGGED
+from broker.wire.settings import QueueSettings
+from tests.broker.queues.test_machine import machine
+
+QUEUE, PUBLISHER, WORKER = 1, 7, 8
+
+
+class OneQueue:
+    """A shard with one queue. Each call is an entry, after which the shard is restored."""
+
+    def __init__(self, **settings: Any) -> None:
+        self.shard, self.now_ms, self._seqs = machine(), 1000, count(1)
+        self.keys: dict[int, str] = {}
+        self.out: list[e.Deliver] = []
+        self.apply(c.QueueCreate(QUEUE, 0, None, QueueSettings(**settings)))
+
+    def head(self, session: int = WORKER) -> tuple[int, int, int]:
+        seq = next(self._seqs)
+        return session, seq, seq
+
+    def apply(self, *commands: Any) -> list[Any]:
+        effects = self.shard.apply(self.shard.applied + 1, self.now_ms, list(commands))
+        self.shard.check()
+        self.shard.restore(self.shard.snapshot())
+        self.out += [each for each in effects if isinstance(each, e.Deliver)]
+        return effects
+
+    def publish(self, keys: Any, **options: Any) -> list[Any]:
+        """keys: a letter or a text for each message; "-" is none."""
+        commands = []
+        for offset, key in enumerate(keys):
+            self.keys[command_id(self.shard.applied + 1, offset)] = key
+            logged = options if key == "-" else {**options, KEY_LOGGED: key}
+            commands.append(c.Enqueue(*self.head(PUBLISHER), (QUEUE,), "", "", 0, logged, b""))
+        return self.apply(*commands)
+
+    def subscribe(self, window: int) -> None:
+        self.apply(c.Subscribe(*self.head(), 1, QUEUE, window))
+
+    def settle(self, outcome: Outcome = Outcome.ACK) -> str:
+        """Settle the oldest delivery, and return its key."""
+        id = self.out.pop(0).id
+        self.apply(c.Settle(*self.head(), QUEUE, outcome, (id,)))
+        return self.keys[id]
+
+    def work_off(self) -> str:
+        return "".join(iter(lambda: self.settle() if self.out else "", ""))
+
+    def wait(self, ms: int) -> None:
+        self.now_ms += ms
+        self.apply(c.Tick())
+
+    @property
+    def running(self) -> str:
+        return "".join(sorted(self.keys[each.id] for each in self.out))
+
+    @property
+    def turns(self) -> Turns | None:
+        return self.shard[QueueMachine].turns(QUEUE)
+
+
+def test_a_new_key_is_next_and_then_all_take_turns() -> None:
+    queue = OneQueue()
+    queue.subscribe(1)
+    queue.publish("aaaaa")
+    queue.publish("bbc")
+    assert queue.work_off() == "abcabaaa"
+
+
+def test_messages_that_came_before_the_first_key_share_one() -> None:
+    queue = OneQueue()
+    queue.subscribe(2)
+    queue.publish("-----")
+    assert queue.turns is None
+    queue.publish("a")
+    assert queue.work_off() == "--a---"
+    assert queue.turns is None, "the queue is on the quick path again"
+
+
+def test_workers_are_shared_by_weight() -> None:
+    queue = OneQueue()
+    queue.apply(c.KeyChange(*queue.head(), QUEUE, "a", KeySettings(weight=3)))
+    queue.publish("a" * 20 + "b" * 20)
+    queue.subscribe(4)
+    for _ in range(10):
+        assert queue.running == "aaab"
+        queue.settle()
+
+
+def test_a_window_begins_when_the_task_is_known_to_have_begun() -> None:
+    queue = OneQueue(limits=KeyLimits(rate=Rate(1, 1000)))
+    queue.subscribe(5)
+    queue.publish("--")
+    queue.wait(5000)
+    assert len(queue.out) == 1 and queue.shard.due_ms() is None
+    (first,) = queue.out
+    queue.apply(c.Start(*queue.head(), QUEUE, first.id, first.token))
+    assert queue.shard.due_ms() == queue.now_ms + 100 + 1000, "the margin, and the window"
+    queue.wait(40)
+    queue.settle()
+    assert queue.shard.due_ms() == queue.now_ms + 1000, "an end cuts the margin short"
+    queue.wait(999)
+    assert not queue.out
+    queue.wait(1)
+    assert len(queue.out) == 1
+
+
+def test_a_key_is_forgotten_when_its_last_start_is_over() -> None:
+    queue = OneQueue(limits=KeyLimits(rate_per_key=Rate(1, 1000)))
+    queue.subscribe(5)
+    queue.publish("a")
+    queue.settle()
+    queue.wait(999)
+    assert queue.turns is not None and list(queue.turns.by_name) == ["a"]
+    queue.wait(1)
+    assert not queue.turns.by_name and queue.shard.due_ms() is None
+
+
+def test_an_ending_is_neither_held_back_nor_counted() -> None:
+    queue = OneQueue(limits=KeyLimits(running=1, rate=Rate(2, 1000), rate_per_key=Rate(2, 1000)))
+    queue.subscribe(5)
+    queue.publish("a")
+    queue.publish("aaa", key=AWAITED | 5)
+    queue.publish("a")
+    queue.apply(c.KeyChange(*queue.head(), QUEUE, "a", hold_ms=10))
+    queue.apply(c.Revoke(*queue.head(), (5,)))
+    assert [bool(each.ending) for each in queue.out] == [False, True, True, True]
+    queue.wait(10)
+    assert queue.work_off() == "aaaaa"
+
+
+def test_purged_and_lost_tasks_get_their_ends_beside_the_limits() -> None:
+    queue = OneQueue(limits=KeyLimits(running=1, rate=Rate(1, 1000)))
+    able = {ENDS_TASKS_LOGGED: True, ENDS_REMOVED: True}
+    queue.apply(c.EndsBegin(), c.Subscribe(*queue.head(9), 1, QUEUE, 1, arguments=able))
+    for number, key in enumerate("aab"):
+        queue.publish(key, key=number)
+    lost, *purged = queue.keys
+    queue.apply(c.Settle(*queue.head(9), QUEUE, Outcome.BEGUN, (queue.out.pop().id,)))
+    queue.apply(c.Purge(*queue.head(), QUEUE), c.SessionDown(9))
+    queue.apply(c.EndsSort("", "", tuple(purged), (b"", b""), tuple(purged)))
+    queue.apply(c.Subscribe(*queue.head(), 1, QUEUE, 5, arguments=able))
+    assert sorted(each.id for each in queue.out if each.ending) == [lost, *purged]
+    assert queue.turns is not None and queue.turns.at_work == 0
+    first = queue.out.pop(0)
+    queue.apply(c.Hold(*queue.head(), QUEUE, first.id, first.token, 5000))
+    assert len(queue.work_off()) == 3
+    assert not queue.turns.by_name and len(queue.turns.starts.times) == 1
+
+
+def test_a_full_queue_drops_from_the_largest_key() -> None:
+    queue = OneQueue(length_max=4)
+    queue.publish("b" + "a" * 9)
+    queue.subscribe(1)
+    assert queue.work_off() == "baaa"
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+def test_a_dead_letter_keeps_its_key_until_it_has_left(arrives: bool) -> None:
+    queue = OneQueue(dead_exchange="dead")
+    queue.subscribe(1)
+    queue.publish("a")
+    (id,) = queue.keys
+    queue.settle(Outcome.DROP)
+    queue.apply(c.Purge(*queue.head(), QUEUE))
+    queue.apply(c.Transferred((1,), ()) if arrives else c.Transferred((), (1,)))
+    queue.apply(c.Wake(*queue.head(), QUEUE, (id,)))
+    if arrives:
+        assert queue.turns is None
+    else:
+        assert queue.turns is not None and queue.turns.running[id].key.name == "a"
+
+
+def test_a_message_that_cannot_wait_is_delivered_only_within_the_limits() -> None:
+    queue = OneQueue(ttl_ms=0, limits=KeyLimits(running_per_key=1))
+    queue.subscribe(5)
+    queue.publish("aab--")
+    assert queue.work_off() == "ab-"
+
+
+def test_more_keys_become_free_than_one_entry_may_look_at() -> None:
+    queue, names = OneQueue(), [str(n) for n in range(DUE_MAX + 5)]
+    queue.apply(*(c.KeyChange(*queue.head(), QUEUE, name, hold_ms=10) for name in names))
+    queue.publish(names[-1:])
+    queue.subscribe(1)
+    queue.wait(10)
+    assert not queue.out and queue.shard.due_ms() == queue.now_ms
+    queue.wait(0)
+    assert queue.out
+
+
+def test_a_queue_knows_only_so_many_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns_module, "KEYS_PER_QUEUE_MAX", 2)
+    queue = OneQueue()
+    answers = queue.publish("abca-")
+    answers += queue.apply(c.KeyChange(*queue.head(), QUEUE, "c", KeySettings(weight=2)))
+    codes = [getattr(each, "code", None) for each in answers]
+    assert codes == [None, None, Code.RESOURCE_EXHAUSTED, None, None, Code.RESOURCE_EXHAUSTED]
+    assert "use fewer keys" in answers[2].text

@@ -1,0 +1,114 @@
+"""Keys from a client's operation to the shard, in three engines: checks, and a rolling upgrade."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from broker import protocol as p
+from broker.errors import Code
+from broker.wire.features import Feature
+from broker.wire.key_limits import KeyLimits, Rate
+from broker.wire.keys import KEY, KEY_LOGGED
+from tests.broker.queues.test_policies import Asked
+
+
+@pytest.fixture
+def asked() -> Asked:
+    return Asked()
+
+
+def declare(asked: Asked, name: str, arguments: dict[str, Any] | None = None) -> Any:
+    return asked.ask(lambda seq: p.DeclareQueue(seq, name, arguments=arguments))
+
+
+def publish(asked: Asked, key: object, options: dict[str, Any] | None = None) -> Any:
+    payload = p.encode_content(p.Content({}, {KEY: key}, b""))
+    return asked.ask(p.Publish, "", "q", True, 0, options, payload)
+
+
+def keys(asked: Asked) -> dict[str, int]:
+    return {each["key"]: each["ready"] for each in asked.ask(p.ListKeys, "q")["keys"]}
+
+
+def limits(asked: Asked, queue: str) -> set[KeyLimits | None]:
+    return {each.limits for each in asked.settings(queue)}
+
+
+def pretend_old_peers(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.KEYS - 1)
+    asked.three_nodes.run(20)
+
+
+def test_the_header_is_the_key(asked: Asked) -> None:
+    declare(asked, "q")
+    for key in ("a", 17, "17", None, "", "é" * 127):
+        assert publish(asked, key) is None
+    for payload in (b"\xa5x-key is no content", p.encode_content(p.Content({KEY: "b"}, {}, b""))):
+        assert asked.ask(p.Publish, "", "q", True, 0, None, payload) is None
+    assert keys(asked) == {"": 4, "17": 2, "a": 1, "é" * 127: 1}
+
+
+def test_what_is_wrong_is_refused(asked: Asked) -> None:
+    declare(asked, "q")
+    refusals = {
+        "the broker's own": publish(asked, None, {KEY_LOGGED: "a"}),
+        "'rate' must be a rate": asked.policy("p", "q", {"rate": "fast"}),
+        "'running' must be between": asked.policy("p", "q", {"running": 0}, "all"),
+        "can give an exchange": asked.policy("p", "q", {"running": 1}, "exchanges"),
+        "weight": asked.ask(p.SetKey, "q", "a", 0),
+        "rate must be a rate": asked.ask(p.SetKey, "q", "a", 1, 0, "fast"),
+        "hold_ms": asked.ask(p.HoldKey, "q", "a", -1),
+        "limit": asked.ask(p.ListKeys, "q", 0),
+    }
+    for words, (code, text) in refusals.items():
+        assert code == Code.INVALID_ARGUMENT and words in text
+    for words, (code, text) in {
+        "has 256 bytes": publish(asked, "é" * 128),
+        "not a list": publish(asked, ["a"]),
+        "'x-rate' must be a rate": declare(asked, "r", {"x-rate": "fast"}),
+    }.items():
+        assert code == Code.PRECONDITION_FAILED and words in text
+    assert asked.ask(p.SetKey, "nowhere", "a")[0] == Code.NOT_FOUND
+    assert keys(asked) == {}
+
+
+def test_arguments_and_policies_reach_the_shard(asked: Asked) -> None:
+    declare(asked, "q", {"x-running": 5})
+    assert limits(asked, "q") == {KeyLimits(running=5)}
+    assert asked.policy("p", "^q$", {"running": 2, "rate-per-key": "60/m"}) is None
+    assert limits(asked, "q") == {KeyLimits(running=2, rate_per_key=Rate(60, 60_000))}
+    asked.ask(p.DeletePolicy, "p")
+    assert limits(asked, "q") == {KeyLimits(running=5)}
+
+
+def test_nothing_of_keys_is_logged_until_all_nodes_know_them(asked: Asked) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        pretend_old_peers(asked, patch)
+        declare(asked, "q")
+        assert publish(asked, "early") is None
+        for refusal in (
+            declare(asked, "r", {"x-running": 5}),
+            asked.policy("p", "q", {"rate": "1/s"}),
+            asked.ask(p.SetKey, "q", "a", 2),
+            asked.ask(p.HoldKey, "q", "a", 5),
+        ):
+            assert "upgrade it first" in refusal[1]
+    asked.three_nodes.run(20)
+    publish(asked, "late")
+    assert keys(asked) == {"": 1, "late": 1}
+
+
+def test_a_queue_of_an_earlier_release_can_be_declared_again(asked: Asked) -> None:
+    """Its arguments were kept whatever they were. Those that are valid count from then on."""
+    wrong, right = {"x-rate": "whatever"}, {"x-running": 5}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("broker.queues.keys.routes.KeyPlans.has_limits", lambda *_: False)
+        declare(asked, "wrong", wrong)
+        declare(asked, "right", right)
+    assert limits(asked, "right") == {None}
+    assert declare(asked, "wrong", wrong)[0] == "wrong"
+    assert declare(asked, "right", right)[0] == "right"
+    asked.three_nodes.run(30)
+    assert (limits(asked, "wrong"), limits(asked, "right")) == ({None}, {KeyLimits(running=5)})
