@@ -9,6 +9,7 @@ Celery loads the package by itself, see `kombu_transport.register`. For Celery a
     is_cancelled()           whether the task that runs here was revoked
     app_cache(app, name)     a cache for the tasks of all workers, with copies in each process
     SingletonTask, singleton tasks that run one at a time for each key
+    Hold(seconds)            raised in a task: its key waits, and the other keys go on
 """
 
 from __future__ import annotations
@@ -21,12 +22,14 @@ if TYPE_CHECKING:
     from kombu_transport.app_caches import app_cache
     from kombu_transport.cancellation import is_cancelled
     from kombu_transport.celery_settings import safe_defaults
+    from kombu_transport.holds import Hold
     from kombu_transport.singleton_task import SingletonTask, singleton
     from kombu_transport.task_states import TaskState, task_state
     from kombu_transport.together import publish_together
     from kombu_transport.worker_report import report_worker
 
 __all__ = [
+    "Hold",
     "SingletonTask",
     "TaskState",
     "app_cache",
@@ -41,6 +44,7 @@ __all__ = [
 register()
 
 _LATE = {
+    "Hold": "kombu_transport.holds",
     "app_cache": "kombu_transport.app_caches",
     "is_cancelled": "kombu_transport.cancellation",
     "safe_defaults": "kombu_transport.celery_settings",

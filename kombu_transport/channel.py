@@ -574,6 +574,22 @@ class Channel(StdChannel):
         with contextlib.suppress(RaftMQError):
             self._channel.end(delivery)
 
+    def start(self, delivery_tag: int) -> None:
+        """Tell the broker that the work on an unsettled message begins, if a rate counts it."""
+        if (delivery := self._unsettled.get(delivery_tag)) is not None:
+            with contextlib.suppress(RaftMQError):  # then it counts until the session's end
+                self._channel.start(delivery)
+
+    def hold(self, delivery_tag: int, begun: Delivery | None, seconds: float) -> None:
+        """Return a message to its place, and let its key wait. begun: what `begin` has returned.
+
+        If the connection is lost, the broker has the message back already.
+        """
+        delivery = begun or self._unsettled.pop(delivery_tag, None)
+        if delivery is not None:
+            with contextlib.suppress(RaftMQError):
+                self._channel.hold(delivery, seconds, has_begun=begun is not None)
+
     def place_of(self, delivery_tag: int) -> tuple[str, int]:
         """Return the queue of an unsettled message, and its id there."""
         delivery = self._unsettled[delivery_tag]

@@ -5,7 +5,8 @@
                                                       because a worker must report their expiry
     from the headers      task and id: Celery's       key, to find the message by the task's id
                           group, of Celery's tasks    another kind of key: others wait for the task
-                          eta, of Celery's messages   not_before_ms: held until shortly before it
+                          eta, of Celery's messages   not_before_ms: held until shortly before it;
+                                                      with an `x-key`, until that time
                           x-deduplication-id          dedup_id
                           x-deduplication-window      dedup_ms
 
@@ -21,6 +22,7 @@ from uuid import UUID
 
 from broker.errors import Code
 from broker.protocol import task_key
+from broker.wire.keys import KEY
 from kombu_transport.errors import refusal
 
 PRIORITY_MAX = 9
@@ -68,7 +70,8 @@ def envelope_options(
         options["key"] = task_key(task_id, awaited=headers.get("group") is not None)
         eta = headers.get("eta")
         if eta is not None:
-            _hold(eta, eta_lead_ms, options)
+            # While a worker waits for the `eta`, the task would count as running for its key.
+            _hold(eta, 0 if headers.get(KEY) else eta_lead_ms, options)
         # A retry has the same headers as the first attempt, but it is not a duplicate.
         if headers.get("retries"):
             return options

@@ -25,6 +25,7 @@ from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
 from broker.wire.queues import REMOVED
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
+from kombu_transport.key_header import with_key
 from kombu_transport.revocation import tell_worker
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,7 @@ class Message(KombuMessage):
     errors: Sequence[Any] = ()
 
     ending = 0  #: why the task only needs an end: an `Ending`
+    may_hold = False  #: the message is of a task that can hold its key
     _begun: Delivery | None = None  #: of a task of which the broker knows that it runs
     _has_ended = False
 
@@ -77,6 +79,7 @@ class Message(KombuMessage):
             # Celery's tasks see the headers, but little of the other data. A retry brings the token
             # of the attempt before, so replace it.
             headers[FENCING_TOKEN] = delivery.message.token
+            self.may_hold = delivery.message.may_hold and delivery.message.may_begin
             if delivery.message.revoked:
                 self.ending = delivery.message.ending
                 if self.ending < REMOVED:  # a removed task may still come as a dead letter
@@ -146,6 +149,16 @@ class Message(KombuMessage):
         if self._begun is not None and not self._has_ended:
             self._has_ended = True
             self.channel.end(self._begun)
+
+    def start(self) -> None:
+        """Tell the broker that a worker runs the task, if a rate has to know and `begin` has not
+        told it."""
+        self.channel.start(self.delivery_tag)
+
+    def hold(self, seconds: float) -> None:
+        """Return the message of a running task to its place, and let its key wait."""
+        self._state, self._has_ended = "REQUEUED", True
+        self.channel.hold(self.delivery_tag, self._begun, seconds)
 
     def came_again_as(self, again: Message) -> bool:
         """Whether this message of a running task was delivered again, because the session was
@@ -227,6 +240,8 @@ def encode_message(
     if not isinstance(message, Content):
         message = to_content(message, None, None, None, None, None)
     properties = message.properties
+    if (headers := with_key(properties, message.headers)) is not message.headers:
+        message = Content(properties, headers, message.body)
     options = envelope_options(properties, message.headers, eta_lead_ms)
     if not _TEXTS.issuperset(map(type, message.headers)):  # subclasses of str are allowed
         for name in message.headers:

@@ -299,6 +299,7 @@ def _on_worker_setup(instance: Any, **_: Any) -> None:
     # Imported here, because other commands of Celery start faster without the client.
     from kombu_transport.declaring import declare_for_worker
     from kombu_transport.follow_ups import retry_follow_ups
+    from kombu_transport.holds import follow_keys
     from kombu_transport.task_ends import follow_tasks
     from kombu_transport.transport import Transport
 
@@ -315,6 +316,7 @@ def _on_worker_setup(instance: Any, **_: Any) -> None:
     declare_for_worker(instance)
     retry_follow_ups(app)
     follow_tasks(app, instance.hostname, getattr(instance, "consumer", None))
+    follow_keys(app)
 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:

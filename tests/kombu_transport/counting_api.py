@@ -1,0 +1,57 @@
+"""An API on this machine that notes when each call arrives, and the arithmetic of its windows."""
+
+from __future__ import annotations
+
+import threading
+import time
+from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+
+class CountingApi(HTTPServer):
+    request_queue_size = 256
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.calls: list[tuple[float, str]] = []  #: (monotonic time, key), ascending
+
+    def times(self, key: str | None = None) -> list[float]:
+        return [at for at, each in self.calls if key in (None, each)]
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: CountingApi
+
+    def do_GET(self) -> None:
+        self.server.calls.append((time.monotonic(), self.path[1:]))
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, *arguments: object) -> None:
+        """Print nothing."""
+
+
+@contextmanager
+def counting_api() -> Iterator[CountingApi]:
+    with CountingApi() as api:
+        thread = threading.Thread(target=api.serve_forever, args=(0.05,), daemon=True)
+        thread.start()
+        try:
+            yield api
+        finally:
+            api.shutdown()
+
+
+def fullest(times: list[float], window_s: float) -> int:
+    """Return the most calls in any window, wherever it begins."""
+    return max((bisect_left(times, at + window_s) - n for n, at in enumerate(times)), default=0)
+
+
+def share_used(times: list[float], starts: int, window_s: float) -> float:
+    """Return which part of a rate the calls have used: the window, by the mean time after which
+    each of its places was used again."""
+    again = [later - at for at, later in zip(times, times[starts:], strict=False)]
+    return window_s * len(again) / sum(again)

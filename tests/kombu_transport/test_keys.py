@@ -1,0 +1,274 @@
+"""Keys with real workers of Celery on real nodes: turns, rates, holds, inheritance."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, chain, chord
+from celery.exceptions import Retry
+from kombu.pools import reset
+
+from broker.client import Client
+from broker.errors import InvalidArgument
+from kombu_transport import Hold, publish_together
+from kombu_transport.celery_settings import SAFE
+from tests.celery_worker import Worker, lines_of
+from tests.cluster import Cluster, eventually
+from tests.entry_points import found_in_this_process, python_path
+from tests.kombu_transport import keys_app as tasks
+from tests.kombu_transport.counting_api import counting_api, fullest, share_used
+
+pytestmark = pytest.mark.slow
+
+LONG = (pytest.mark.long, pytest.mark.timeout(900))
+SOON_S = 20.0
+_closing = ExitStack()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _close_backends() -> Iterator[None]:
+    """Not before the end: all backends of a process with one URL share their client."""
+    with _closing:
+        yield
+
+
+@contextmanager
+def at(cluster: Cluster, folder: Path, queue: str) -> Iterator[Celery]:
+    """The application in this process, at this cluster."""
+    app = tasks.app
+    app.conf.update(broker_url=cluster.url, result_backend=cluster.url, task_default_queue=queue)
+    app.__dict__.pop("amqp", None)
+    app._pool, app._backend_cache = None, None
+    app.set_current()
+    with found_in_this_process(folder / "here"):
+        try:
+            yield app
+        finally:
+            reset()
+            _closing.callback(app.backend.client.close)
+
+
+def worker_of(
+    cluster: Cluster, folder: Path, queue: str, settings: dict[str, Any], **more: Any
+) -> Worker:
+    return Worker(
+        cluster.url,
+        folder,
+        queue=queue,
+        application=tasks.__name__,
+        configuration={**settings, "task_default_queue": queue},
+        arguments=("--without-mingle", "--without-gossip", "--without-heartbeat"),
+        environment=python_path(folder / "installed"),
+        **more,
+    )
+
+
+def key(name: object) -> dict[str, Any]:
+    return {"headers": {"x-key": name}}
+
+
+@pytest.mark.parametrize(
+    ("flood", "settings", "lengths"),
+    [
+        pytest.param(500, SAFE, 1, id="short"),
+        pytest.param(100_000, SAFE, 1, marks=LONG, id="full"),
+        pytest.param(500, {"worker_prefetch_multiplier": 1}, 2, marks=LONG, id="early"),
+        pytest.param(500, {}, 5, marks=LONG, id="defaults"),
+    ],
+)
+def test_a_flood_holds_up_nobody(
+    triple: Cluster, tmp_path: Path, flood: int, settings: dict[str, Any], lengths: int
+) -> None:
+    path, queue, slots, length_s = tmp_path / "lines", f"flood-{flood}-{lengths}", 4, 0.5
+    with at(triple, tmp_path, queue), Client(triple.url) as client:
+        with publish_together():
+            for _ in range(flood):
+                tasks.work.apply_async((str(path), length_s), **key("A"))
+        with worker_of(triple, tmp_path, queue, settings, concurrency=slots) as worker:
+            worker.wait_ready()
+            eventually(lambda: len(lines_of(path)) >= slots, SOON_S, "the first tasks")
+            begun = [float(line[1]) for line in lines_of(path)[:slots]]
+            assert max(begun) - min(begun) < length_s, "A alone gets all workers"
+            tasks.work.apply_async((str(path), 0), **key("B"))
+            sent = time.time()
+            (b,) = eventually(lambda: [w for w in lines_of(path) if w[0] == "B"], SOON_S, "B")
+            before = sum(sent < float(line[1]) < float(b[1]) - 0.2 for line in lines_of(path))
+            print(f"B began after {float(b[1]) - sent:.2f} s, and after {before} tasks of A")
+            # One place may have been on its way to A when B came.
+            assert before <= (lengths - 1) * slots + 1
+            assert float(b[1]) - sent < (lengths + 0.9) * length_s
+            assert client.queue_keys(queue).keys[0].ready > flood - 50
+            worker.kill()
+        client.delete_queue(queue)
+
+
+@pytest.mark.parametrize(
+    ("workers", "slots", "rate", "kills", "every", "margin", "least"),
+    [
+        pytest.param(2, 4, (10, 1), 1, 2, {"rate-margin": 10_000}, 0.5, id="short"),
+        pytest.param(20, 1, (100, 10), 5, 2, {}, 0.95, marks=LONG, id="full"),
+        pytest.param(20, 1, (10, 1), 3, 20, {}, 0.95, marks=LONG, id="each-second"),
+    ],
+)
+def test_a_rate_holds_at_the_api_while_leaders_are_killed(
+    tmp_path: Path,
+    workers: int,
+    slots: int,
+    rate: tuple[int, int],
+    kills: int,
+    every: int,
+    margin: dict[str, int],
+    least: float,
+) -> None:
+    """Half of the workers acknowledge early and fetch ahead, the others late. A leader dies after
+    every so many windows, in the middle of the deliveries of one."""
+    starts, window_s = rate
+    count = starts * (every * (kills + 1) + 1)
+    with ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(tmp_path / "cluster", nodes=3))
+        cluster.wait_ready()
+        api = stack.enter_context(counting_api())
+        stack.enter_context(at(cluster, tmp_path, "api"))
+        with Client(cluster.url) as client:
+            client.set_policy("api", "^api$", {"rate": f"{starts}/{window_s}s", **margin})
+        pool = "threads" if slots > 1 else "solo"
+        started = [
+            worker_of(
+                cluster,
+                tmp_path,
+                "api",
+                SAFE if n % 2 else {},
+                name=f"w{n}",
+                pool=pool,
+                concurrency=slots,
+            )
+            for n in range(workers)
+        ]
+        for worker in started:
+            stack.enter_context(worker)
+            stack.callback(worker.kill)
+        for worker in started:
+            worker.wait_ready(120)
+        with publish_together():
+            for n in range(count):
+                tasks.call.apply_async((api.url,), **key(f"customer-{n % 3}"))
+        for kill in range(1, kills + 1):
+            leader, calls = cluster.leader_of_queue("api"), starts * every * kill + 1
+            deadline = time.monotonic() + 2 * every * window_s + SOON_S
+            while len(api.calls) < calls:  # `eventually` would look too seldom
+                assert time.monotonic() < deadline
+                time.sleep(0.002)
+            cluster.kill(leader)
+            cluster.leader_of_queue("api")
+            cluster.restart(leader)
+        eventually(lambda: len(api.calls) >= count, 3 * every * window_s + SOON_S, "all calls")
+    times = api.times()
+    used = share_used(times, starts, window_s)
+    print(f"{len(times)} calls, at most {fullest(times, window_s)} in a window, {used:.1%} used")
+    assert fullest(times, window_s) == starts
+    assert used >= least
+
+
+@pytest.mark.parametrize(("pool", "settings"), [("prefork", {}), ("threads", SAFE)])
+def test_a_hold_stops_one_key(
+    triple: Cluster, tmp_path: Path, pool: str, settings: dict[str, Any]
+) -> None:
+    path, queue, hold_s = tmp_path / "lines", f"hold-{pool}", 1.5
+    with (
+        at(triple, tmp_path, queue),
+        Client(triple.url) as client,
+        worker_of(triple, tmp_path, queue, settings, pool=pool) as worker,
+    ):
+        client.set_policy(queue, f"^{queue}$", {"delivery-limit": 0, "running": 1})
+        worker.wait_ready()
+        held = tasks.hold_once.apply_async((str(path), hold_s), **key("A"))
+        seen = eventually(
+            lambda: [each for each in client.queue_keys(queue).keys if each.held_until_ms],
+            SOON_S,
+            "the hold",
+        )
+        assert [(each.key, each.ready, each.running) for each in seen] == [("A", 1, 0)]
+        tasks.work.apply_async((str(path), 0), **key("A"))
+        tasks.work.apply_async((str(path), 0), **key("B"))
+        assert held.get(timeout=SOON_S) == [0, False], "it is no retry and no redelivery"
+        eventually(lambda: len(lines_of(path)) == 4, SOON_S, "all tasks")
+        lines = lines_of(path)
+        assert [line[0] for line in lines] == ["A", "B", "A", "A"]
+        assert float(lines[2][1]) - float(lines[0][1]) >= hold_s
+        eventually(lambda: not client.queue_keys(queue).total, SOON_S, "no key to be left")
+
+
+def test_a_long_task_counts_for_a_rate_only_when_it_begins(triple: Cluster, tmp_path: Path) -> None:
+    """With late acknowledgement the worker has to say so."""
+    path, queue = tmp_path / "lines", "long"
+    with (
+        at(triple, tmp_path, queue),
+        Client(triple.url) as client,
+        worker_of(triple, tmp_path, queue, SAFE, pool="threads", concurrency=3) as worker,
+    ):
+        client.set_policy(queue, f"^{queue}$", {"rate-per-key": "1/300ms"})
+        worker.wait_ready()
+        for _ in range(3):
+            tasks.work.apply_async((str(path), 60), **key("A"))
+        eventually(lambda: len(lines_of(path)) == 3, SOON_S, "three tasks at a time")
+        assert fullest([float(line[1]) for line in lines_of(path)], 0.3) == 1
+        worker.kill()
+
+
+def test_tasks_inherit_keys(triple: Cluster, tmp_path: Path) -> None:
+    def of_child(**options: Any) -> str:
+        id = tasks.send.apply_async((options,), **key("A")).get(timeout=SOON_S)
+        return str(app.AsyncResult(id).get(timeout=SOON_S))
+
+    own = tasks.own_key
+    with (
+        at(triple, tmp_path, "heirs") as app,
+        worker_of(triple, tmp_path, "heirs", {}, pool="threads", concurrency=2) as worker,
+    ):
+        worker.wait_ready()
+        assert (of_child(), of_child(**key("B")), of_child(**key(None))) == ("A", "B", "-")
+        assert own.apply_async(**key(17)).get(timeout=SOON_S) == "17"
+        retried = own.apply_async(kwargs={"retries": 1}, MessageGroupId="sqs")
+        assert retried.get(timeout=SOON_S) == "sqs"
+        assert chain(own.s().set(**key("A")), own.s())().get(timeout=SOON_S) == "A"
+        parts = [own.s().set(**key("A")) for _ in range(2)]
+        assert chord(parts, own.s())().get(timeout=SOON_S) == "A"
+        assert own.delay().get(timeout=SOON_S) == "-"
+        with pytest.raises(Exception, match="header x-key must be a string or a whole number"):
+            own.apply_async(**key(["A"]))
+
+
+def test_a_worker_that_cannot_hold_retries(tmp_path: Path) -> None:
+    sent = []
+    with Celery("elsewhere", broker="memory://", set_as_current=False) as app:
+
+        @app.task(name="held", max_retries=0, shared=False)
+        def task() -> None:
+            raise Hold("7")
+
+        app.amqp.send_task_message = lambda *given, **_: sent.append(given[2].headers)
+        task.push_request(id="1", called_directly=False, retries=3, delivery_info={})
+        with pytest.raises(Retry, match="7"):
+            _running(task)
+    assert [headers["retries"] for headers in sent] == [4]
+
+
+def _running(task: Any) -> None:
+    from celery._state import _task_stack
+
+    _task_stack.push(task)
+    try:
+        task.run()
+    finally:
+        _task_stack.pop()
+
+
+@pytest.mark.parametrize("wrong", [None, "soon", float("nan"), 1e9])
+def test_a_hold_needs_a_time(wrong: Any) -> None:
+    with pytest.raises(InvalidArgument, match="a hold lasts from 0 seconds to 31 days"):
+        Hold(wrong)
