@@ -64,6 +64,9 @@ NEAR: Final = 0.9
 UNCONSUMED_S: Final = 30.0
 """Messages may wait this long without a consumer, because workers restart."""
 WAITS_S: Final = 3600
+FLOOD: Final = 1000
+FLOOD_SHARE: Final = 0.8
+"""One key floods a queue with at least so many ready messages, and this share of all."""
 APART_MS: Final = 500
 ROUND_TRIP_MS: Final = 50
 MEMBERS_LEAST: Final = 3
@@ -517,6 +520,26 @@ def _paused(seen: Evidence) -> Found:
         are = f"is paused{queues[0].pause_text}" if len(queues) == 1 else "are paused"
         text = f"{count} {have} waited for up to {oldest} in {_queues(queues)}, which {are}."
         yield WARNING, text, _link(queues)
+
+
+@rule(
+    "keys.md#look",
+    "Look at it with `raftmq queue keys`; the other keys still get their turns.",
+    "RaftMQKeyFloods",
+    'max by (job, vhost, queue, key) (raftmq_key_messages{state="ready", key!=""})',
+    f">= {FLOOD} >= on (job, vhost, queue) group_left () "
+    f'{FLOOD_SHARE:g} * {_OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
+    "Key {{ $labels.key }} has most of the messages in queue {{ $labels.queue }}.",
+    lasts="15m",
+)
+def _floods(seen: Evidence) -> Found:
+    for queue in seen.status.queues:
+        for key in queue.largest_keys[:1]:
+            is_flood = key.key and key.ready >= max(FLOOD, FLOOD_SHARE * queue.ready)
+            if is_flood and queue.consumers and (queue.oldest_age_s or 0.0) > UNCONSUMED_S:
+                share = f"{100 * key.ready // queue.ready} % of the {queue.ready:,} ready messages"
+                text = f"Key '{key.key}' has {share} in {_queues([queue])}."
+                yield WARNING, text, _link([queue])
 
 
 @rule(

@@ -163,6 +163,15 @@ groups:
           advice: Let it deliver again with `raftmq queue resume`.
           runbook: docs/runbook.md#a-queue-is-paused
 
+      - alert: RaftMQKeyFloods
+        expr: max by (job, vhost, queue, key) (raftmq_key_messages{state="ready", key!=""}) >= 1000 >= on (job, vhost, queue) group_left () 0.8 * max by (job, vhost, queue) (raftmq_queue_messages{state="ready"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Key {{ $labels.key }} has most of the messages in queue {{ $labels.queue }}.
+          advice: Look at it with `raftmq queue keys`; the other keys still get their turns.
+          runbook: docs/keys.md#look
+
       - alert: RaftMQMessagesParked
         expr: max by (job, vhost, queue) (raftmq_queue_messages{state="parked"}) > 0
         labels: {severity: warning}

@@ -11,6 +11,7 @@ from broker.actions import (
     deploys,
     exchanges,
     history,
+    keys,
     locks,
     messages,
     nodes,
@@ -25,6 +26,7 @@ from broker.actions.action import Action, Definition
 
 OF_CLIENTS: Final[tuple[type[Action], ...]] = (
     *queues.ACTIONS,
+    *keys.ACTIONS,
     *exchanges.ACTIONS,
     *bindings.ACTIONS,
     *policies.ACTIONS,

@@ -60,7 +60,8 @@ class SetPolicy(Action):
     Settings of queues: message-ttl, expires, deduplication-window (milliseconds, or 90s, 15m, 1h,
     1d), max-length, max-length-bytes (or 10MB, 10MiB), overflow (drop-head, reject-publish,
     reject-publish-dlx), dead-letter-exchange, dead-letter-routing-key, delivery-limit, paused (true
-    or false). Of exchanges: alternate-exchange.
+    or false), running, running-per-key, rate and rate-per-key (as in 50/s, 60/m, 1/5s), rate-margin
+    (a time). Of exchanges: alternate-exchange.
     """
 
     command = "policy set"

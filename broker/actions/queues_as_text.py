@@ -36,6 +36,8 @@ def queue_text(seen: QueueStatus) -> str:
         words["paused"] = f"yes{seen.pause_text}: it takes messages and delivers none"
     if seen.ready_bytes is not None:
         words["bytes ready"] = f"{seen.ready_bytes:,}"
+    if seen.keys is not None:
+        words["keys"] = f"{seen.keys:,}"
     if seen.policy:
         words["policy"] = seen.policy
     for title, values in (("arguments", seen.arguments), ("settings", seen.settings)):
@@ -72,6 +74,8 @@ def _hints(seen: QueueStatus) -> list[str]:
         hints.append(f"To let it deliver again: `raftmq queue resume {name}`.")
     if seen.ready and not seen.consumers:
         hints.append("This queue has no consumers: start a worker for it.")
+    elif seen.ready and seen.keys is not None and not seen.is_paused:
+        hints.append(f"`raftmq queue keys {name}` shows whose messages wait, and for which limit.")
     elif seen.ready and not seen.deliver_rate and not seen.is_paused:
         hints.append(
             "Its consumers take no more messages: they hold as many as they may, or hang. "

@@ -8,6 +8,7 @@
     raftmq doctor        measure the cluster, and say what to change
     raftmq bench         measure how fast the cluster takes and delivers messages
     raftmq queue         list and change queues, and the messages in them
+    raftmq key           give a key of a queue a weight, limits or a hold
     raftmq publish       publish a message
     raftmq get           take messages out of a queue
     raftmq message       show and change single messages
@@ -57,6 +58,7 @@ from broker.cli.doctor import doctor
 from broker.cli.early_options import OPTIONS, move_options
 from broker.cli.environment import ENV_FILE, load_env_file, load_settings
 from broker.cli.exchanges import exchange
+from broker.cli.keys import key
 from broker.cli.locks import lock
 from broker.cli.manual import manual
 from broker.cli.node import node
@@ -192,6 +194,7 @@ for _command in (
         exchange,
         lock,
         cache,
+        key,
         policy,
         definitions,
         user,

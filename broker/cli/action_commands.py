@@ -32,6 +32,7 @@ Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 COMPLETIONS: Final = {
     ("queue", "name"): queue_names,
     ("queue", "exchange"): exchange_names,
+    ("key", "name"): queue_names,
     ("exchange", "name"): exchange_names,
     ("exchange", "source"): exchange_names,
     ("cluster", "node"): node_names,

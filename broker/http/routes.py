@@ -234,6 +234,7 @@ def _of_queues(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpo
     return (
         Endpoint("GET", "/queues", "listQueues", MONITOR, cluster.queues, view=listed),
         *_made(cluster, "queue", {"queue show": cluster.queue}),
+        *_made(cluster, "key"),
         Endpoint("GET", f"{QUEUE}/load", "getQueueLoad", MONITOR, cluster.load, view=QueueLoad),
         Endpoint("GET", MESSAGES, "listMessages", APP, messages.messages, PAGE, unknown=unknown),
         *_made(cluster, "message"),

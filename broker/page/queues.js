@@ -6,6 +6,7 @@ import { Chart, useTrail } from "./charts.js";
 import { Count, Facts, Fault, Field, Heading, Name, Rate, Tabs, span } from "./parts.js";
 import { Table } from "./tables.js";
 import { DeleteQueue, PauseQueue } from "./decide.js";
+import { Keys } from "./keys.js";
 import { Messages, STATES } from "./messages.js";
 
 /** Whether this is a queue for replies, events or remote control, which exists only for a client. */
@@ -133,11 +134,16 @@ export function Queue({ vhost, name }) {
     </div>
     <${Tabs}
       label="Messages by state"
-      of=${STATES.filter(([id]) => id !== "departing" || queue[id] || state === id).map(([id, text]) => [id, text, queue[id]])}
+      of=${[
+        ...STATES.filter(([id]) => id !== "departing" || queue[id] || state === id).map(([id, text]) => [id, text, queue[id]]),
+        ...(queue.keys != null || state === "keys" ? [["keys", "Keys", queue.keys ?? 0]] : []),
+      ]}
       chosen=${state}
       choose=${(id) => setFields({ state: id })}
     />
-    ${hasRole(vhost, "app")
+    ${state === "keys"
+      ? html`<${Keys} queue=${queue} />`
+      : hasRole(vhost, "app")
       ? html`<${Messages} key=${state} queue=${queue} state=${state} />`
       : html`<p class="empty">Your role allows you to see only the numbers of messages. To see the messages you need the role app.</p>`}
     ${Change && html`<${Change} queue=${queue} close=${() => setChange([])} />`}

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from broker.findings import ALARMS, Measured, Pair, Severity, findings
 from broker.server.file_limit import shortage
+from broker.wire.keys import KeyCount
 from broker.wire.status import (
     LostWorker,
     NodeStatus,
@@ -59,6 +60,11 @@ def with_queue(**changed: object) -> NodeStatus:
     return replace(WELL, queues=[replace(QUEUE, **changed)])
 
 
+@pytest.mark.parametrize("key", [KeyCount("", 5000, 3), KeyCount("acme", 3000, 3)])
+def test_a_long_queue_is_no_flood_of_one_key(key: KeyCount) -> None:
+    assert findings(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key])) == []
+
+
 def with_peers(**silent_ms: int) -> NodeStatus:
     peers = [PeerStatus(node=n, connected=not ms, last_heard_ms=ms) for n, ms in silent_ms.items()]
     return replace(WELL, peers=peers)
@@ -69,6 +75,10 @@ def with_peers(**silent_ms: int) -> NodeStatus:
     [
         (replace(WELL, ready=False, reason="no leader"), "Node n1 serves no clients: no leader."),
         (replace(WELL, shards=[replace(SHARD, leader="")]), "No node leads shard 1."),
+        (
+            with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[KeyCount("acme", 4600, 3)]),
+            "Key 'acme' has 92 % of the 5,000 ready messages in queue 'shop/pay'.",
+        ),
         (
             with_peers(n2=90_000, n3=0),
             "One more failure stops the cluster: node n1 has received nothing from n",

@@ -21,6 +21,7 @@ from broker.client.tasks.runs import RunPage
 from broker.tasks.causes import failure_of
 from broker.wire.access import UserView
 from broker.wire.cache import CachedView, CacheView, DirectoryView
+from broker.wire.keys import KeysView
 from broker.wire.locks import LockPage, LockView
 from broker.wire.queues import MessageView
 from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, SessionStatus
@@ -89,6 +90,9 @@ KEYS = {
     "queue pause q --dry-run": {"paused", "dry_run"},
     "queue resume q": {"paused", "dry_run"},
     "queue resume q --dry-run": {"paused", "dry_run"},
+    "queue keys q": {"keys", "total", "limits"},
+    "key set q k --weight 2": {"weight", "running", "rate"},
+    "key hold q k 5m": {"seconds"},
     "queue bind q e": BINDING,
     "queue unbind q e": BINDING,
     "exchange create e": {"exchange", "type"},
@@ -251,6 +255,9 @@ class Cluster:
 
     def message(self, queue: str, id: int, preview: int) -> MessageView:
         return MESSAGE
+
+    def queue_keys(self, *which: Any, **how: Any) -> KeysView:
+        return KeysView()
 
     def policies(self) -> list[Policy]:
         return [Policy("/", "p", "", "all", 0, {})]

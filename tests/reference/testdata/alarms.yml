@@ -49,3 +49,16 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="RaftMQClusterSilent", alertstate="firing", severity="critical"}
             value: 1
+
+  - name: one key has most of the messages of one queue, and half of another's
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_key_messages{job="a",vhost="/",queue="mail",key="acme",state="ready"}', values: "4600x30"}
+      - {series: 'raftmq_queue_messages{job="a",vhost="/",queue="mail",state="ready"}', values: "5000x30"}
+      - {series: 'raftmq_key_messages{job="a",vhost="/",queue="pay",key="acme",state="ready"}', values: "2500x30"}
+      - {series: 'raftmq_queue_messages{job="a",vhost="/",queue="pay",state="ready"}', values: "5000x30"}
+    promql_expr_test:
+      - expr: sum by (queue, key) (ALERTS{alertname="RaftMQKeyFloods", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{queue="mail", key="acme"}', value: 1}

@@ -1,0 +1,176 @@
+"""Shows the keys of a queue, and gives single keys a weight, limits or a hold."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec import Meta
+
+from broker.actions.action import Action, DoneView, ReadAction, Report
+from broker.actions.fields import InCommand
+from broker.actions.queues import QUEUE
+from broker.errors import ConfigError
+from broker.tables import Columns, pairs, table_of
+from broker.wire.access import Role
+from broker.wire.key_limits import RUNNING_MAX
+from broker.wire.keys import KEYS_LISTED_MAX, LARGEST, WEIGHT_MAX, KeysView, KeyView
+from broker.wire.status import age_text, moment_text, printable
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+KEYS: Final = f"{QUEUE}/keys"
+
+QueueName = Annotated[str, InCommand(name="queue")]
+KeyName = Annotated[
+    str, Meta(description='As in the header x-key; "" is the key of messages without one.')
+]
+
+COLUMNS: Final[Columns] = {
+    "KEY": lambda each: each.key or "(none)",
+    "READY": lambda each: each.ready,
+    "RUNNING": lambda each: each.running,
+    "OLDEST": lambda each: age_text(each.oldest_age_s),
+    "WAITS FOR": lambda each: _waits_for(each),
+    "WEIGHT": lambda each: each.weight,
+    "MAY RUN": lambda each: each.running_max or "-",
+    "RATE": lambda each: each.rate or "-",
+}
+
+
+def _waits_for(key: KeyView) -> str:
+    if key.held_until_ms is not None:
+        return f"hold until {moment_text(key.held_until_ms)}"
+    return key.waits_for or "-"
+
+
+def _key_text(key: str, queue: str) -> str:
+    whose = f"key '{printable(key)}'" if key else "the key of messages without one"
+    return f"{whose} in queue '{queue}'"
+
+
+class ListKeys(ReadAction):
+    """List the keys of a queue, those with the most ready messages first.
+
+    A message has its key in the header x-key. Running tasks include those that a worker has fetched
+    ahead. WAITS FOR names the limit that keeps the ready messages of a key back.
+    """
+
+    command = "queue keys"
+    path = KEYS
+    operation_name = "listKeys"
+
+    name: str
+    key: Annotated[str, Meta(description="Only this key.")] = ""
+    limit: Annotated[int, Meta(ge=1, le=KEYS_LISTED_MAX, description="Most keys to list.")] = (
+        LARGEST
+    )
+
+    def act(self, client: Client) -> KeysView:
+        return client.queue_keys(self.name, self.limit, key=self.key or None)
+
+    def rows(self, answer: KeysView) -> list[KeyView]:
+        return answer.keys
+
+    def text(self, answer: KeysView) -> str:
+        if answer.keys:
+            lines = [table_of(answer.keys, COLUMNS)]
+        elif self.key:
+            lines = [f"{_key_text(self.key, self.name)} has no messages and no settings"]
+        else:
+            lines = [f"no message in queue '{self.name}' has a key: see the header x-key"]
+        if not self.key and answer.total > len(answer.keys):
+            lines.append(f"\n{len(answer.keys):,} of {answer.total:,} keys; --limit shows more")
+        if answer.limits:
+            lines.append(f"\nlimits of the queue: {pairs(answer.limits)}")
+        return "\n".join(lines)
+
+
+class SetKey(Action):
+    """Give a key in a queue a weight, or limits of its own.
+
+    This replaces all that the key had, and applies at once, also to messages that wait. Without
+    options the key is like all others again. The settings end with the queue.
+
+    \b
+      raftmq key set mail customer-17 --weight 3 --running 10 --rate 600/m
+    """
+
+    command = "key set"
+    method = "PUT"
+    path = KEYS
+    role = Role.OPERATOR
+    body_name = "KeySettings"
+
+    name: QueueName
+    key: KeyName
+    weight: Annotated[
+        int, Meta(ge=1, le=WEIGHT_MAX, description="It gets so many times the workers of others.")
+    ] = 1
+    running: Annotated[
+        int,
+        Meta(ge=0, le=RUNNING_MAX, description="Most tasks at a time; 0: as running-per-key says."),
+    ] = 0
+    rate: Annotated[str, Meta(description="Most starts, as in 60/m, in place of rate-per-key.")] = (
+        ""
+    )
+
+    def act(self, client: Client) -> DoneView:
+        client.set_key(
+            self.name, self.key, weight=self.weight, running=self.running or None, rate=self.rate
+        )
+        return DoneView()
+
+    def report(self, client: Client, answer: DoneView) -> Report:
+        own = {"weight": self.weight, "running": self.running, "rate": self.rate}
+        if tuple(own.values()) == (1, 0, ""):
+            return Report(f"{_key_text(self.key, self.name)} has no settings of its own", own)
+        given = pairs({name: value for name, value in own.items() if value})
+        return Report(f"{_key_text(self.key, self.name)} is set: {given}", own)
+
+
+class HoldKey(Action):
+    """Let a key in a queue wait for a time, while the others go on.
+
+    Its running tasks finish. This replaces an earlier hold, also one that a task has asked for: 0
+    ends it.
+
+    \b
+      raftmq key hold mail customer-17 10m
+    """
+
+    command = "key hold"
+    method = "POST"
+    path = f"{KEYS}/hold"
+    role = Role.OPERATOR
+    body_name = "KeyHold"
+
+    name: QueueName
+    key: KeyName
+    time: Annotated[
+        str | float, Meta(description="Seconds, or a text such as 90s, 15m or 2h; 31 days at most.")
+    ]
+
+    def _seconds(self) -> float:
+        from broker.client.session.durations import duration  # the client starts slowly
+
+        try:
+            return duration(str(self.time))
+        except ValueError as error:
+            raise ConfigError(f"time {printable(str(self.time))!r} is {error}") from error
+
+    def act(self, client: Client) -> DoneView:
+        client.hold_key(self.name, self.key, self._seconds())
+        return DoneView()
+
+    def report(self, client: Client, answer: DoneView) -> Report:
+        whose, seconds = _key_text(self.key, self.name), self._seconds()
+        if not seconds:
+            return Report(f"{whose} is not held", {"seconds": 0})
+        again = f"raftmq key hold {shlex.quote(self.name)} {shlex.quote(printable(self.key))} 0"
+        text = f"{whose} waits for {age_text(seconds)}, or until `{again}`"
+        return Report(text, {"seconds": seconds})
+
+
+ACTIONS: Final = (ListKeys, SetKey, HoldKey)

@@ -1,0 +1,51 @@
+// The keys of one queue: whose messages wait, whose tasks run, and what keeps them back.
+
+import { html } from "./vendor/preact.js";
+import { pathOf, setFields, useHere, useLive } from "./live.js";
+import { Count, Fault, Field, Name, Time, span } from "./parts.js";
+import { Table } from "./tables.js";
+
+const LIMITS = {
+  "running-per-key": "its running tasks",
+  "rate-per-key": "its rate",
+  running: "the queue's running tasks",
+  rate: "the queue's rate",
+};
+
+const waitsFor = (key) =>
+  key.held_until_ms
+    ? html`<span class="word warning">held until <${Time} ms=${key.held_until_ms} /></span>`
+    : (LIMITS[key.waits_for] ?? "");
+
+const COLUMNS = [
+  { name: "Key", cell: (k) => (k.key ? html`<${Name} of=${k.key} />` : html`<i>no key</i>`), by: (k) => k.key },
+  { name: "Ready", cell: (k) => html`<${Count} of=${k.ready} />`, by: (k) => k.ready, number: true },
+  { name: "Running", cell: (k) => html`<${Count} of=${k.running} />`, by: (k) => k.running, number: true },
+  { name: "Oldest", cell: (k) => span(k.oldest_age_s), by: (k) => k.oldest_age_s, number: true, rank: 2 },
+  { name: "Waits for", cell: waitsFor, by: (k) => k.waits_for },
+  { name: "Weight", cell: (k) => k.weight, by: (k) => k.weight, number: true, rank: 2 },
+  { name: "May run", cell: (k) => k.running_max ?? "", by: (k) => k.running_max, number: true, rank: 3 },
+  { name: "Rate", cell: (k) => k.rate, by: (k) => k.rate, rank: 3 },
+];
+
+export function Keys({ queue }) {
+  const { query } = useHere();
+  const key = query.get("key") ?? "";
+  const { data, fault } = useLive(pathOf(["queues", queue.vhost, queue.name, "keys"], { key }));
+  const more = !key && data?.total > data?.keys.length;
+  return html`
+    <div class="filters">
+      <${Field} label="Key" value=${key} change=${(text) => setFields({ key: text })} rest=${300} />
+    </div>
+    <${Fault} fault=${fault} data=${data} />
+    ${data &&
+    html`<${Table}
+      label="Keys"
+      columns=${COLUMNS}
+      rows=${data.keys}
+      id=${(k) => k.key}
+      empty=${key ? "The queue has no messages and no settings of this key." : "No message has a key now. The header x-key gives it one."}
+    />`}
+    ${more && html`<p class="empty">These are the ${data.keys.length} of <${Count} of=${data.total} /> keys with the most ready messages.</p>`}
+  `;
+}

@@ -1,0 +1,111 @@
+"""Keys as operators see and change them: on the command line, over HTTP, in the metrics."""
+
+from __future__ import annotations
+
+import json
+import urllib.error
+import urllib.request
+from typing import Any
+
+import pytest
+
+from broker.client import Client, Content, Delivery
+from tests.cluster import Cluster, eventually
+from tests.end_to_end.asking import raftmq, read
+
+pytestmark = pytest.mark.slow
+
+ODD = 'a/b "c"\x1b[31m\n<i>'
+
+
+def send(cluster: Cluster, method: str, path: str, **body: Any) -> int:
+    request = urllib.request.Request(
+        cluster.nodes[0].http_url + path,
+        json.dumps(body).encode(),
+        {"Content-Type": "application/json"},
+        method=method,
+    )
+    try:
+        with urllib.request.urlopen(request, timeout=20) as answer:
+            return int(answer.status)
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
+def fill(client: Client, queue: str, counts: dict[Any, int]) -> None:
+    client.declare_queue(queue)
+    with client.pipeline() as pipeline:
+        for key, count in counts.items():
+            for _ in range(count):
+                pipeline.publish(Content({}, {"x-key": key}, b""), routing_key=queue)
+
+
+def test_commands_show_and_change_keys(calm_cluster: Cluster) -> None:
+    def say(*words: object, code: int = 0) -> str:
+        return str(raftmq(calm_cluster, *words, text=True, code=code))
+
+    with Client(calm_cluster.url) as client:
+        fill(client, "mail", {"customer-17": 920, "customer-4": 70, None: 8, ODD: 2})
+        say("policy", "set", "mail", "^mail$", "running-per-key=3", "rate-per-key=60/m")
+        said = say("key", "set", "mail", "customer-17", "--weight", 3, "--running", 10)
+        assert said == "key 'customer-17' in queue 'mail' is set: weight=3, running=10\n"
+        assert "waits for 10m" in say("key", "hold", "mail", "customer-4", "10m")
+        client.channel().consume("mail")
+        eventually(lambda: calm_cluster.queue("mail").checked_out == 15, 10, "the limits")
+        table = say("queue", "keys", "mail")
+        assert "\x1b" not in table and "running-per-key=3, rate-per-key=60/m" in table
+        keys = raftmq(calm_cluster, "queue", "keys", "mail")["keys"]
+        assert [(k["key"], k["ready"], k["running"], k["waits_for"]) for k in keys] == [
+            ("customer-17", 910, 10, "running-per-key"),
+            ("customer-4", 70, 0, "hold"),
+            ("", 5, 3, "running-per-key"),
+            (ODD, 0, 2, ""),
+        ]
+        assert "1 of 4 keys" in say("queue", "keys", "mail", "--limit", 1)
+        assert "raftmq queue keys mail" in say("queue", "show", "mail")
+        assert "is not held" in say("key", "hold", "mail", "customer-4", 0)
+        assert calm_cluster.queue("mail").checked_out == 18
+        assert "no settings of its own" in say("key", "set", "mail", "customer-17")
+        assert "such as 50/s" in say("key", "set", "mail", "a", "--rate", "fast", code=1)
+        assert "not a duration" in say("key", "hold", "mail", "a", "soon", code=2)
+        assert "no queue 'post'" in say("queue", "keys", "post", code=1)
+
+
+def test_http_and_metrics_show_the_largest_keys(calm_cluster: Cluster) -> None:
+    node, path = calm_cluster.nodes[0], "/queues/%2F/many/keys"
+    with Client(calm_cluster.url) as client:
+        fill(client, "many", {ODD: 40, **{n: n for n in range(1, 30)}})
+    assert send(calm_cluster, "PUT", path, key=ODD, weight=2, rate="5/min") == 200
+    assert send(calm_cluster, "POST", f"{path}/hold", key="29", time=60) == 200
+    published = {"body": "", "headers": {"x-key": "29"}}
+    assert send(calm_cluster, "POST", "/queues/%2F/many/publish", **published) == 200
+    seen = read(node, f"{path}?limit=2")
+    odd, held = seen["keys"]
+    assert (seen["total"], odd["key"], odd["weight"], odd["rate"]) == (30, ODD, 2, "5/m")
+    assert (held["ready"], held["waits_for"]) == (30, "hold")
+    assert [each["ready"] for each in read(node, f"{path}?key=3")["keys"]] == [3]
+    read(node, f"{path}?limit=1001", status=400)
+    assert send(calm_cluster, "PUT", path, key="a", weight=0) == 400
+    assert send(calm_cluster, "POST", f"{path}/hold", key="a", time="soon") == 400
+    lines = calm_cluster.leader_of_queue("many").http("/metrics")[1].decode().splitlines()
+    assert 'raftmq_queue_keys{queue="many",vhost="/"} 30.0' in lines
+    ready = [each for each in lines if "key=" in each and 'queue="many",state="ready"' in each]
+    assert len(ready) == 20 and ready[-1].startswith('raftmq_key_messages{key="11",')
+
+
+def test_a_consumer_without_celery_starts_and_holds(calm_cluster: Cluster) -> None:
+    with Client(calm_cluster.url) as client:
+        client.declare_queue("plain", arguments={"x-rate-per-key": "1/200ms"})
+        for key in "aab":
+            client.publish(Content({}, {"x-key": key}, b""), routing_key="plain")
+        channel = client.channel()
+        channel.consume("plain")
+        first, other = client.next_event(5), client.next_event(5)
+        assert isinstance(first, Delivery) and isinstance(other, Delivery)
+        assert client.next_event(0.5) is None, "nobody knows yet when the first begins"
+        channel.start(first)
+        channel.hold(other, 0.6)
+        second, again = client.next_event(5), client.next_event(5)
+        assert isinstance(second, Delivery) and isinstance(again, Delivery)
+        came = {each.content.headers["x-key"]: each.count for each in (second, again)}
+        assert came == {"a": 1, "b": 1}
