@@ -12,6 +12,7 @@ from tests.mutants.mutant import Judge
 from tests.raftlog import network
 from tests.simulation import fanout, scenario
 from tests.simulation.cache import scenario as cache
+from tests.simulation.keys import scenario as keys
 from tests.simulation.levels import LEVELS
 from tests.simulation.locks import scenario as locks
 from tests.simulation.rules import scenario as rules
@@ -137,6 +138,16 @@ FANOUT = Judge("fanout", lambda seed: fanout.run(seed, CHAOS_MS), seeds=100)
 
 RULES = Judge("rules", lambda seed: rules.run(seed, CHAOS_MS), seeds=40)
 """The same with all rules of queues and results in use."""
+
+KEY_TESTS = Judge(
+    "key tests",
+    lambda seed: _run_tests("tests/broker/queues/keys", "--hypothesis-seed", str(seed)),
+    seeds=3,
+)
+"""One queue with keys beside a naive model of it, and beside its other rules."""
+
+KEYS = Judge("keys", lambda seed: keys.run(seed, CHAOS_MS), seeds=40)
+"""The whole cluster with keys and limits, whose runs are counted as an API would count them."""
 
 LOCKS = Judge("locks", lambda seed: locks.run(seed, CHAOS_MS), seeds=40)
 """The same with clients that take locks, a ledger of these, and a judge of what clients saw."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Consumer, Delivery, QueueCheckouts
@@ -109,7 +110,10 @@ class SimClient:
         self._node = None
         for queue in self._queues:
             self._declared.append(Call())
-            self.core.request(self._declared[-1], lambda seq, queue=queue: DeclareQueue(seq, queue))  # type: ignore[misc]
+            self.core.request(self._declared[-1], partial(self._declaration, queue=queue))
+
+    def _declaration(self, seq: int, queue: str) -> DeclareQueue:
+        return DeclareQueue(seq, queue)
 
     def _consume_declared(self) -> None:
         """Consume, once the queues are there: from its reply on a declared queue counts."""
@@ -118,11 +122,14 @@ class SimClient:
         window = ChannelWindow()
         self.core.consuming.set_prefetch(window, self._prefetch)
         for number, queue in enumerate(self._queues, start=1):
-            consumer = Consumer(number, queue, None, str(number), window)
+            consumer = Consumer(number, queue, None, str(number), self._window_of(queue, window))
             self._consumers.append(consumer)
             call = Call()
             call.waiters.append(_Consumes(self.history, queue, call))
             self.core.consuming.consume(call, consumer)
+
+    def _window_of(self, queue: str, shared: ChannelWindow) -> ChannelWindow:
+        return shared
 
     def kill(self) -> None:
         """kill -9: its deliveries come back to others after the grace."""

@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol
 
 from tests.simulation import absences, fanout, scenario
 from tests.simulation.cache import scenario as cache
+from tests.simulation.keys import scenario as keys
 from tests.simulation.locks import scenario as locks
 from tests.simulation.raft import scenario as raft
 from tests.simulation.rules import scenario as rules
@@ -51,6 +52,7 @@ LEVELS: dict[str, Level] = {
     "absences": Level(absences.run, absences.draw, absences.CHAOS_MS),
     "fanout": Level(fanout.run, fanout.draw, fanout.CHAOS_MS),
     "rules": Level(rules.run, rules.draw, rules.CHAOS_MS),
+    "keys": Level(keys.run, keys.draw, keys.CHAOS_MS),
     "locks": Level(locks.run, locks.draw, locks.CHAOS_MS),
     "cache": Level(cache.run, cache.draw, cache.CHAOS_MS),
 }

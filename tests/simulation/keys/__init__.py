@@ -1,0 +1,1 @@
+"""Keys and their limits in a whole cluster under faults."""

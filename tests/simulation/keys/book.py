@@ -1,0 +1,102 @@
+"""What the log of a shard must show of keys, beside all that `Book` wants.
+
+each key in order     first come, first served within a key and a priority
+one round at most     a key that waits and runs nothing sees no other key served twice
+a hold is kept        nothing of a key is delivered before its hold is over
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from broker.queues.machine import QueueMachine
+from broker.wire.commands import AnyCommand, Batch, Hold, Outcome, SessionDown, Settle
+from broker.wire.effects import Deliver, Effect
+from broker.wire.queues import MessageState
+from tests.simulation.book import Book
+from tests.simulation.keys.client import key_of
+from tests.simulation.violation import Violation
+
+
+@dataclass
+class KeyBook(Book):
+    down_ms: dict[int, int] = field(default_factory=dict)  #: session -> entry time of its end
+    passed_over: int = 0  #: deliveries while another key waited
+    _keys: dict[int, str] = field(default_factory=dict)
+    _last: dict[tuple[int, str, int], int] = field(default_factory=dict)
+    _held_ms: dict[tuple[int, str], int] = field(default_factory=dict)
+    _holds: list[Hold] = field(default_factory=list)  #: of the entry, as far as they count
+    _waiting: dict[int, dict[str, Counter[str]]] = field(default_factory=lambda: defaultdict(dict))
+    """Queue -> key that waits and runs nothing -> the keys that were served since."""
+
+    def _take(self, index: int, batch: Batch) -> None:
+        self._holds = [
+            command
+            for command in batch.commands()
+            if type(command) is Hold
+            and (seen := self.machine[QueueMachine].seen(command.queue, command.id))
+            and (seen.session, seen.since) == (command.session, command.token)
+        ]
+        for hold in self._holds:
+            self._back[hold.id] = index
+            self._begun.pop(hold.id, None)
+        super()._take(index, batch)
+
+    def _key(self, queue: int, id: int) -> str:
+        if id not in self._keys:
+            self._keys[id] = key_of(self.present[queue][id])
+        return self._keys[id]
+
+    def _first(self, queue: int, id: int) -> None:
+        lane = (queue, self._key(queue, id), self.priorities.pop(id, 0))
+        if id < self._last.get(lane, 0):
+            text = f"message {id} comes after {self._last[lane]} in {lane}"
+            raise Violation("each key in order", text)
+        self._last[lane] = id
+
+    def _applied(self, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
+        now_ms = self.machine.now_ms
+        served = [  # each once: an `Attach` may repeat a delivery
+            (each.queue, self._keys[each.id])
+            for each in dict.fromkeys(one for one in effects if type(one) is Deliver)
+            if each.token == self.index and not each.ending
+        ]
+        for lane in served:
+            if now_ms < self._held_ms.get(lane, 0):
+                text = f"{lane} is served at {now_ms}, and held until {self._held_ms[lane]}"
+                raise Violation("a hold is kept", text)
+        for hold in self._holds:
+            self._begun.pop(hold.id, None)  # this entry may have begun it too
+            self._held_ms[hold.queue, self._keys[hold.id]] = now_ms + hold.hold_ms
+        for command in commands:
+            if type(command) is SessionDown:
+                self.down_ms.setdefault(command.session, now_ms)
+                self._waiting.clear()
+            # A delivery that is taken back was none, and its key has another turn.
+            elif type(command) is Settle and command.outcome == Outcome.RELEASE:
+                self._waiting.pop(command.queue, None)
+        for queue in self.machine[QueueMachine].queues():
+            if self.machine[QueueMachine].settings(queue)[0].limits is None:
+                self._look_at_round(queue, [key for each, key in served if each == queue])
+
+    def _look_at_round(self, queue: int, served: list[str]) -> None:
+        waiting = self._waiting[queue]
+        for key in served:
+            waiting.pop(key, None)
+            for other, since in waiting.items():
+                self.passed_over += 1
+                since[key] += 1
+                if since[key] > 1:
+                    text = f"key {key!r} is served twice in queue {queue} while {other!r} waits"
+                    raise Violation("one round at most", text)
+        ready, running = set(), set()
+        for id in self.present.get(queue, ()):
+            seen = self.machine[QueueMachine].seen(queue, id)
+            assert seen is not None
+            if seen.state is MessageState.CHECKED_OUT:
+                running.add(self._key(queue, id))
+            elif not seen.lost:
+                ready.add(self._key(queue, id))
+        self._waiting[queue] = {key: waiting.get(key, Counter()) for key in sorted(ready - running)}

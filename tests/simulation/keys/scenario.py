@@ -1,0 +1,128 @@
+"""A seed of the cluster whose queues have keys and limits.
+
+In the end the runs of all clients are counted as an API would count them, by the time of the world:
+never more at a time than allowed, and never more starts in any window. A worker that goes on after
+the end of its session is beyond the cluster's reach, so its runs count only until then. The clocks
+of the nodes agree, as a strict rate needs.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from math import inf
+
+from broker.shard.machine import ShardMachine
+from broker.wire.key_limits import NO_LIMITS, Rate, limits_of
+from tests.simulation.checks import Checker
+from tests.simulation.keys.book import KeyBook
+from tests.simulation.keys.client import LIMITS, KeyClient, Run
+from tests.simulation.node import EPOCH_MS
+from tests.simulation.scenario import CHAOS_MS, Outcome, Scenario
+from tests.simulation.schedule import Fault
+from tests.simulation.setting import draw_setting
+from tests.simulation.violation import Violation
+
+__all__ = ["CHAOS_MS", "draw", "run"]
+
+ROUNDED_MS = 1
+"""Entries have whole milliseconds."""
+
+
+def run(
+    seed: int,
+    chaos_ms: float = CHAOS_MS,
+    faults: list[Fault] | None = None,
+    tell: Callable[[str], None] | None = None,
+) -> Outcome:
+    """Run one seed. Raise `Violation`, whatever it was that showed the bug."""
+    return KeyScenario(seed, chaos_ms, faults, tell).run()
+
+
+def draw(seed: int, chaos_ms: float) -> list[Fault]:
+    """The faults of a seed."""
+    return KeyScenario(seed, chaos_ms).faults
+
+
+class KeyChecker(Checker):
+    def _new_book(self, number: int, its: ShardMachine) -> KeyBook:
+        return KeyBook(number, its)
+
+
+class KeyScenario(Scenario):
+    client = KeyClient
+
+    def __init__(
+        self,
+        seed: int,
+        chaos_ms: float = CHAOS_MS,
+        faults: list[Fault] | None = None,
+        tell: Callable[[str], None] | None = None,
+    ) -> None:
+        setting = replace(draw_setting(seed), shards=3, publishes_per_s=6.0)
+        self.full = {"windows that were full": 0, "moments at a limit of running tasks": 0}
+        super().__init__(seed, chaos_ms, faults, tell, setting)
+        self.queues = self.queues[: len(LIMITS)]
+
+    def _new_checker(self) -> Checker:
+        return KeyChecker(self.nodes, self.history)
+
+    def _draw(self, seed: int) -> list[Fault]:
+        return [fault for fault in super()._draw(seed) if fault.kind != "clock_jump"]
+
+    @property
+    def _workers(self) -> list[KeyClient]:
+        return [each for each in self.clients.values() if isinstance(each, KeyClient)]
+
+    @property
+    def _books(self) -> dict[int, KeyBook]:
+        return {n: book for n, book in self.checker.books.items() if isinstance(book, KeyBook)}
+
+    def _runs(self) -> Iterator[Run]:
+        """Yield all runs, as far as their sessions lived."""
+        for each in (each for client in self._workers for each in client.runs):
+            down_ms = self._books[each.shard].down_ms.get(each.session, inf) - EPOCH_MS
+            if each.begun_ms < down_ms:
+                yield replace(each, ended_ms=min(each.ended_ms, down_ms))
+
+    def _finish(self) -> None:
+        super()._finish()
+        groups: dict[tuple[str, str | None], list[Run]] = defaultdict(list)
+        for each in sorted(self._runs(), key=lambda each: each.begun_ms):
+            groups[each.queue, None].append(each)
+            groups[each.queue, each.key].append(each)
+        for (queue, key), runs in groups.items():
+            limits = limits_of(LIMITS[self.queues.index(queue)]) or NO_LIMITS
+            whose = f"queue {queue}" if key is None else f"key {key!r} in queue {queue}"
+            if rate := limits.rate if key is None else limits.rate_per_key:
+                self._count_starts(whose, runs, rate)
+            if most := limits.running if key is None else limits.running_per_key:
+                self._count_running(whose, runs, most)
+
+    def _count_starts(self, whose: str, runs: list[Run], rate: Rate) -> None:
+        for first, last in zip(runs, runs[rate.starts :], strict=False):
+            apart_ms = last.begun_ms - first.begun_ms
+            if apart_ms < rate.window_ms - ROUNDED_MS:
+                text = (
+                    f"{rate.starts + 1} of {whose} in {apart_ms:.0f} ms from {first.begun_ms:.0f}"
+                )
+                raise Violation("never more starts than the rate", text)
+            self.full["windows that were full"] += apart_ms < 1.5 * rate.window_ms
+
+    def _count_running(self, whose: str, runs: list[Run], most: int) -> None:
+        running: list[Run] = []
+        for each in runs:
+            running = [*(one for one in running if one.ended_ms > each.begun_ms), each]
+            if len(running) > most:
+                text = f"{len(running)} tasks of {whose} run at {each.begun_ms:.0f}"
+                raise Violation("never more running than allowed", text)
+            self.full["moments at a limit of running tasks"] += len(running) == most
+
+    def outcome(self) -> Outcome:
+        outcome = super().outcome()
+        seen = {
+            "holds": sum(client.holds for client in self._workers),
+            "turns while a key waited": sum(book.passed_over for book in self._books.values()),
+        }
+        return replace(outcome, seen={**outcome.seen, **self.full, **seen})

@@ -1,0 +1,22 @@
+"""Keys and their limits under faults: a slice of seeds.
+
+More seeds: `python -m tests.simulation run 1-500 --level keys`. What the checkers catch:
+`tests/mutants/keys.py`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from tests.simulation.keys.scenario import run
+from tests.simulation.slices import SLICES
+
+CHAOS_MS = 12_000
+
+
+def test_turns_and_limits_hold_under_faults() -> None:
+    seen: Counter[str] = Counter()
+    for seed in SLICES["keys"]:
+        seen.update(run(seed, CHAOS_MS).seen)
+    assert seen["holds"] and seen["turns while a key waited"]
+    assert seen["windows that were full"] and seen["moments at a limit of running tasks"]
