@@ -245,3 +245,23 @@ def _post(url: str, body: bytes) -> tuple[int, str]:
     except urllib.error.HTTPError as error:
         with error:
             return error.code, error.read().decode()
+
+
+def test_django_tenants(calm_cluster: Cluster, tmp_path: Path) -> None:
+    with worker_of(calm_cluster, tmp_path, "django_tenants", queue="tenants") as worker:
+        assert "globex: the mail is" in run(calm_cluster, "-m", "examples.django_tenants.visit")
+        eventually(lambda: "globex wrote to Ada" in worker.log(), 20, "the mail of Globex")
+        eventually(lambda: "acme wrote to reader 0" in worker.log(), 20, "a mail of Acme")
+        assert worker.log().count("acme wrote") < 100
+    with Client(calm_cluster.url) as client:
+        client.delete_queue("tenants")
+
+
+def test_api_limits(calm_cluster: Cluster, tmp_path: Path) -> None:
+    with Client(calm_cluster.url) as client:
+        client.set_policy("bank", "^bank$", {"rate-per-key": "5/s", "rate-margin": 10_000})
+        with worker_of(calm_cluster, tmp_path, "api_limits", queue="bank"):
+            printed = run(calm_cluster, "-m", "examples.api_limits.send")
+        client.delete_policy("bank")
+    assert "ada: 15 payments" in printed and "grace: 15 payments" in printed
+    assert "refused as too fast: 0, as locked: 1" in printed

@@ -1,0 +1,40 @@
+"""All workers together keep the limit of somebody else's API, for each account.
+
+    raftmq policy set bank '^bank$' rate-per-key=5/s rate-margin=10s
+    celery -A examples.api_limits.tasks worker --concurrency 4 --loglevel INFO
+    python -m examples.api_limits.send
+
+The bank allows each account 5 calls in any second, and locks one of them for a while.
+"""
+
+from __future__ import annotations
+
+import os
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+from celery import Celery
+
+from kombu_transport import Hold, safe_defaults
+
+URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+
+
+def by_account(name, args, kwargs, options, task=None, **more):
+    return {"queue": "bank", "headers": {"x-key": kwargs["account"]}}
+
+
+app = Celery("api_limits", broker=URL)
+safe_defaults(app)
+app.conf.task_default_queue = "bank"
+app.conf.task_routes = [by_account]
+
+
+@app.task
+def pay(bank: str, account: str) -> None:
+    try:
+        urlopen(f"{bank}/{account}", timeout=10).close()
+    except HTTPError as error:
+        if error.code == 429:
+            raise Hold(error.headers["Retry-After"]) from error  # the other accounts go on
+        raise

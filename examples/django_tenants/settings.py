@@ -1,0 +1,15 @@
+"""The settings of a Django site that serves each customer under a host name of its own."""
+
+import os
+
+SECRET_KEY = "only for this example"
+ALLOWED_HOSTS = [".localhost"]
+ROOT_URLCONF = "examples.django_tenants.views"
+MIDDLEWARE = ["examples.django_tenants.tasks.note_customer"]
+
+CELERY_BROKER_URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//"
+)
+CELERY_TASK_DEFAULT_QUEUE = "tenants"
+CELERY_TASK_ACKS_LATE = True  # with the next line: no task waits in a worker
+CELERY_WORKER_PREFETCH_MULTIPLIER = 1

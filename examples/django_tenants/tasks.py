@@ -1,0 +1,55 @@
+"""Each task that a request sends has the key of its customer, so one customer's flood holds up
+nobody.
+
+    celery -A examples.django_tenants.tasks worker --concurrency 1 --loglevel INFO
+    python -m examples.django_tenants.visit
+
+Acme's newsletter makes 200 tasks. Globex's one mail is sent next, and does not wait for them.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextvars import ContextVar
+
+from celery import Celery
+from celery.signals import before_task_publish
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "examples.django_tenants.settings")
+
+app = Celery("tenants")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+
+customer: ContextVar[str | None] = ContextVar("customer", default=None)
+
+
+def note_customer(get_response):
+    """A middleware: the customer of a request is the first part of its host name."""
+
+    def middleware(request):
+        token = customer.set(request.get_host().partition(".")[0])
+        try:
+            return get_response(request)
+        finally:
+            customer.reset(token)
+
+    return middleware
+
+
+@before_task_publish.connect
+def add_key(headers, **more):
+    if customer.get():
+        headers.setdefault("x-key", customer.get())
+
+
+@app.task
+def send_newsletter(readers: int) -> None:
+    for number in range(readers):
+        send_mail.delay(f"reader {number}")  # it inherits the key
+
+
+@app.task(bind=True)
+def send_mail(self, to: str) -> str:
+    time.sleep(0.2)
+    return f"{self.request.headers['x-key']} wrote to {to}"
