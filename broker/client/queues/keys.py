@@ -7,7 +7,8 @@ import msgspec
 from broker import protocol as p
 from broker.client.session.checks import check_name, check_sendable
 from broker.client.session.session import Session
-from broker.errors import InvalidArgument
+from broker.errors import InvalidArgument, PreconditionFailed
+from broker.wire.features import Feature
 from broker.wire.keys import HOLD_MS_MAX, LARGEST, KeysView, key_fault
 
 
@@ -62,6 +63,10 @@ class KeyCalls(Session):
     ) -> object:
         check_name("queue", operation.queue)
         check_sendable(operation)
+        core = self.io_thread(timeout).core
+        if core.feature is not None and core.feature < Feature.KEYS:  # it would end the session
+            why = f"node {core.node} runs an earlier version of RaftMQ: upgrade it first"
+            raise PreconditionFailed(f"the cluster knows no keys yet: {why}")
         return self.call(lambda seq: msgspec.structs.replace(operation, seq=seq), timeout)
 
 

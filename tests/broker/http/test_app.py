@@ -26,6 +26,7 @@ from broker.http.routes import routes
 from broker.queues.metrics import QueueCounts
 from broker.sessions.combined_status import GatheredStatus, Known
 from broker.wire.access import Role
+from broker.wire.keys import KeyCount
 from broker.wire.queues import Reason
 from broker.wire.status import (
     ClusterStatus,
@@ -284,7 +285,8 @@ def test_series_that_operators_are_to_watch_are_there(page: str) -> None:
     wanted = set(re.findall(r"\braftmq_\w+", " ".join(places)))
     shards = [msgspec.structs.replace(shard, in_service=True) for shard in STATUS.shards]
     signs = Signs(files_open=5, files_max=10)
-    queues = [msgspec.structs.replace(STATUS.queues[0], settings={"paused": True})]
+    keys = {"keys": 1, "largest_keys": [KeyCount("acme", 1, 0)]}
+    queues = [msgspec.structs.replace(STATUS.queues[0], settings={"paused": True}, **keys)]
     gone = GoneWorker(worker="w1", host="web1", pid="7", vhost="/", session=1, since_ms=0)
     task = TaskStatus(vhost="/", task="pay", states={"success": 1})
     tasks = {1: ShardTasks(now_ms=0, tasks=[task], workers=[gone])}

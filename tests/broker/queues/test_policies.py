@@ -405,4 +405,4 @@ def test_a_queue_is_paused_only_when_all_nodes_know_pauses(asked: Asked) -> None
     assert "upgrade it first" in asked.ask(p.PauseQueue, "q")[1]
     assert "upgrade it first" in asked.policy("hold", "^q$", {"paused": True})[1]
     assert asked.policy("ttl", "^q$", {"message-ttl": 1000}) is None
-    assert asked.policy("ttl", "^q$", {"pausd": True})[1].endswith("deduplication-window, paused")
+    assert "deduplication-window, paused" in asked.policy("ttl", "^q$", {"pausd": True})[1]
