@@ -29,6 +29,8 @@ SIZE: Final = "task.size"
 
 AHEAD_MS_MAX: Final = 60_000
 """How far the time of a deploy may be ahead of the cluster's clock."""
+STATES_MAX: Final = 64
+"""Of a filter, with repetitions. A search looks through them for each kind of row."""
 BOUNDS: Final = (
     ("limit", 1, wire.RECORDS_MAX),
     ("since_ms", 0, 1 << 53),
@@ -174,6 +176,8 @@ def _fault(operation: Any) -> str:
     for part in (operation, getattr(operation, "filter", operation)):
         if fault := plans.number_fault(part, BOUNDS):
             return fault
+        if (count := len(getattr(part, "states", ()))) > STATES_MAX:
+            return f"states has {count} entries; at most {STATES_MAX} are allowed"
         for name in part.__struct_fields__:
             most = MESSAGE_MAX if name in ("note", "text", "cause") else NAME_MAX
             if isinstance(text := getattr(part, name), str) and len(text) > most:

@@ -100,8 +100,8 @@ def trim(cluster: Cluster) -> None:
     if not fits(keep_from_ms):
         keep_from_ms = bisect_left(range(1 << 62), True, keep_from_ms, key=fits)
     for shard, history in zip(shards, histories, strict=True):
-        if not shard.in_service or limits.index < history.limits_index:
-            continue
+        if not shard.in_service or cluster.shard_zero.applied < history.limits_index:
+            continue  # this node does not know the newest limits yet
         before = history.first_since(keep_from_ms)
         if history.rows and history.rows[0][0] < too_old_ms - LATE_MS:
             before = history.first + bisect_left(history.rows, too_old_ms, key=lambda row: row[0])
@@ -110,5 +110,8 @@ def trim(cluster: Cluster) -> None:
             slices.pages and slices.pages[0].last_ms < slices.oldest_kept_ms(now_ms) - LATE_MS
             for slices in (numbers.fine, numbers.coarse)
         )
-        if before > history.lowest or limits.index > history.limits_index or has_old_pages:
-            shard.submit(HistoryTrim(before, limits.keep_ms == 0, limits.index))
+        # After a recovery, shard 0 may lack the limits that this shard has followed.
+        is_off, index = limits.keep_ms == 0, max(limits.index, history.limits_index)
+        has_changed = (is_off, index) != (history.is_off, history.limits_index)
+        if before > history.lowest or has_changed or has_old_pages:
+            shard.submit(HistoryTrim(before, is_off, index))

@@ -19,7 +19,7 @@ from broker.wire.task_ends import FAILED, EndState, TaskEnd
 _FAILED: Final = frozenset(FAILED)
 
 
-class TaskCounts(msgspec.Struct, array_like=True, omit_defaults=True):
+class TaskCounts(msgspec.Struct, array_like=True):
     """The runs of one task name."""
 
     states: list[int] = msgspec.field(default_factory=lambda: [0] * len(EndState))

@@ -71,7 +71,7 @@ class Follower(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.task_id, self.header_id, self.group_id
 
 
-class TaskEnd(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+class TaskEnd(msgspec.Struct, array_like=True, gc=False):
     """One run of a task."""
 
     task: _Name
@@ -98,6 +98,9 @@ class TaskEnd(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
 encode_end: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
 END_BYTES_MAX: Final = 128 << 10
+LATER_BYTES_MAX: Final = 512
+"""Of fields that only a later version knows. This bounds how deep they are nested: where a decoder
+gives up depends on the Python and on the caller's stack, and all replicas must decide alike."""
 
 
 def decode_end(data: bytes) -> TaskEnd | None:
@@ -105,9 +108,12 @@ def decode_end(data: bytes) -> TaskEnd | None:
     if len(data) > END_BYTES_MAX:
         return None
     try:
-        return _decode(data)
+        record = _decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
+    if len(data) > LATER_BYTES_MAX and len(data) - len(encode_end(record)) > LATER_BYTES_MAX:
+        return None
+    return record
 
 
 def end_of(

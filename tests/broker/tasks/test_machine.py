@@ -304,3 +304,39 @@ def test_a_deploy_that_each_process_marks_is_one() -> None:
 def test_wrong_values_are_named(call, text: str) -> None:
     with pytest.raises(Refused, match=text):
         call(Working().worker().tasks)
+
+
+def test_a_record_may_have_fields_of_a_later_version_but_not_deep_ones() -> None:
+    """How deep a decoder goes depends on its caller: a search or one replica would fail."""
+
+    def with_field(id: str, field: bytes) -> bytes:
+        fields = [*msgspec.msgpack.decode(encode_end(end(id=id))), msgspec.Raw(field)]
+        return msgspec.msgpack.encode(fields)
+
+    cluster = Working()
+    ann = cluster.worker()
+    deep = [with_field("deep", b"\x91" * levels + b"\x00") for levels in range(600, 1000)]
+    ann.settle(ann.get(401), ends=[*deep, with_field("later", msgspec.msgpack.encode("x" * 255))])
+    assert ids(ann) == ["later"]
+    agree(cluster)
+
+
+def test_limits_that_a_recovery_has_lost_count_no_more() -> None:
+    """The shard has followed an entry of shard 0 that no surviving disk had."""
+    cluster = Working()
+    ann = cluster.worker()
+    lost = cluster.led(0).applied + 1
+    cluster.led(1).submit(upkeep.HistoryTrim(0, is_off=True, limits_index=lost))
+    ann.tasks.mark_deploy("takes the index of that entry")
+    cluster.run(45)
+    ann.run([end(id="a")])
+    assert ids(ann) == ["a"]
+    cluster.later(8 * DAY_MS)
+    cluster.run(25)
+    assert ann.tasks.size().tasks == 0
+
+
+def test_a_filter_with_too_many_states_is_refused() -> None:
+    tasks = Working().worker().tasks
+    with pytest.raises(Refused, match="states has 1000 entries"):
+        tasks.history(TaskFilter(states=(EndState.LOST,) * 1000))
