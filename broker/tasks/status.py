@@ -28,12 +28,13 @@ def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
         numbers.fine.start_ms,
         encoded(numbers.fine.open),
     )
+    # A shard without a leader misses why a session ends: the worker may have said goodbye.
     seen = ShardTasks(
         now_ms=now_ms,
         workers=[
             replace(each, tasks=[])
             for each in machine.workers.since(now_ms - GONE_MS)
-            if each.lost or not each.goodbye
+            if each.lost or (each.reason and not each.goodbye)
         ],
         deploys=machine.deploys[-DEPLOYS_SHOWN:],
         history_tasks=history.next - history.lowest,

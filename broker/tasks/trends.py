@@ -34,8 +34,9 @@ class Runs(NamedTuple):
     ran_us: int = 0
 
     def plus(self, more: Runs) -> Runs:
-        ended, failed, timed, ran_us = map(int.__add__, self[1:], more[1:])
-        return Runs(self.at_ms, ended, failed, timed, min(ran_us, 1 << 62))
+        ended, failed = self.ended + more.ended, self.failed + more.failed
+        ran_us = min(self.ran_us + more.ran_us, 1 << 62)
+        return Runs(self.at_ms, ended, failed, self.timed + more.timed, ran_us)
 
 
 class Trend(msgspec.Struct, frozen=True, array_like=True):
@@ -70,7 +71,7 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
             last_ms=start_ms,
             minutes=minutes,
             usual=usual,
-            failing=None if well >= WELL_RUNS else self._failing_with(runs, _sum(minutes)),
+            failing=None if well >= WELL_RUNS else self._failing_with(runs, minutes),
             in_a_row=0 if succeeded else self.in_a_row + failed,
             well=well,
             failed_ms=last.failed_ms,
@@ -90,12 +91,13 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
             usual = usual.plus(minutes.pop(0))
         return (*minutes, minute.plus(runs)), usual
 
-    def _failing_with(self, runs: Runs, lately: Runs) -> Runs | None:
+    def _failing_with(self, runs: Runs, minutes: tuple[Runs, ...]) -> Runs | None:
         if runs.failed and runs.failed * FAILING_SHARE >= runs.ended:
             return runs if self.failing is None else self.failing.plus(runs)
-        if self.failing is None or 2 * lately.failed * FAILING_SHARE < lately.ended:
+        if self.failing is None:
             return None
-        return self.failing.plus(runs)
+        lately = _sum(minutes)
+        return None if 2 * lately.failed * FAILING_SHARE < lately.ended else self.failing.plus(runs)
 
 
 def _sum(parts: Iterable[Runs]) -> Runs:

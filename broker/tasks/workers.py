@@ -23,6 +23,8 @@ LISTED_MAX: Final = 1000
 """Lost tasks that are listed of one worker."""
 ALL_LISTED_MAX: Final = 10_000
 """The same of all workers. Beyond it, the oldest lists are forgotten."""
+NAMELESS: Final = "(no name)"
+"""A lost task without a name would still count as unended after a checkpoint."""
 
 
 class WorkersState(msgspec.Struct, frozen=True, array_like=True):
@@ -40,7 +42,8 @@ class ShardWorkers:
         self.gone = list(gone)  #: the oldest first
         self.unended: dict[tuple[str, int], tuple[GoneWorker, LostTask]] = {}
         """The listed tasks that nobody has ended yet, by queue and message."""
-        self._index()
+        for each in self.gone:
+            self._list(each)
 
     def state(self) -> WorkersState:
         return WorkersState(list(self.present.values()), self.gone)
@@ -64,16 +67,19 @@ class ShardWorkers:
         if worker is None:
             return
         worker.at_ms, worker.reason, worker.goodbye = now_ms, reason, reason == SAID_GOODBYE
-        gone = self.gone = [*self.since(now_ms - DAY_MS), worker]
+        gone = self.gone
+        while gone and gone[0].at_ms <= now_ms - DAY_MS:
+            self._unlist(gone.pop(0))
+        gone.append(worker)
+        self._list(worker)
         if len(gone) > GONE_MAX:
             calm = (at for at, each in enumerate(gone) if each.goodbye and not each.lost)
-            del gone[next(calm, 0)]
+            self._unlist(gone.pop(next(calm, 0)))
         room = ALL_LISTED_MAX
-        for each in reversed(gone):
+        for each in reversed(gone) if worker.tasks else ():
             room -= len(each.tasks)
-            if room < 0:
-                each.tasks = []
-        self._index()
+            if room < 0 and each.tasks:
+                self._unlist(each)
 
     def since(self, at_ms: int) -> list[GoneWorker]:
         """Return the workers that went after this time, the oldest first."""
@@ -86,18 +92,22 @@ class ShardWorkers:
             return ""
         worker, task = found
         if end.state is EndState.LOST:
-            task.task_id, task.task = end.task_id, end.task
+            task.task_id, task.task = end.task_id, end.task or NAMELESS
         else:
             _was_not_lost(worker, task)
         return worker.worker
 
-    def _index(self) -> None:
-        self.unended = {
-            (task.queue, task.message): (worker, task)
-            for worker in self.gone
-            for task in worker.tasks
-            if not task.task_id and not task.task
-        }
+    def _list(self, worker: GoneWorker) -> None:
+        for task in worker.tasks:
+            if not task.task_id and not task.task:
+                self.unended[task.queue, task.message] = worker, task
+
+    def _unlist(self, worker: GoneWorker) -> None:
+        """Forget which tasks a worker has lost."""
+        for task in worker.tasks:
+            if not task.task_id and not task.task:
+                self.unended.pop((task.queue, task.message), None)
+        worker.tasks = []
 
 
 def _was_not_lost(worker: GoneWorker, task: LostTask) -> None:

@@ -1,0 +1,79 @@
+"""The workers that went are the same after a checkpoint, and many of them may go at once."""
+
+from __future__ import annotations
+
+import itertools
+
+import msgspec
+from hypothesis import given
+from hypothesis import strategies as st
+
+from broker import protocol as p
+from broker.task_findings import gone_workers
+from broker.tasks import workers
+from broker.tasks.workers import ShardWorkers, WorkersState
+from broker.wire.commands import SAID_GOODBYE
+from broker.wire.task_ends import EndState
+from broker.wire.tasks import DAY_MS, GoneWorker
+from tests.broker.tasks.working import Working, end
+
+MESSAGES = st.integers(0, 5)
+GOES = st.tuples(
+    st.sets(MESSAGES), st.sampled_from(["", SAID_GOODBYE]), st.integers(0, DAY_MS // 2)
+)
+ENDS = st.tuples(MESSAGES, st.sampled_from([EndState.LOST, EndState.SUCCESS]), st.booleans())
+
+
+def goes(shard: ShardWorkers, session: int, lost, reason: str, now_ms: int) -> None:
+    said = {"worker": f"w{session}", "host": "web1", "pid": "1", "vhost": "/"}
+    shard.came(GoneWorker(session=session, since_ms=now_ms, **said))
+    shard.had(session, 0, [("q", id) for id in sorted(lost)])
+    shard.went(session, reason, now_ms)
+
+
+def restored(shard: ShardWorkers) -> ShardWorkers:
+    state = msgspec.msgpack.decode(msgspec.msgpack.encode(shard.state()), type=WorkersState)
+    return ShardWorkers(state.present, state.gone)
+
+
+@given(st.lists(GOES | ENDS, max_size=30))
+def test_a_restored_replica_waits_for_the_same_tasks(steps) -> None:
+    shard, now_ms, sessions = ShardWorkers(), DAY_MS, itertools.count(1)
+    limits = workers.GONE_MAX, workers.ALL_LISTED_MAX
+    workers.GONE_MAX, workers.ALL_LISTED_MAX = 3, 5
+    try:
+        for what, how, more in steps:
+            if isinstance(what, set):
+                now_ms += more
+                goes(shard, next(sessions), what, how, now_ms)
+                assert all(each.at_ms > now_ms - DAY_MS for each in shard.gone)
+            else:
+                shard.ended("q", what, end("pay" if more else "", how))
+            assert shard.unended == restored(shard).unended
+            assert len(shard.gone) <= 3 and sum(len(each.tasks) for each in shard.gone) <= 5
+    finally:
+        workers.GONE_MAX, workers.ALL_LISTED_MAX = limits
+
+
+def test_a_worker_that_goes_costs_nothing_for_the_tasks_of_the_others() -> None:
+    """Hundreds go in one entry, if their network fails."""
+    shard = ShardWorkers()
+    goes(shard, 1, range(50), "", DAY_MS)
+    before = shard.unended["q", 0]
+    goes(shard, 2, range(50, 100), "", DAY_MS)
+    assert shard.unended["q", 0] is before and len(shard.unended) == 100
+
+
+def test_a_goodbye_while_the_shard_has_no_leader_raises_no_alarm() -> None:
+    cluster = Working(shards=3)
+    number = next(n for n in (1, 2) if cluster.leader_of(n) != cluster.leader_of(0))
+    node = cluster.leader_of(0)
+    ann = cluster.worker(node, queues=("q", "q1", "q2", "q3"))
+    assert cluster.machine(number).workers.present
+    del cluster.engines[cluster.leader_of(number)]
+    ann.say(p.Goodbye())
+    cluster.run(100)
+    (gone,) = cluster.machine(number).workers.gone
+    assert gone.reason == ""  # its new leader has only found the session missing
+    shards = cluster.engines[node].status().tasks
+    assert gone_workers(shards) == []
