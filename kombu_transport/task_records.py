@@ -6,6 +6,7 @@ that hides secrets there hides them in the history too.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -20,7 +21,7 @@ from celery.exceptions import (
     Retry,
     TaskRevokedError,
 )
-from celery.utils.serialization import get_pickled_exception
+from celery.utils.serialization import UnpickleableExceptionWrapper, get_pickled_exception
 from kombu.utils.encoding import safe_str
 
 from broker.client import Delivery
@@ -29,7 +30,6 @@ from broker.wire.task_ends import (
     FAILED,
     KEPT_BYTES_MAX,
     MESSAGE_MAX,
-    NAME_MAX,
     TRACEBACK_MAX,
     UNKNOWN,
     EndState,
@@ -38,7 +38,10 @@ from broker.wire.task_ends import (
     cut,
     encode_end,
     end_of,
+    name_of,
 )
+
+logger = logging.getLogger(__name__)
 
 _STATES: tuple[tuple[Any, EndState], ...] = (
     (Retry, EndState.RETRY),
@@ -78,19 +81,31 @@ def record_run(
     delivery = getattr(request._message, "delivery", None)
     if delivery is None or not delivery.message.sent_ms:
         return
+    try:
+        end = _run_of(request, delivery.message.sent_ms, state, ran_s)
+        if isinstance(error, BaseException) or error:  # an exception may count as false
+            end = _explained(end, delivery, error, traceback)
+        delivery.end = encode_end(end)
+    except Exception:  # of the application's objects; Celery must still settle the message
+        logger.exception("Cannot make the record of task %s", request.id)
+        end = end_of(request.request_dict, state, delivery.message.sent_ms)
+        delivery.end = encode_end(end)
+
+
+def _run_of(request: Any, sent_ms: int, state: EndState, ran_s: float | None) -> TaskEnd:
     begun, waited_ms = request.time_start, UNKNOWN
     if begun:
         eta = request.eta
-        due_ms = max(delivery.message.sent_ms, 0 if eta is None else int(eta.timestamp() * 1000))
+        due_ms = max(sent_ms, 0 if eta is None else int(eta.timestamp() * 1000))
         waited_ms = max(0, int(begun * 1000) - due_ms)
         if ran_s is None:
             ran_s = time.time() - begun
     ran_us = UNKNOWN if ran_s is None else max(0, int(ran_s * 1_000_000))
     worker = request.hostname if begun else ""
-    end = end_of(request.request_dict, state, delivery.message.sent_ms, worker, ran_us, waited_ms)
+    end = end_of(request.request_dict, state, sent_ms, worker, ran_us, waited_ms)
     _, _, links = request._payload
     end.followers = followers_in(links, end.group_id)
-    delivery.end = encode_end(_explained(end, delivery, error, traceback) if error else end)
+    return end
 
 
 def record_refusal(delivery: Delivery, headers: Mapping[str, Any], consumer: Any) -> None:
@@ -114,7 +129,8 @@ def _explained(
     elif isinstance(error, Reject) and isinstance(error.reason, BaseException):
         error = error.reason
     if isinstance(error, BaseException):
-        end.error = cut(getattr(error, "exc_cls_name", type(error).__name__), NAME_MAX)
+        is_wrapped = isinstance(error, UnpickleableExceptionWrapper)
+        end.error = name_of(vars(error)["exc_cls_name"] if is_wrapped else type(error).__name__)
     end.message = cut(_said_by(error), MESSAGE_MAX)
     if end.state in FAILED:
         # The innermost calls and the error stand at the end.

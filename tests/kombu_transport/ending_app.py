@@ -11,6 +11,18 @@ from celery.exceptions import Ignore, Reject
 from tests.results_app import app
 
 
+class ApiError(Exception):
+    """Offers the fields of an answer as its attributes, as the errors of some libraries do."""
+
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return {"status": 502}.get(name)
+
+    def __len__(self) -> int:
+        return 0
+
+
 @app.task(bind=True, name="ends", max_retries=1)
 def ends(self, how: str, **more: object) -> None:
     first = not self.request.retries and not self.request.delivery_info["redelivered"]
@@ -25,6 +37,7 @@ def ends(self, how: str, **more: object) -> None:
     errors = {
         "fail": KeyError("currency"),
         "odd": OSError(os.fsdecode(b"caf\xe9") + "x" * 1000),
+        "api": ApiError("bad gateway"),
         "reject": Reject("no such customer"),
         "ignore": Ignore(),
     }

@@ -8,9 +8,12 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
+from celery.worker.request import Request
 
 from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import decode_content
+from broker.wire.task_ends import EndState
+from kombu_transport.task_records import record_run
 from tests.celery_worker import Worker
 from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process, python_path
@@ -71,6 +74,7 @@ def test_each_run_has_its_record(
         "slow": ["success"],
         "fail": ["failure"],
         "odd": ["failure"],
+        "api": ["failure"],
         "retry": ["retry", "success"],
         "reject": ["rejected"],
         "requeue": ["retry", "success"] if late else ["rejected"],
@@ -103,6 +107,7 @@ def test_each_run_has_its_record(
     assert (failed.error, failed.message) == ("KeyError", "'currency'")
     assert "raise errors[how]" in failed.traceback
     assert runs["odd"][0].message.startswith("caf\\udce9xxx")
+    assert runs["api"][0].error == "ApiError" and runs["api"][0].can_run_again
     retried = next(run for run in runs["retry"] if run.state == "retry")
     assert (retried.error, retried.message) == ("TimeoutError", "the bank is slow")
     assert (runs["unknown"][0].error, runs["expired"][0].message) == ("NotRegistered", "expired")
@@ -130,3 +135,22 @@ def test_a_lost_task_names_the_worker_that_was_killed_with_it(
     assert run.can_run_again
     (gone,) = [each for each in client.tasks.gone_workers() if each.worker == f"{queue}@test"]
     assert (gone.goodbye, [each.task_id for each in gone.tasks]) == (False, [sent.id])
+
+
+def test_a_run_counts_although_its_record_cannot_be_made(app: Celery, client: Client) -> None:
+    class OwnRequest(Request):
+        eta = "tomorrow"
+
+    queue, got = "records-own-request", []
+    task = app.task(ended, name="own", shared=False)
+    sent = app.send_task(task.name, queue=queue)
+    with (
+        app.connection() as connection,
+        connection.Consumer([app.amqp.queues[queue]], on_message=got.append),
+    ):
+        connection.drain_events(timeout=10)
+        request = OwnRequest(got[0], app=app, task=task)
+        request.time_start = time.time()
+        record_run(request, EndState.SUCCESS)
+        got[0].ack()
+    assert ended(client, queue, 1)[sent.id][0].state == "success"
