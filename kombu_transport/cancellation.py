@@ -22,6 +22,8 @@ from broker.wire.queues import task_key
 
 REMEMBERED: Final = 4_096
 """Tasks revoked last of which a worker knows."""
+HELD_MAX: Final = REMEMBERED // 2
+"""So many tasks that the worker holds are not forgotten, however many others are revoked."""
 _SIZE: Final = 8  #: bytes of a task's key
 
 
@@ -47,8 +49,8 @@ def follow_revocations(**_: object) -> None:
 def _noting(revoke: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(revoke)
     def note_and_revoke(state: Any, task_id: Any, *args: Any, **kwargs: Any) -> Any:
-        for each in (task_id,) if isinstance(task_id, str) else task_id or ():
-            note_revoked(str(each))
+        ids = (task_id,) if isinstance(task_id, str) else task_id or ()
+        note_keys(task_key(str(each)) for each in ids)
         return revoke(state, task_id, *args, **kwargs)
 
     return note_and_revoke
@@ -62,10 +64,22 @@ def note_revoked(task_id: str) -> None:
 def note_keys(keys: Iterable[int]) -> None:
     """Do the same for the tasks with these keys. Any thread may call this."""
     ring = _Revoked.keys
+    if ring is None:
+        return
+    held = _held()
     for key in keys:
-        if ring is not None and not _is_revoked(key):
-            at = next(_Revoked.places) % REMEMBERED * _SIZE
+        if not _is_revoked(key):
+            places = (place % REMEMBERED * _SIZE for place in _Revoked.places)
+            at = next(at for at in places if ring[at : at + _SIZE] not in held)
             ring[at : at + _SIZE] = key.to_bytes(_SIZE, "little")
+
+
+def _held() -> set[bytes]:
+    """Return the keys of the tasks that this worker holds; of many, those that run."""
+    from celery.worker.state import requests
+
+    here = sorted(requests.copy().items(), key=lambda item: not getattr(item[1], "time_start", 0))
+    return {task_key(str(id)).to_bytes(_SIZE, "little") for id, _ in here[:HELD_MAX]}
 
 
 def _is_revoked(key: int) -> bool:

@@ -9,10 +9,14 @@ import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError
 from celery.result import AsyncResult
+from celery.worker import state as worker_state
+from celery.worker.request import Request
+from kombu import Message
 
 from broker.client import Client, TaskFilter
+from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
-from kombu_transport.cancellation import REMEMBERED, follow_revocations, note_revoked
+from kombu_transport.cancellation import REMEMBERED, follow_revocations, note_keys, note_revoked
 from tests import results_app as tasks
 from tests.celery_worker import lines_of
 from tests.cluster import Cluster, eventually
@@ -94,3 +98,16 @@ def test_a_worker_remembers_the_last_ones() -> None:
     assert not ask.apply(task_id="first").get()
     assert ask.apply(task_id="0").get()
     assert not is_cancelled()
+
+
+def test_a_task_that_runs_is_not_pushed_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of a large group that is revoked, the first tasks run."""
+    app = Celery("tests", set_as_current=False)
+    ask = app.task(is_cancelled, name="ask")
+    headers = {"id": "runs", "task": "ask"}
+    message = Message(body=b"", headers=headers)
+    request = Request(message, app=app, body=((), {}, {}), decoded=True)
+    monkeypatch.setitem(worker_state.requests, "runs", request)
+    follow_revocations()
+    note_keys(map(task_key, ["runs", "waits elsewhere", *map(str, range(2 * REMEMBERED))]))
+    assert ask.apply(task_id="runs").get() and not ask.apply(task_id="waits elsewhere").get()
