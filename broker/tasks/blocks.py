@@ -112,6 +112,7 @@ def _summary(rows: list[EndedTask]) -> Summary:
     names = {end.task_id for end in ends}
     for end in ends:
         names.update((end.parent_id, end.root_id, end.group_id, end.worker, end.key))
+    names.update([id for each in {f for end in ends for f in end.followers} for id in each.ids])
     names.update([cause_of(end) for end in ends if end.error or end.message])
     texts = {end.arguments for end in ends}
     texts.update([text for end in ends for text in (end.task, end.worker, end.key)])

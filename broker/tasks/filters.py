@@ -19,7 +19,8 @@ class Sieve:
         self.until_ms = wanted.until_ms or 1 << 63
         self._text = wanted.text.strip()
         self._words = frozenset(words_of(self._text))
-        names = (wanted.worker, wanted.key, wanted.task_id, wanted.root_id, wanted.group_id)
+        ids = (wanted.task_id, wanted.root_id, wanted.group_id, wanted.parent_id, wanted.leads_to)
+        names = (wanted.worker, wanted.key, *ids)
         self.needs_rows = any(names) or bool(self._text)
         """Whether more than the kind, the time and the cause of a row counts."""
         self._prints = [print_of(name.encode()) for name in (*names, wanted.cause) if name]
@@ -65,6 +66,11 @@ class Sieve:
             and wanted.key in ("", end.key)
             and wanted.root_id in ("", end.root_id, end.task_id)
             and wanted.group_id in ("", end.group_id)
+            and wanted.parent_id in ("", end.parent_id)
+            and (
+                wanted.leads_to in ("", end.group_id)
+                or any(wanted.leads_to in each.ids for each in end.followers)
+            )
             and (not self._text or self._has_text(row))
         )
 

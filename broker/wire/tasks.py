@@ -60,6 +60,8 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     task_id: str = ""
     root_id: str = ""  #: this task, and all that followed from it
     group_id: str = ""
+    parent_id: str = ""  #: this task has sent it
+    leads_to: str = ""  #: this waits for it: its group, or one of `TaskEnd.followers`
 
 
 def is_named(name: str, wanted: str) -> bool:

@@ -18,6 +18,7 @@ from broker.wire.task_ends import (
     ARGUMENTS_MAX,
     STATE_NAMES,
     EndState,
+    Follower,
     KeptMessage,
     decode_end,
     encode_end,
@@ -31,6 +32,10 @@ NAMES = ("shop.pay", "shop.repay", "mail.send")
 ERRORS = (("KeyError", "'currency'"), ("KeyError", "'amount'"), ("Timeout", "after {} s"))
 CAUSES = ("KeyError: 'currency'", "KeyError: 'amount'", "Timeout: after # s")
 FAILED = ("failure", "rejected", "lost")
+
+
+def followers_of(count: int) -> tuple[Follower, ...]:
+    return (Follower(f"next-{count // 9}", "t", f"header-{count // 20}", f"group-{count // 70}"),)
 
 
 @pytest.fixture(scope="module")
@@ -59,6 +64,8 @@ def history():
                         key=f"customer-{count % 11}",
                         root_id=f"id-{count - count % 5}" if count % 5 else "",
                         group_id=f"group-{count // 50}",
+                        parent_id=f"id-{count // 4}",
+                        followers=followers_of(count),
                         error=error,
                         message=message.format(count),
                     )
@@ -87,8 +94,10 @@ def naive(run: TaskRun, wanted: TaskFilter) -> bool:
                 getattr(wanted, name) in ("", getattr(run, name))
                 for name in ("queue", "worker", "key", "task_id", "root_id", "group_id")
             ),
+            wanted.parent_id in ("", run.parent_id),
+            wanted.leads_to in ("", run.group_id, *followers_of(int(run.task_id[3:]))[0].ids),
             words <= set(re.findall(r"[^\W_]+", said.lower()))
-            or wanted.text in (run.task_id, run.root_id, run.group_id),
+            or wanted.text in (run.task_id, run.parent_id, run.root_id, run.group_id),
         )
     )
 
@@ -109,6 +118,8 @@ def filters(runs: list[TaskRun]):
         "task_id": st.sampled_from(["id-1", "id-300"]),
         "root_id": st.sampled_from(["id-5", "id-400"]),
         "group_id": st.just("group-3"),
+        "parent_id": st.sampled_from(["id-2", "id-100"]),
+        "leads_to": st.sampled_from(["next-30", "header-4", "group-3"]),
     }
     chosen = st.sets(st.sampled_from(sorted(fields)), max_size=3)
     given = chosen.flatmap(lambda names: st.fixed_dictionaries({n: fields[n] for n in names}))
