@@ -9,12 +9,14 @@ One scheduler is active, and the others are on standby. The active one publishes
 with a confirm and a deduplication id. The id consists of the entry and its due time (`beat_due`)
 and is remembered for an hour. If the active scheduler dies or pauses, the next one continues after
 the last saved due time. If both send the same task, the broker drops the second message.
+
+The active scheduler also describes its entries in the cluster, for `raftmq schedule list`.
 """
 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from celery.beat import Scheduler, SchedulingError
 from celery.schedules import crontab
@@ -22,13 +24,16 @@ from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 from kombu.utils.objects import cached_property
 
+from broker.client.schedules import describe
 from broker.client.session.checks import bounded
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
 from broker.wire.queues import BEAT_DUE
-from kombu_transport.beat_due import due_after, from_us, to_us
+from broker.wire.task_ends import MESSAGE_MAX, cut, name_of
+from kombu_transport.beat_due import due_after, from_us, next_due, to_us
 from kombu_transport.beat_election import DOMAIN, BeatElection, BeatState
 from kombu_transport.beat_options import beat_options
 from kombu_transport.beat_records import Record, Records
+from kombu_transport.beat_words import description_of
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 
 logger = get_logger(__name__)
@@ -43,6 +48,14 @@ RENEWED_S = 86_400.0
 DEDUPLICATION_ID_MAX = 250
 
 
+class Firing(NamedTuple):
+    """What became of a due time: the last three fields of a `Record`."""
+
+    task_id: str = ""
+    sent_us: int = 0
+    fault: str = ""
+
+
 class RaftMQScheduler(Scheduler):
     """The scheduler. See docs/tasks.md, and `kombu_transport.beat_options` for the setting
     `raftmq_beat`."""
@@ -53,6 +66,8 @@ class RaftMQScheduler(Scheduler):
         self.duties = BeatElection(app, self.options)
         self.records = Records(self.options.name)
         self._dues: dict[str, tuple[Any, Any]] = {}
+        self._firings: dict[str, Firing] = {}  #: the last one of each entry
+        self._described: set[str] = set()  #: the entries that the cluster knows
         self._knows = False  #: whether the records were read since the last election
         self._renewed: Any = None
         super().__init__(app, *args, **kwargs)
@@ -110,6 +125,7 @@ class RaftMQScheduler(Scheduler):
         """Continue where the last active scheduler stopped. New entries begin now."""
         self._dues = {}
         known = self.records.load(self.duties.client, self.schedule)
+        self._firings = {name: Firing(r.task_id, r.sent_us, r.fault) for name, r in known.items()}
         for name, entry in list(self.schedule.items()):
             record = known.get(name)
             if record is None:
@@ -125,10 +141,22 @@ class RaftMQScheduler(Scheduler):
         for entry in list(self.schedule.values()):
             self._note(entry)
         self.records.settle(self.duties.client)
+        self._describe()
+
+    def _describe(self) -> None:
+        """Tell the cluster the entries. Tasks are sent even if it refuses that."""
+        entries = dict(self.schedule)
+        description = description_of(entries.values(), self.duties.token)
+        try:
+            describe(self.duties.client.results, self.options.name, description)
+        except (Refused, UnicodeError) as error:
+            logger.warning("beat: `raftmq schedule list` will not show this schedule: %s", error)
+        self._described = set(entries)
 
     def _turn(self) -> float:
         now = self.app.now()
-        if now - self._renewed > timedelta(seconds=RENEWED_S):
+        is_old = now - self._renewed > timedelta(seconds=RENEWED_S)
+        if is_old or self.schedule.keys() != self._described:
             self._note_all()
         due, entry = min(
             ((self._due(entry, now), entry) for entry in self.schedule.values()),
@@ -174,16 +202,20 @@ class RaftMQScheduler(Scheduler):
                 entry.name,
                 late,
             )
-        elif not self._publish(entry, due):
+            firing: Firing | None = Firing(fault="beat_cron_starting_deadline was over")
+        else:
+            firing = self._publish(entry, due)
+        if firing is None:
             return
+        self._firings[entry.name] = firing
         self._note(self._advance(entry, due, entry.total_run_count + 1))
 
-    def _publish(self, entry: Any, due: Any) -> bool:
-        """Publish the task. Return False if this scheduler is not active any more. Raise an error
+    def _publish(self, entry: Any, due: Any) -> Firing | None:
+        """Publish the task. Return None if this scheduler is not active any more. Raise an error
         if the broker cannot be reached."""
         producer = self.producer  # connects
         if not self.duties.is_active():
-            return False
+            return None
         logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         id = f"beat:{self.options.name}:{entry.name}:"
         headers = {
@@ -195,8 +227,9 @@ class RaftMQScheduler(Scheduler):
         # No retries, because a retry connects again after a pause of any length.
         options = {**entry.options, "headers": headers, "retry": False}
         sent = type(entry)(**dict(entry, options=options))
+        sent_us = to_us(self.app.now())
         try:
-            self.apply_async(sent, producer=producer, advance=False)
+            result = self.apply_async(sent, producer=producer, advance=False)
         except SchedulingError as error:
             cause = error.__context__
             connection = self.connection
@@ -212,7 +245,8 @@ class RaftMQScheduler(Scheduler):
             ):
                 raise OperationalError(str(error)) from error
             logger.exception("beat: cannot send %s; this run is skipped", entry.name)
-        return True
+            return Firing(fault=cut(f"{type(cause).__name__}: {cause}", MESSAGE_MAX))
+        return Firing(name_of(getattr(result, "id", None)), sent_us)
 
     def _advance(self, entry: Any, last: Any, count: int) -> Any:
         """Replace the entry by one that was sent last at this time, and return it."""
@@ -222,7 +256,12 @@ class RaftMQScheduler(Scheduler):
 
     def _note(self, entry: Any) -> None:
         last = entry.schedule.maybe_make_aware(entry.last_run_at)
-        record = Record(to_us(last), entry.total_run_count)
+        try:
+            next_us = to_us(next_due(entry.schedule, last))
+        except Exception:  # noqa: BLE001  `_due_after` logs it
+            next_us = 0
+        firing = self._firings.get(entry.name, Firing())
+        record = Record(to_us(last), entry.total_run_count, next_us, *firing)
         self.records.save(self.duties.client, entry.name, record)
 
     def _disconnect(self) -> None:

@@ -16,13 +16,14 @@ from typing import Any
 from celery.utils.log import get_logger
 
 from broker.client import Client, Election, Leadership, LockState
+from broker.client.schedules import DOMAIN
 from broker.errors import LockTimeout, RaftMQError, Unavailable
 from kombu_transport.app_locks import link_of
 from kombu_transport.beat_options import BeatOptions
 
 logger = get_logger(__name__)
 
-DOMAIN = "celery-beat"
+__all__ = ["DOMAIN", "BeatElection", "BeatState"]
 
 
 class BeatState(Enum):
@@ -50,6 +51,11 @@ class BeatElection:
         """The session that holds the lock. Call `state` first."""
         assert self._client is not None
         return self._client
+
+    @property
+    def token(self) -> int:
+        """The fencing token of this scheduler's lock; 0 if it has none."""
+        return 0 if self._leadership is None else self._leadership.token
 
     def is_active(self) -> bool:
         """Whether this scheduler certainly holds the lock now."""

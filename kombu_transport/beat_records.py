@@ -1,9 +1,8 @@
 """Records that the schedulers of an application share: what was sent last for each entry.
 
-    celery-beat-<name>-<entry>   {"due_us": due time of the last task, "count": tasks sent}
-
-A record is written after the task was confirmed. If the scheduler dies before it writes the record,
-the next one sends the task again with the same deduplication id, and the broker drops it.
+`broker.client.schedules` has their keys and fields. A record is written after the task was
+confirmed. If the scheduler dies before it writes the record, the next one sends the task again with
+the same deduplication id, and the broker drops it.
 """
 
 from __future__ import annotations
@@ -13,18 +12,12 @@ from collections.abc import Iterable
 import msgspec
 
 from broker.client import Asked, Client
-from broker.client.session.checks import KEY_BYTES_MAX, bounded
+from broker.client.schedules import Record, record_key
+
+__all__ = ["Record", "Records"]
 
 KEPT_S = 90 * 86_400.0
 """Records of removed entries expire after this time. The others are written again before."""
-
-
-class Record(msgspec.Struct, frozen=True):
-    """The record of one entry. Before the first task, `due_us` is the time when the entry was first
-    seen."""
-
-    due_us: int
-    count: int = 0
 
 
 class Records:
@@ -40,7 +33,7 @@ class Records:
         active meanwhile."""
         self._unsaved, self._under_way = {}, []
         names = list(entries)
-        values = client.results.get_many([self._key(name) for name in names])
+        values = client.results.get_many([record_key(self._name, name) for name in names])
         return {
             name: msgspec.json.decode(value, type=Record)
             for name, value in zip(names, values, strict=True)
@@ -56,7 +49,9 @@ class Records:
             self.settle(client)  # two writes of one record could arrive in the wrong order
             return
         data = msgspec.json.encode(record)
-        asked = client.results.put_nowait(self._key(entry), data, ttl=KEPT_S, unless_final=False)
+        asked = client.results.put_nowait(
+            record_key(self._name, entry), data, ttl=KEPT_S, unless_final=False
+        )
         self._under_way.append((entry, record, asked))
 
     def settle(self, client: Client) -> None:
@@ -69,8 +64,5 @@ class Records:
                 del self._unsaved[entry]
         for entry, record in self._unsaved.items():
             data = msgspec.json.encode(record)
-            client.results.put(self._key(entry), data, ttl=KEPT_S, unless_final=False)
+            client.results.put(record_key(self._name, entry), data, ttl=KEPT_S, unless_final=False)
         self._unsaved = {}
-
-    def _key(self, entry: str) -> str:
-        return bounded(f"celery-beat-{self._name}-{entry}", KEY_BYTES_MAX)

@@ -1,0 +1,121 @@
+"""Describes the entries of a schedule for people, so that a node needs none of their objects."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import timedelta
+from itertools import pairwise
+from typing import Any, Final
+
+from celery.schedules import crontab, solar
+from celery.schedules import schedule as interval
+
+from broker.client.schedules import ENTRIES_MAX, DescribedEntry, Description
+from broker.wire.task_ends import NAME_MAX, cut
+
+DAYS: Final = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
+MONTHS: Final = (
+    *("", "January", "February", "March", "April", "May", "June"),
+    *("July", "August", "September", "October", "November", "December"),
+)
+UNITS: Final = (("day", 86_400), ("hour", 3600), ("minute", 60))
+TIMES_MAX: Final = 6
+"""Times of day that are named one by one."""
+
+
+def description_of(entries: Collection[Any], token: int) -> Description:
+    """Return the description of a scheduler's entries. token: of its lock."""
+    described = [
+        DescribedEntry(
+            str(entry.name),
+            cut(str(entry.task), NAME_MAX),
+            cut(schedule_text(entry.schedule), NAME_MAX),
+            _every_us(entry.schedule),
+        )
+        for entry in list(entries)[:ENTRIES_MAX]
+    ]
+    return Description(token, described, len(entries) - len(described))
+
+
+def _every_us(schedule: Any) -> int:
+    is_plain = type(schedule) is interval and not schedule.relative
+    return int(schedule.run_every // timedelta(microseconds=1)) if is_plain else 0
+
+
+def schedule_text(schedule: Any) -> str:
+    """Return when a schedule is due, as in "at 04:00 on Monday to Friday (Europe/Berlin)"."""
+    try:
+        if type(schedule) is interval:
+            return _interval_text(schedule.run_every.total_seconds())
+        if type(schedule) is crontab:
+            return _crontab_text(schedule)
+        if type(schedule) is solar:
+            return f"at {schedule.event.replace('_', ' ')} at {schedule.lat:g}, {schedule.lon:g}"
+        return repr(schedule)  # a subclass may be due at any time
+    except Exception:  # noqa: BLE001  of the application's class
+        return type(schedule).__name__
+
+
+def _interval_text(seconds: float) -> str:
+    whole = ((unit, seconds / size) for unit, size in UNITS if seconds and not seconds % size)
+    unit, count = next(whole, ("second", seconds))
+    return f"every {unit}" if count == 1 else f"every {count:.12g} {unit}s"
+
+
+def _crontab_text(schedule: Any) -> str:
+    minutes, hours = sorted(schedule.minute), sorted(schedule.hour)
+    days = []
+    if len(schedule.day_of_week) < 7:
+        # Monday comes first, so that a weekend is "Saturday and Sunday".
+        week = (day or 7 for day in schedule.day_of_week)
+        days.append(f"on {_ranges(week, (*DAYS, DAYS[0]))}")
+    if len(schedule.day_of_month) < 31:
+        numbers = _ranges(schedule.day_of_month)
+        days.append(f"if that is day {numbers}" if days else f"on day {numbers}")
+        days.append("of the month")
+    if len(schedule.month_of_year) < 12:
+        days.append(f"in {_ranges(schedule.month_of_year, MONTHS)}")
+    if len(minutes) * len(hours) <= TIMES_MAX:
+        times = _and([f"{hour:02}:{minute:02}" for hour in hours for minute in minutes])
+        text = f"at {times} {' '.join(days) or 'every day'}"
+    else:
+        text = " ".join((_times_text(minutes, hours), *days))
+    return text if len(hours) == 24 and not days else f"{text} ({schedule.tz})"
+
+
+def _times_text(minutes: Sequence[int], hours: Sequence[int]) -> str:
+    if hours[-1] - hours[0] == len(hours) - 1:
+        which = "" if len(hours) == 24 else f" from {hours[0]:02}:00 to {hours[-1]:02}:59"
+        of = f"every hour{which}"
+    else:
+        which, of = f" in the hours {_ranges(hours)}", f"the hours {_ranges(hours)}"
+    if step := _step(minutes, 60):
+        return ("every minute" if step == 1 else f"every {step} minutes") + which
+    if (step := _step(hours, 24)) > 1:
+        return f"every {step} hours at minute {_ranges(minutes)}"
+    return f"at minute {_ranges(minutes)} of {of}"
+
+
+def _step(numbers: Sequence[int], cycle: int) -> int:
+    """Return the distance of numbers that divide a cycle evenly from 0 on; else 0."""
+    steps = {later - number for number, later in pairwise([*numbers, cycle])}
+    return steps.pop() if len(numbers) > 1 and numbers[0] == 0 and len(steps) == 1 else 0
+
+
+def _ranges(numbers: Iterable[int], names: Sequence[str] = ()) -> str:
+    """Return numbers or their names, as in "1 to 5, 8 and 9"."""
+    runs: list[list[int]] = []
+    for number in sorted(numbers):
+        if runs and runs[-1][-1] == number - 1:
+            runs[-1].append(number)
+        else:
+            runs.append([number])
+    words: list[str] = []
+    for run in runs:
+        named = [names[number] if names else str(number) for number in run]
+        words += named if len(run) < 3 else [f"{named[0]} to {named[-1]}"]
+    return _and(words)
+
+
+def _and(words: Sequence[str]) -> str:
+    return " and ".join(filter(None, (", ".join(words[:-1]), words[-1])))
