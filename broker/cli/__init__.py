@@ -15,6 +15,7 @@
     raftmq task          search the history of Celery's tasks; show, send, revoke or repeat tasks
     raftmq worker        list the workers that went away, with the tasks that they lost
     raftmq deploy        mark and list the deploys of an application
+    raftmq schedule      list the periodic tasks, and the tasks with an ETA
     raftmq session       list the connected programs and what they hold, or end a session
     raftmq exchange      list and change exchanges and bindings
     raftmq lock          list the holders and the waiters of locks, or break a lock
@@ -67,6 +68,7 @@ from broker.cli.policies import policy
 from broker.cli.publishing import get, publish
 from broker.cli.queues import message, queue
 from broker.cli.restore import restore
+from broker.cli.schedules import schedule
 from broker.cli.security import security
 from broker.cli.sessions import session
 from broker.cli.setting_names import PREFIX as ENV_PREFIX
@@ -161,6 +163,8 @@ def cli(**_: object) -> None:
       What fails since the deploy?       raftmq task failures --since deploy
       What became of order 4711?         raftmq task history 4711
       Which tasks are slow?              raftmq task numbers --sort slow
+      Why does my chord not finish?      raftmq task story ID
+      What runs next?                    raftmq schedule list
       Which worker died, and with what?  raftmq worker gone
       Why does nothing arrive?           raftmq queue show QUEUE
       Who holds this message?            raftmq queue browse QUEUE --state checked_out
@@ -190,6 +194,7 @@ for _command in (
         task,
         worker,
         deploy,
+        schedule,
         session,
         exchange,
         lock,

@@ -291,6 +291,7 @@ def _of_tasks(cluster: ClusterPages) -> tuple[Endpoint, ...]:
             body=Body(task_again.Again),
         ),
         *_made(cluster, "task"),
+        *_made(cluster, "schedule"),
         *_made(cluster, "deploy"),
         *_made(cluster, "worker"),
     )

@@ -62,6 +62,7 @@ MESSAGE = MessageView(
     exchange="",
     routing_key="q",
     bytes=1,
+    headers={"id": "t"},
 )
 EXCHANGE = ExchangeStatus(
     vhost="/",
@@ -144,6 +145,11 @@ KEYS = {
         *("worker", "host", "pid", "vhost", "session", "since_ms", "at_ms", "goodbye", "reason"),
         *("returned", "lost", "tasks"),
     },
+    "task story t": {
+        *("id", "sentence", "now_ms", "task", "runs", "events", "parents", "before", "after"),
+        *("children", "header", "group", "gaps"),
+    },
+    "schedule list": {"now_ms", "schedulers", "entries", "scheduled", "scheduled_count", "gaps"},
     "cache stats": {"caches", "totals"},
     "cache show k --cache c": {
         "cache",
@@ -227,7 +233,9 @@ class Cluster:
         homes=lambda: [DirectoryView()],
         show=lambda key, cache: CachedView(cache=cache, key=key, shard=1, node="n1", version=1),
     )
-    results = SimpleNamespace(get=lambda key: b"{}", delete=lambda key: True)
+    results = SimpleNamespace(
+        get=lambda key: b"{}", get_many=lambda keys: [], delete=lambda key: True
+    )
     tasks = SimpleNamespace(
         history=lambda wanted, **how: RunPage(runs=[], next=None),
         kept=lambda wanted, **how: [],
@@ -239,7 +247,7 @@ class Cluster:
         deploys=lambda: [Deploy(name="v1", at_ms=1, vhost="/")],
         gone_workers=lambda: [GONE],
     )
-    locks = SimpleNamespace(list=lambda **how: LockPage(locks=[]), show=lambda *which: LOCK)
+    locks = SimpleNamespace(list=lambda *_, **how: LockPage(locks=[]), show=lambda *which: LOCK)
 
     def cache(self, name: str) -> Any:
         return SimpleNamespace(delete=lambda key: True)
@@ -258,6 +266,9 @@ class Cluster:
 
     def queue_keys(self, *which: Any, **how: Any) -> KeysView:
         return KeysView()
+
+    def call(self, build: Any, timeout: None) -> Any:
+        return [[], None]  # of a search in the history
 
     def policies(self) -> list[Policy]:
         return [Policy("/", "p", "", "all", 0, {})]

@@ -1,0 +1,68 @@
+"""Periodic tasks and tasks with an ETA, for a terminal."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.actions.schedule.views import EntryView, ScheduleView
+from broker.actions.story.as_text import word_of
+from broker.actions.story.sentences import error_text
+from broker.tables import Columns, listed, table_of
+from broker.wire.status import age_text, moment_text, printable
+
+NO_SCHEDULER: Final = "No scheduler is known. `celery -A app beat -S raftmq` starts one."
+
+
+def schedule_text(view: ScheduleView) -> str:
+    """Return the schedulers, their entries, and the tasks with an ETA."""
+    lines = [printable(each.sentence) for each in view.schedulers] or [NO_SCHEDULER]
+    if view.entries:
+        lines += ["", table_of(view.entries, _entry_columns(view))]
+    if view.scheduled:
+        columns: Columns = {
+            "DUE": lambda line: _from_now(line.due_ms, view.now_ms),
+            "TASK": lambda line: line.task or f"message {line.message_id}",
+            "AT": lambda line: moment_text(line.due_ms or 0),
+            "QUEUE": lambda line: line.queue,
+            "TASK ID": lambda line: line.task_id or None,
+            "NOTE": lambda line: line.note or (f"retry {line.retries}" if line.retries else ""),
+        }
+        lines += ["", "Tasks with an ETA:"]
+        lines += listed(view.scheduled, columns, view.scheduled_count)[1:]
+    else:
+        lines += ["", "No task with an ETA waits in a queue."]
+    gaps = [f"Not seen: {printable(gap)}" for gap in view.gaps]
+    return "\n".join([*lines, "", *gaps] if gaps else lines)
+
+
+def _entry_columns(view: ScheduleView) -> Columns:
+    def next_run(entry: EntryView) -> str | None:
+        if entry.is_overdue:
+            return f"overdue by {age_text((view.now_ms - (entry.next_ms or 0)) / 1000)}"
+        return _from_now(entry.next_ms and max(entry.next_ms, view.now_ms), view.now_ms)
+
+    several: Columns = {"APPLICATION": lambda entry: entry.scheduler}
+    return {
+        "ENTRY": lambda entry: entry.name,
+        "NEXT": next_run,
+        "SCHEDULE": lambda entry: entry.schedule,
+        "TASK": lambda entry: entry.task,
+        "LAST": lambda entry: _from_now(entry.last_ms, view.now_ms),
+        "RESULT": _result,
+        **(several if len(view.schedulers) > 1 else {}),
+        "TASK ID": lambda entry: entry.last and entry.last.task_id,
+    }
+
+
+def _result(entry: EntryView) -> str | None:
+    if entry.last is None:
+        return f"not sent: {entry.fault}" if entry.fault else None
+    why = error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)
+    return word_of(entry.last.state) + (f": {why}" if why else "")
+
+
+def _from_now(at_ms: int | None, now_ms: int) -> str | None:
+    if at_ms is None:
+        return None
+    age = age_text(abs(at_ms - now_ms) / 1000)
+    return f"in {age}" if at_ms >= now_ms else f"{age} ago"

@@ -1,0 +1,60 @@
+"""Tells what has happened to a task or a group, and what it waits for."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec import Meta
+
+from broker.actions.action import ReadAction
+from broker.actions.fields import InCommand
+from broker.actions.story.views import Story
+from broker.errors import ConfigError
+from broker.wire.access import Role
+from broker.wire.task_ends import NAME_MAX
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+LISTED_MAX: Final = 10_000
+
+
+class TellStory(ReadAction):
+    """Show what has happened to a task, a group or a chord, and what it waits for.
+
+    ID is that of a task, of a group, or of a task that is not sent yet, as `chord(...)` and
+    `chain(...)` return it. Exit code 1 if nothing is known of it.
+    """
+
+    command = "task story"
+    path = "/tasks/{id}/story"
+    role = Role.APP
+    operation_name = "getTaskStory"
+    asks_for_vhost = True
+
+    id: str
+    limit: Annotated[
+        int,
+        Meta(ge=1, le=LISTED_MAX, description="Most parts and children that are listed."),
+        InCommand(metavar="N"),
+    ] = 20
+
+    def __post_init__(self) -> None:
+        self.id = self.id.strip()
+        if not 0 < len(self.id) <= NAME_MAX or not self.id.isprintable():
+            raise ConfigError(f"the id must have 1 to {NAME_MAX} printable characters")
+        if not 1 <= self.limit <= LISTED_MAX:
+            raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LISTED_MAX:,}")
+
+    def act(self, client: Client) -> Story:
+        from broker.actions.story.telling import Teller
+
+        return Teller(client, self.id, self.limit).story()
+
+    def text(self, answer: Story) -> str:
+        from broker.actions.story.as_text import story_text
+
+        return story_text(answer)
+
+
+ACTIONS: Final = (TellStory,)

@@ -1,0 +1,82 @@
+"""The story of a task or a group, for a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from textwrap import indent
+
+from broker.actions.story import views
+from broker.actions.story.sentences import duration_text, error_text
+from broker.actions.story.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
+from broker.tables import Columns, fields, table_of
+from broker.wire.status import moment_text, printable
+
+
+def story_text(story: Story) -> str:
+    """Return the sentence, and below it what it rests on."""
+    return "\n\n".join(filter(None, _sections(story)))
+
+
+def _sections(story: Story) -> Iterator[str]:
+    yield printable(story.sentence)
+    if (task := story.task) is not None:
+        cells = (("id", task.task_id), ("arguments", task.arguments or None))
+        yield "\n".join(fields(cells))
+        yield "\n".join(map(_event, story.events))
+        traceback = next((run.traceback for run in (task, *story.runs[::-1]) if run.traceback), "")
+        yield indent("\n".join(map(printable, traceback.splitlines())), "  ")
+    yield _table("It follows:", story.before, story.now_ms)
+    yield _table("Its parents, the root first:", story.parents, story.now_ms)
+    yield _list("It has sent:", story.children, story.now_ms)
+    yield _table("After it come:", story.after, story.now_ms)
+    if story.header is not None:
+        yield _group("The header of the chord is group", story.header, story)
+    if story.group is not None:
+        yield _group("It is a part of group" if task else "Group", story.group, story)
+    yield "\n".join(f"Not seen: {printable(gap)}" for gap in story.gaps)
+
+
+def _event(event: StoryEvent) -> str:
+    when = "now" if event.at_ms is None else moment_text(event.at_ms)
+    return f"{when:<23}  {printable(event.text)}"
+
+
+def _group(title: str, group: GroupStory, story: Story) -> str:
+    title = f"{title} {group.group_id}"
+    if group.body is not None and group.body.task_id != story.id:
+        title += f", with the body {group.body.task} {group.body.task_id}"
+    title += ":" if group.sentence in story.sentence else f". {group.sentence}"
+    return _list(printable(title), group.parts, story.now_ms) or printable(title)
+
+
+def _list(title: str, some: TaskList, now_ms: int) -> str:
+    text = _table(title, some.tasks, now_ms)
+    if (more := sum(some.states.values()) - len(some.tasks)) > 0:
+        counts = ", ".join(f"{count:,} {word_of(state)}" for state, count in some.states.items())
+        text += f"\n... and {more:,} more, which --limit shows. In all: {counts}"
+    return text
+
+
+def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
+    columns: Columns = {
+        "TASK ID": lambda line: line.task_id,
+        "STATE": lambda line: word_of(line.state),
+        "TASK": lambda line: line.task or None,
+        "QUEUE": lambda line: line.queue or None,
+        "WORKER": lambda line: line.worker or None,
+        "RAN": lambda line: _ran(line, now_ms),
+        "NOTE": lambda line: "; ".join(filter(None, (error_text(line), line.note))),
+        "ARGUMENTS": lambda line: line.arguments[:60],
+    }
+    return f"{title}\n{table_of(lines, columns)}" if lines else ""
+
+
+def word_of(state: str) -> str:
+    """Return a state for people."""
+    return state.replace("_", " ")
+
+
+def _ran(line: TaskLine, now_ms: int) -> str | None:
+    if line.begun_ms is None or line.state == views.HELD:
+        return None
+    return duration_text((line.ended_ms or now_ms) - line.begun_ms)

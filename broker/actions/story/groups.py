@@ -1,0 +1,286 @@
+"""Finds the parts of a group, and how far its chord is.
+
+    the history          parts that have ended
+    the queues           parts that are under way, or dead
+    the result store     with the backend of RaftMQ: a chord's size and count; a saved group's ids
+    celery.chord_unlock  with a backend that polls: the ids of a chord's parts
+
+A part that is a chain or a chord has no message until its last task is sent. Until then an earlier
+task of it, a step, stands in its place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from broker.actions.story import views
+from broker.actions.story.history import Limits, Past, is_key
+from broker.actions.story.queues import PREVIEW, Present, Unread, Window
+from broker.actions.story.sentences import Tally, group_sentence
+from broker.actions.story.traces import (
+    Trace,
+    age_of,
+    attention_of,
+    body_of,
+    json_of,
+    listed,
+    present,
+    unsent,
+)
+from broker.actions.story.views import GroupStory, TaskLine
+from broker.client import Client
+from broker.wire.followers import followers_in
+from broker.wire.queues import MessageView
+from broker.wire.task_ends import EndState, Follower, name_of
+from broker.wire.tasks import TaskFilter
+
+CHORD_KEY: Final = "chord-unlock-"
+GROUP_KEY: Final = "celery-taskset-meta-"
+"""Before a group's id: the keys of its chord and of its list of parts, as Celery names them."""
+UNLOCK: Final = "celery.chord_unlock"
+
+RUNS_MAX: Final = 10_000
+"""Runs of one group that are read. Beyond them, only those that went wrong are."""
+WRONG_MAX: Final = 1000
+SAVED_BYTES_MAX: Final = 1 << 20
+"""A larger list of parts is not decoded."""
+PUBLISH_MS: Final = 20
+"""To send one part takes no longer. So it follows from any part when the first one was sent."""
+_WRONG: Final = tuple(EndState[name.upper()] for name in (*views.BROKEN, *views.UNCOUNTED))
+
+
+class Gathering:
+    """All that is found of one group."""
+
+    def __init__(self, client: Client, past: Past, now: Present, limits: Limits, id: str) -> None:
+        self._client, self._past, self._now, self._limits, self._id = client, past, now, limits, id
+        self._traces: list[Trace] = []
+        self._ids: list[str] = []  #: of all parts, if some list has them
+        self._body: Follower | None = None
+        self._later: set[str] = set()
+        """The tasks that follow the group. Celery may give the body the group's id as well."""
+        self._unread: list[Unread] = []
+        self._has_all_runs = True
+
+    def story(self, known: Iterable[Trace], limit: int, now_ms: int) -> GroupStory | None:
+        """Return the group; None if nothing shows that it was sent. known: some of its traces."""
+        self._add(known)
+        self._read_saved()
+        since_ms = self._read_history()
+        progress = self._progress()
+        body = self._body_line()
+        is_over = body.state != views.NOT_SENT if body else False
+        if not is_over and not (progress and progress.ended):
+            self._read_queues()
+            # A part that has ended meanwhile was in neither place when that was read.
+            wanted = TaskFilter(leads_to=self._id, since_ms=since_ms)
+            self._add(self._past.runs(wanted, WRONG_MAX).traces)
+            self._ask_for_missing()
+            progress, body = self._progress(), self._body_line()
+        parts = self._parts()
+        if not parts and progress is None:
+            return None
+        tally = self._tally(parts, progress)
+        if tally.unseen or not tally.is_size_exact:
+            for each in self._unread:
+                self._limits.miss(each.text)
+        return GroupStory(
+            group_id=self._id,
+            sentence=group_sentence(tally, body, self._now.obstacle, now_ms),
+            size=tally.size,
+            is_size_exact=tally.is_size_exact,
+            ended=tally.ended,
+            unseen=tally.unseen,
+            counted=None if progress is None else progress.count,
+            body=body,
+            parts=listed(parts, limit),
+        )
+
+    # --- reading --------------------------------------------------------------------------
+
+    def _add(self, traces: Iterable[Trace]) -> None:
+        for trace in traces:
+            self._traces.append(trace)
+            self._note_body(trace.followers)
+            if trace.line.group_id == self._id:
+                self._later.update(each.task_id for each in trace.followers)
+
+    def _note_body(self, followers: Iterable[Follower]) -> None:
+        if self._body is None:
+            self._body = next((each for each in followers if each.header_id == self._id), None)
+
+    def _progress(self) -> Any:
+        key = CHORD_KEY + self._id
+        return self._client.results.chord_progress(key) if is_key(key) else None
+
+    def _read_saved(self) -> None:
+        key = GROUP_KEY + self._id
+        data = self._client.results.get(key) if is_key(key) else None
+        if data is not None and len(data) <= SAVED_BYTES_MAX:
+            match json_of(data, dict[str, Any]):
+                case {"result": [_, list(results)]}:
+                    self._ids = list(dict.fromkeys(_ids_in(results)))
+
+    def _read_history(self) -> int:
+        """Read the runs that have ended, and return when the newest one did."""
+        runs = self._past.runs(TaskFilter(leads_to=self._id), RUNS_MAX)
+        self._add(runs.traces)
+        self._has_all_runs = runs.is_whole
+        if runs.traces and not runs.is_whole:
+            until_ms = (runs.traces[-1].line.ended_ms or 0) + 1
+            wanted = TaskFilter(leads_to=self._id, states=_WRONG, until_ms=until_ms)
+            self._add(self._past.runs(wanted, WRONG_MAX).traces)
+            self._limits.miss(
+                f"Of group {self._id}, only the last {len(runs.traces):,} runs were read, and up "
+                f"to {WRONG_MAX:,} earlier ones that did not succeed."
+            )
+        return max(0, (runs.traces[0].line.ended_ms or 0) - 1000) if runs.traces else 0
+
+    def _read_queues(self) -> None:
+        is_body_read = False
+        for message in self._now.search(self._window(), PREVIEW, self._unread):
+            is_part = message.headers.get("group") == self._id
+            if message.task == UNLOCK and self._id in message.body and not is_part:
+                self._read_unlock(self._now.whole(message))
+            elif is_part or self._id in message.body:
+                is_wanted = not is_part or (self._body is None and not is_body_read)
+                is_body_read |= is_part
+                self._add([self._now.trace(self._now.whole(message) if is_wanted else message)])
+
+    def _window(self) -> Window:
+        """Return since when parts may have been sent."""
+        firsts = [
+            trace.line.sent_ms - PUBLISH_MS * (10 + index)
+            for trace in self._traces
+            if trace.line.sent_ms and (index := self._index_of(trace)) is not None
+        ]
+        return Window(min(firsts, default=0))
+
+    def _index_of(self, trace: Trace) -> int | None:
+        if trace.line.group_id == self._id:
+            return trace.line.group_index
+        part = self._part_behind(trace)
+        return part.group_index if part is not None and part.group_index >= 0 else None
+
+    def _read_unlock(self, message: MessageView) -> None:
+        match body_of(message):
+            case ([self._id, body], {"result": list(results)}, _):
+                self._ids = list(dict.fromkeys(_ids_in(results)))
+                self._note_body(followers_in({"chord": body}, self._id))
+
+    def _ask_for_missing(self) -> None:
+        """Ask by their ids for the tasks that should have a message, or a result."""
+        missing = [line for line in self._parts() if line.state in _OPEN]
+        ids = dict.fromkeys(line.task_id for line in missing)
+        for trace in present(self._traces).values():
+            part = self._part_behind(trace)
+            if part is not None and part.task_id in ids and trace.line.state == "success":
+                ids[trace.followers[0].task_id] = None
+        self._add(self._adopted(self._now.find(list(ids))))
+
+    def _adopted(self, traces: list[Trace]) -> list[Trace]:
+        """Return traces of listed parts as parts of this group, whatever their messages say."""
+        ids = set(self._ids)
+        return [
+            each._replace(line=replace(each.line, group_id=self._id))
+            if each.line.task_id in ids
+            else each
+            for each in traces
+        ]
+
+    def _body_line(self) -> TaskLine | None:
+        if self._body is None:
+            return None
+        id = self._body.task_id
+        sent = [each.line.sent_ms for each in self._traces if each.line.sent_ms]
+        since_ms = max(0, min(sent, default=0) - 60_000)
+        traces = self._now.find([id]) or [
+            *self._past.runs(TaskFilter(task_id=id, since_ms=since_ms), 1).traces
+        ]
+        return present(traces)[id].line if traces else unsent(self._body)
+
+    # --- counting -------------------------------------------------------------------------
+
+    def _part_behind(self, trace: Trace) -> Follower | None:
+        """Return the part of this group of which a task is a step."""
+        for each in trace.followers:
+            if each.header_id == self._id or each.task_id in self._later:
+                return None
+            if each.group_id == self._id:
+                return each
+        return None
+
+    def _parts(self) -> list[TaskLine]:
+        """Return each part as it is now."""
+        own = present(each for each in self._traces if each.line.group_id == self._id)
+        parts = {id: trace.line for id, trace in own.items() if id not in self._later}
+        steps: dict[Follower, list[Trace]] = {}
+        for trace in present(t for t in self._traces if t.line.group_id != self._id).values():
+            if (part := self._part_behind(trace)) is not None:
+                steps.setdefault(part, []).append(trace)
+        for part, traces in steps.items():
+            # A task that has replaced itself ends as ignored, and its id goes to the last step.
+            if part.task_id not in parts or parts[part.task_id].state == "ignored":
+                parts[part.task_id] = _stand_in(part, traces)
+        missing = [id for id in self._ids if id not in parts]
+        stored = {each.line.task_id: each.line for each in self._past.results(missing)}
+        for index, id in enumerate(self._ids):
+            if id not in parts:
+                line = stored.get(id) or TaskLine(task_id=id, state=views.UNKNOWN)
+                parts[id] = replace(line, group_id=self._id, group_index=index, traceback="")
+        return list(parts.values())
+
+    def _tally(self, parts: list[TaskLine], progress: Any) -> Tally:
+        known = progress.size if progress is not None and progress.size else len(self._ids)
+        highest = max((line.group_index or 0 for line in parts), default=-1)
+        counted = 0 if progress is None else progress.count
+        size = known or max(len(parts), highest + 1, counted)
+        seen = [line for line in parts if line.state != views.UNKNOWN]
+        ended = sum(line.state in views.ENDED for line in seen)
+        others = len(seen) - ended
+        # The chord has counted parts that the history does not show, but no uncounted ones.
+        uncounted = sum(
+            line.state in views.UNCOUNTED and not views.is_broken(line) for line in seen
+        )
+        ended = max(ended, min(counted + uncounted, size - others))
+        is_sending = progress is not None and not progress.size
+        return Tally(
+            parts=seen,
+            size=max(size, ended + others),
+            is_size_exact=bool(known)
+            or (self._has_all_runs and not self._unread and not is_sending),
+            ended=ended,
+            is_ended_exact=self._has_all_runs or progress is not None or ended + others >= size,
+            counted=None if progress is None else counted,
+            is_sending=is_sending,
+            deep=[each.queue for each in self._unread if each.state == "ready"],
+        )
+
+
+_OPEN: Final = ("retry", "ignored", views.NOT_SENT, views.UNKNOWN)
+"""A part in these states may have a message that no search has found."""
+
+
+def _stand_in(part: Follower, steps: list[Trace]) -> TaskLine:
+    """Return a part that is not sent yet, as the step that it waits for or that has failed."""
+    going = [each.line for each in steps if each.line.state in (*views.IN_QUEUES, "retry")]
+    broken = [each.line for each in steps if each.line.state in (*views.BROKEN, "rejected")]
+    if not going and not broken:
+        last = max(steps, key=age_of).line
+        return replace(unsent(part), note=f"it follows {last.task}, which has ended")
+    step = min(going or broken, key=attention_of)
+    note = "; ".join(filter(None, (f"a step before {part.task}", step.note)))
+    return replace(step, group_index=unsent(part).group_index, note=note)
+
+
+def _ids_in(results: list[Any], depth: int = 0) -> Iterator[str]:
+    """Yield the ids of tasks in what Celery's `as_tuple` gives: ((id, parent), results or None)."""
+    for each in results:
+        match each:
+            case [_, list(inner)] if depth < 8:
+                yield from _ids_in(inner, depth + 1)
+            case [[str(id), _], None]:
+                yield name_of(id)

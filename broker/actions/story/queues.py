@@ -1,0 +1,198 @@
+"""Finds the messages of tasks for one answer, within limits.
+
+The cluster finds a message by the id of its task, but not by its group or its parent. For those
+this module looks through the queues. Ready messages of one priority are in the order of their
+publishes, so it passes over those of a deep queue that are too old, by bisection.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.actions.story.history import Limits
+from broker.actions.story.sentences import NO_CONSUMER
+from broker.actions.story.traces import SeenWorker, Trace, trace_of_message
+from broker.actions.story.views import DEAD, WAITING
+from broker.client import Client
+from broker.errors import NotFound
+from broker.wire.queues import PREVIEW_MAX, MessageView
+from broker.wire.status import QueueStatus
+
+LOOKED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "parked": 1000}
+"""Messages that one search looks at in all queues, by state. The states are in the order in which
+a message has them, so that one which moves on meanwhile is seen."""
+PAGE: Final = 100
+PREVIEW: Final = 4096
+"""Characters of each body that a search reads."""
+FOUND_MAX: Final = 256
+"""Tasks whose messages are asked for by their ids."""
+STATE_WORDS: Final = {"checked_out": "checked out", "parked": "dead"}
+_ID_MAX: Final = (1 << 63) - 1
+
+
+class Window(NamedTuple):
+    """When the wanted messages were published."""
+
+    since_ms: int = 0
+    until_ms: int = 1 << 62
+
+
+class Unread(NamedTuple):
+    """Messages that a search had no room for."""
+
+    queue: str
+    state: str
+    messages: int  #: in this state
+    looked: int
+
+    @property
+    def text(self) -> str:
+        state = STATE_WORDS.get(self.state, self.state)
+        has = f"Queue {self.queue} has {self.messages:,} {state} messages"
+        return f"{has}, and only {self.looked:,} of them were looked at."
+
+
+class Present:
+    """What is in the queues of the client's virtual host."""
+
+    def __init__(self, client: Client, limits: Limits) -> None:
+        self._client, self._limits = client, limits
+
+    @cached_property
+    def queues(self) -> dict[str, QueueStatus]:
+        """The queues that can have tasks, by name."""
+        every = msgspec.convert(self._client.inspect("queues"), list[QueueStatus])
+        vhost = self._client.address.vhost
+        return {each.name: each for each in every if each.vhost == vhost and not each.exclusive}
+
+    @cached_property
+    def _workers(self) -> dict[int, SeenWorker]:
+        workers = {}
+        for session in self._client.inspect("sessions"):
+            if "worker" in (info := session["info"]):
+                tasks: list[tuple[str, str, int]] = []
+                with suppress(msgspec.ValidationError):
+                    tasks = msgspec.convert(info.get("tasks"), list[tuple[str, str, int]])
+                begun = {id: begun_ms for id, _, begun_ms in tasks}
+                workers[session["id"]] = SeenWorker(str(info["worker"]), begun)
+        return workers
+
+    def trace(self, message: MessageView) -> Trace:
+        """Return the task of a message."""
+        worker = self._workers.get(message.holder.session) if message.holder else None
+        trace = trace_of_message(message, worker)
+        origin = message.deaths[0].get("queue") if message.deaths else message.queue
+        if trace.line.state == WAITING and origin != message.queue:
+            queue = self.queues.get(message.queue)
+            if queue is not None and not queue.consumers:
+                note = f"a dead letter of queue {origin}"
+                return trace._replace(line=replace(trace.line, state=DEAD, note=note))
+        return trace
+
+    def whole(self, message: MessageView) -> MessageView:
+        """Return a message with as much of its body as the cluster shows."""
+        if len(message.body) < PREVIEW:
+            return message
+        return self._message(message.queue, message.id) or message
+
+    def _message(self, queue: str, id: int) -> MessageView | None:
+        try:
+            return self._client.message(queue, id, preview=PREVIEW_MAX)
+        except NotFound:
+            return None
+
+    def find(self, task_ids: Sequence[str]) -> list[Trace]:
+        """Return the messages of the first of these tasks."""
+        found: list[Trace] = []
+        ends = self._limits.search_ends()
+        places = self._client.find_tasks(task_ids[:FOUND_MAX]).values()
+        for place in (place for some in places for place in some):
+            if (message := self._message(place.queue, place.id)) is not None:
+                found.append(self.trace(message))
+            if len(found) >= FOUND_MAX or time.monotonic() >= ends:
+                break
+        return found
+
+    def search(self, window: Window, preview: int, unread: list[Unread]) -> Iterator[MessageView]:
+        """Yield messages of tasks. unread: gets what there was no room for."""
+        for state, left in LOOKED_MAX.items():
+            ends = self._limits.search_ends()
+            counts = {name: _count(queue, state) for name, queue in self.queues.items()}
+            names = sorted((name for name in counts if counts[name]), key=counts.__getitem__)
+            for place, name in enumerate(names):
+                share, looked, is_whole = max(1, left // (len(names) - place)), 0, False
+                pages = self._pages(name, state, window, preview)
+                while looked < share and time.monotonic() < ends and not is_whole:
+                    messages, is_whole = next(pages, ([], True))
+                    looked += len(messages)
+                    yield from (each for each in messages if each.task_id)
+                left -= looked
+                if not is_whole and (count := getattr(self.queues[name], state)) > looked:
+                    unread.append(Unread(name, state, count, looked))
+
+    def _pages(
+        self, queue: str, state: str, window: Window, preview: int
+    ) -> Iterator[tuple[list[MessageView], bool]]:
+        """Yield the pages of a queue, each with whether it is the last one."""
+        after: tuple[int, ...] | None = None
+        with suppress(NotFound):  # it was deleted meanwhile
+            while True:
+                page = self._client.browse(queue, state, after, PAGE, preview=preview)
+                yield page.messages, page.next is None
+                if (after := page.next) is None:
+                    return
+                if state == "ready" and page.messages:
+                    last = page.messages[-1]
+                    if last.published_ms > window.until_ms:
+                        after = last.priority, _ID_MAX
+                    elif last.published_ms < window.since_ms:
+                        after = last.priority, self._last_before(last, window.since_ms)
+
+    def _last_before(self, known: MessageView, since_ms: int) -> int:
+        """Return the id of the last ready message before a time. known: one before that time."""
+
+        def first_behind(id: int) -> int | None:
+            after = known.priority, min(id, _ID_MAX)
+            for each in self._client.browse(known.queue, "ready", after, 1, preview=0).messages:
+                if (
+                    each.priority == known.priority
+                    and id < each.id
+                    and each.published_ms < since_ms
+                ):
+                    return each.id
+            return None
+
+        return last_of(known.id, first_behind)
+
+    def obstacle(self, name: str) -> str:
+        """Return why a queue delivers nothing, as in "has no consumer"; "" if it does."""
+        queue = self.queues.get(name)
+        if queue is not None and queue.is_paused:
+            return f"is paused{queue.pause_text}"
+        return NO_CONSUMER if queue is not None and not queue.consumers else ""
+
+
+def _count(queue: QueueStatus, state: str) -> int:
+    """Return how many messages a queue may have in a state, when a search comes to it."""
+    moving = queue.consumers and queue.ready if state == "checked_out" else 0
+    return int(getattr(queue, state) or moving)
+
+
+def last_of(first: int, first_behind: Callable[[int], int | None]) -> int:
+    """Return the highest number of a set, with some two questions for each of its bits.
+
+    first: a number of the set. first_behind: its lowest number above a given one, or None.
+    """
+    last, step = first, 1
+    while (found := first_behind(last + step - 1)) is not None:
+        last, step = found, step * 16
+    while step := step // 2:
+        last = first_behind(last + step - 1) or last
+    return last

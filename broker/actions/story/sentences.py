@@ -1,0 +1,263 @@
+"""Says in words how a task or a group is, and what it waits for.
+
+The sentences have durations and no times of day, because a node does not know the reader's zone.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+from broker.actions.story import views
+from broker.actions.story.views import StoryEvent, TaskLine
+from broker.wire.status import age_text
+from broker.wire.task_ends import cut
+
+Obstacle: TypeAlias = Callable[[str], str]
+"""A queue -> why it delivers nothing, or ""."""
+
+NO_CONSUMER: Final = "has no consumer"
+NAMED_MAX: Final = 3
+"""Queues or workers that one sentence names."""
+ERROR_MAX: Final = 120
+
+_ENDS: Final = {
+    "success": ("succeeded", "succeeded"),
+    "failure": ("failed", "failed"),
+    "retry": ("asked for a retry", "asked for a retry"),
+    "rejected": ("was rejected", "were rejected"),
+    "revoked": ("was revoked", "were revoked"),
+    "lost": ("was lost", "were lost"),
+    "ignored": ("raised Ignore", "raised Ignore"),
+    "merged": ("was merged into another call", "were merged into other calls"),
+}
+"""How a run ended -> the words for one, and for several."""
+
+
+class Tally(NamedTuple):
+    """How far a group is."""
+
+    parts: Sequence[TaskLine]  #: those that were found
+    size: int
+    is_size_exact: bool
+    ended: int
+    is_ended_exact: bool
+    counted: int | None  #: by the result backend of RaftMQ
+    is_sending: bool  #: that backend has parts of the chord, but not its size
+    deep: Sequence[str]  #: queues whose ready messages were not all looked at
+
+    @property
+    def unseen(self) -> int:
+        return self.size - self.ended - sum(each.state not in views.ENDED for each in self.parts)
+
+
+def duration_text(ms: float) -> str:
+    """Return a length of time: 35ms, 1.5s, 12m."""
+    ms = max(0, ms)
+    return f"{ms:.0f}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 9950 else age_text(ms / 1000)
+
+
+def error_text(line: TaskLine) -> str:
+    """Return the error of a run in one short line, or why it ended; "" if there is none."""
+    return cut(": ".join(filter(None, (line.error, " ".join(line.message.split())))), ERROR_MAX)
+
+
+def _for(since_ms: int | None, now_ms: int) -> str:
+    return "" if since_ms is None else f" for {age_text(max(0, now_ms - since_ms) / 1000)}"
+
+
+def _queue(name: str, obstacle: Obstacle) -> str:
+    why = obstacle(name)
+    return f"queue {name}, which {why}" if why else f"queue {name}"
+
+
+def _due(due_ms: int | None, now_ms: int) -> str:
+    return f"due in {age_text(max(0, (due_ms or 0) - now_ms) / 1000)}"
+
+
+# --- one task -----------------------------------------------------------------------------
+
+
+def state_text(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
+    """Return how a task is, as the words that follow its name."""
+    note = f": {line.note}" if line.note else ""
+    match line.state:
+        case views.RUNNING:
+            return f"has been running on {line.worker}{_for(line.begun_ms, now_ms)}"
+        case views.HELD:
+            return f"has been with worker {line.worker}{_for(line.begun_ms, now_ms)}"
+        case views.WAITING:
+            since_ms = max(line.sent_ms or 0, line.due_ms or 0)
+            return f"has waited{_for(since_ms, now_ms)} in {_queue(line.queue, obstacle)}{note}"
+        case views.SCHEDULED:
+            return f"is {_due(line.due_ms, now_ms)} in {_queue(line.queue, obstacle)}"
+        case views.DEAD:
+            return f"is dead in queue {line.queue}{note}"
+        case views.NOT_SENT:
+            return "has not been sent"
+        case views.UNKNOWN:
+            return "was not found"
+    return _end_text(line)
+
+
+def _end_text(line: TaskLine) -> str:
+    text = _ENDS[line.state][0]
+    if line.worker:
+        text += f" {'with' if line.state == 'lost' else 'on'} {line.worker}"
+    if line.begun_ms is not None and line.ended_ms is not None:
+        text += f" after {duration_text(line.ended_ms - line.begun_ms)}"
+    return f"{text}: {error}" if (error := error_text(line)) else text
+
+
+def task_sentence(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
+    """Return how a task is."""
+    name = line.task or "The task"
+    if line.retries:
+        name = f"Retry {line.retries} of {line.task or 'the task'}"
+    text = f"{name} {state_text(line, obstacle, now_ms)}".rstrip(".") + "."
+    return f"{text} The message of the retry was not found." if line.state == "retry" else text
+
+
+def unsent_sentence(name: str, before: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
+    """Return why a task or a group has no message. before: the task that it depends on."""
+    how = state_text(before, obstacle, now_ms).rstrip(".")
+    if before.state in (*views.BROKEN, "rejected"):
+        return f"{name} was not sent, because {before.task} {how}."
+    if before.state in views.ENDED:
+        return f"{name} was not found. It follows {before.task}, which {how}."
+    return f"{name} has not been sent. It follows {before.task}, which {how}."
+
+
+def events_of(runs: Sequence[TaskLine], obstacle: Obstacle, now_ms: int) -> Iterator[StoryEvent]:
+    """Yield what has happened in the runs of a task, which come in their order."""
+    sent_ms = None
+    for run in runs:
+        if run.sent_ms is not None and run.sent_ms != sent_ms:
+            what = f"retry {run.retries} sent" if run.retries else "sent"
+            yield StoryEvent(run.sent_ms, views.WAITING, f"{what} to queue {run.queue}")
+        sent_ms = run.sent_ms
+        if run.begun_ms is not None and run.state != views.HELD:
+            waited = duration_text(run.begun_ms - (run.sent_ms or run.begun_ms))
+            yield StoryEvent(run.begun_ms, views.RUNNING, f"began on {run.worker} after {waited}")
+        yield StoryEvent(run.ended_ms, run.state, state_text(run, obstacle, now_ms))
+
+
+# --- a group ------------------------------------------------------------------------------
+
+
+def group_sentence(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: int) -> str:
+    """Return how far a group is, what it waits for, and what follows for its chord."""
+    by_state: dict[str, list[TaskLine]] = {}
+    for part in tally.parts:
+        by_state.setdefault(part.state, []).append(part)
+    clauses = [
+        _ended_clause(tally, by_state),
+        *_queue_clauses(by_state, obstacle, now_ms),
+        *_worker_clauses(by_state, now_ms),
+        *_missing_clauses(tally, by_state, obstacle),
+    ]
+    text = "; ".join(clauses) + "."
+    return f"{text} {verdict}" if (verdict := _verdict(tally, body, obstacle, now_ms)) else text
+
+
+def _some(count: int, one: str, several: str) -> str:
+    return f"{count:,} {one if count == 1 else several}"
+
+
+def _ended_clause(tally: Tally, by_state: dict[str, list[TaskLine]]) -> str:
+    size = f"{tally.size:,}" if tally.is_size_exact else f"at least {tally.size:,}"
+    least = "" if tally.is_ended_exact else "At least "
+    text = f"{least}{tally.ended:,} of {size} {'has' if tally.ended == 1 else 'have'} ended"
+    wrong = []
+    for state in (*views.BROKEN, *views.UNCOUNTED):
+        if parts := by_state.get(state):
+            errors = {each.error for each in parts}
+            is_named = len(errors) == 1 and parts[0].error not in ("", "Ignore", "Reject")
+            error = f" with {parts[0].error}" if is_named else ""
+            wrong.append(_some(len(parts), *_ENDS[state]) + error)
+    return f"{text} ({', '.join(wrong)})" if wrong else text
+
+
+def _queue_clauses(
+    by_state: dict[str, list[TaskLine]], obstacle: Obstacle, now_ms: int
+) -> Iterator[str]:
+    for state, verbs in ((views.WAITING, ("waits", "wait")), (views.DEAD, ("is dead", "are dead"))):
+        counts = Counter(part.queue for part in by_state.get(state, ()))
+        names = sorted(counts, key=lambda name: (not obstacle(name), -counts[name]))
+        for name in names[:NAMED_MAX]:
+            place = _queue(name, obstacle) if state == views.WAITING else f"queue {name}"
+            yield f"{_some(counts[name], *verbs)} in {place}"
+        if others := sum(counts[name] for name in names[NAMED_MAX:]):
+            yield f"{_some(others, *verbs)} in other queues"
+    if parts := by_state.get(views.SCHEDULED):
+        due = _due(max(part.due_ms or 0 for part in parts), now_ms)
+        yield _some(len(parts), f"is {due}", f"are scheduled, the last {due}")
+
+
+def _worker_clauses(by_state: dict[str, list[TaskLine]], now_ms: int) -> Iterator[str]:
+    for state, verbs in (
+        (views.RUNNING, ("has been running on", "run on")),
+        (views.HELD, ("has been with", "are with")),
+    ):
+        if parts := by_state.get(state):
+            workers = sorted({part.worker for part in parts})
+            names = ", ".join(workers) if len(workers) <= NAMED_MAX else f"{len(workers)} workers"
+            longest = _for(min(part.begun_ms or now_ms for part in parts), now_ms)
+            oldest = "" if len(parts) == 1 else ", the oldest"
+            yield f"{_some(len(parts), *verbs)} {names}{oldest}{longest}"
+
+
+def _missing_clauses(
+    tally: Tally, by_state: dict[str, list[TaskLine]], obstacle: Obstacle
+) -> Iterator[str]:
+    if parts := by_state.get("retry"):
+        yield f"{len(parts):,} asked for a retry that was not found"
+    if parts := by_state.get(views.NOT_SENT):
+        yield _some(len(parts), "has not been sent", "have not been sent")
+    if not tally.unseen:
+        return
+    if tally.deep:
+        have = {part.queue for part in by_state.get(views.WAITING, ())}
+        name = max(tally.deep, key=lambda name: (name in have, bool(obstacle(name))))
+        place = f"queue {name}" if name in have else _queue(name, obstacle)
+        yield f"{_some(tally.unseen, 'was', 'were')} not seen, and may be further back in {place}"
+    elif tally.is_ended_exact:
+        yield f"{_some(tally.unseen, 'is', 'are')} neither in a queue nor in the history"
+    else:
+        yield f"{_some(tally.unseen, 'was', 'were')} not seen, and may have ended"
+
+
+def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: int) -> str:
+    """Return what follows for the body of a chord; "" if it is none, or only waits."""
+    if body is not None and body.state != views.NOT_SENT:
+        return f"The body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
+    if body is None and tally.counted is None:
+        return ""
+    name = f"body {body.task}" if body is not None else "body"
+    states = {part.state for part in tally.parts}
+    if broken := [part for part in tally.parts if views.is_broken(part)]:
+        text = f"The {name} does not run, because a part did not succeed."
+        # A worker of its queue stores the end of a task that was removed or lost.
+        queues = {part.queue for part in broken if part.state in ("revoked", "lost")}
+        idle = sorted(queue for queue in queues if obstacle(queue) == NO_CONSUMER)
+        if idle and tally.counted is not None and tally.counted < tally.size:
+            text += f" The chord may fail only when queue {idle[0]} has a worker."
+        return text
+    if tally.counted is not None and tally.counted >= tally.size and not tally.is_sending:
+        return f"All parts are counted, but the {name} was not found." if body else ""
+    if states.intersection(views.UNCOUNTED):
+        return "Celery does not count a part that is rejected or ignored, so the chord stays open."
+    if tally.is_sending:
+        return "The program that sends the chord has not sent its last part."
+    if tally.ended < tally.size or not tally.is_size_exact:
+        return ""
+    if tally.counted is not None:
+        return (
+            f"The result backend has counted only {tally.counted:,}. Do all workers use the same "
+            "backend?"
+        )
+    return (
+        f"The {name} was not found. If that stays so, a part was never sent, a part stores no "
+        "result, or the result backend has lost the chord."
+    )

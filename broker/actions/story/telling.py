@@ -1,0 +1,250 @@
+"""Finds out what an id stands for, and puts its story together.
+
+    it has a message, a run or a result        a task
+    it is the group of other tasks             a group, or the header of a chord
+    it is among the followers of other tasks   a task that is not sent yet
+
+Messages are read before the history, so that a task which ends meanwhile is in one of them.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.actions.story import views
+from broker.actions.story.groups import UNLOCK, Gathering
+from broker.actions.story.history import Limits, Past
+from broker.actions.story.queues import PREVIEW, Present, Unread, Window
+from broker.actions.story.sentences import events_of, task_sentence, unsent_sentence
+from broker.actions.story.traces import Trace, age_of, attention_of, listed, present, unsent
+from broker.actions.story.views import GroupStory, Story, TaskLine, TaskList
+from broker.client import Client
+from broker.errors import NotFound
+from broker.wire.status import moment_text
+from broker.wire.task_ends import Follower
+from broker.wire.tasks import TaskFilter
+
+RUNS_MAX: Final = 100
+PARENTS_MAX: Final = 20
+CHILDREN_MAX: Final = 10_000
+LEADS_MAX: Final = 20
+LARGE_MAX: Final = 20
+"""Large messages that are read again as a whole, in the search for a task that is not sent."""
+SLACK_MS: Final = 2000
+"""For the clocks of workers, and for the way of a message or a settlement."""
+
+
+class Teller:
+    """Makes one story."""
+
+    def __init__(self, client: Client, id: str, limit: int) -> None:
+        """limit: most tasks in each list."""
+        self._client, self._id, self._limit = client, id, limit
+        self._limits = Limits()
+        self._past, self._now = Past(client, self._limits), Present(client, self._limits)
+        self._now_ms = int(time.time() * 1000)
+
+    def story(self) -> Story:
+        """Raise `NotFound` if nothing is known of the id."""
+        runs = self._runs()
+        leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
+        if runs:
+            return self._of_task(runs, leads)
+        stored = self._past.results([self._id])
+        if not leads and not stored:
+            leads = self._leads_in_queues()
+        awaited = _follower(leads, self._id)
+        if stored or (awaited is not None and awaited.task != "celery.group"):
+            return self._of_unsent(awaited, leads, stored)
+        if (group := self._group(self._id, leads)) is not None:
+            first = next(iter(group.parts.tasks), None)
+            parents = self._parents(first) if first is not None else []
+            return self._told(group.sentence, group=group, parents=parents)
+        if before := self._before(leads):
+            sentence = unsent_sentence("The group", before[0], self._now.obstacle, self._now_ms)
+            return self._told(sentence, before=before)
+        raise NotFound(self._nothing())
+
+    def _told(self, sentence: str, **parts: object) -> Story:
+        story = Story(id=self._id, sentence=sentence, now_ms=self._now_ms, gaps=self._limits.gaps)
+        return replace(story, **parts)
+
+    def _nothing(self) -> str:
+        vhost, oldest_ms = self._client.address.vhost, self._past.oldest_ms
+        said = [f"no task or group in virtual host '{vhost}' has the id '{self._id}'."]
+        if self._past.is_kept and oldest_ms is not None:
+            said.append(f"The history begins at {moment_text(oldest_ms)}.")
+        return " ".join(said + self._limits.gaps)
+
+    def _group(self, id: str, known: list[Trace]) -> GroupStory | None:
+        gathering = Gathering(self._client, self._past, self._now, self._limits, id)
+        return gathering.story(known, self._limit, self._now_ms) if id else None
+
+    # --- a task that was sent -------------------------------------------------------------
+
+    def _runs(self) -> list[Trace]:
+        """Return the runs and messages of the task, the oldest first."""
+        messages = self._now.find([self._id])
+        runs = self._past.runs(TaskFilter(task_id=self._id), RUNS_MAX, tracebacks=True).traces
+        if len(runs) == RUNS_MAX:
+            self._limits.miss(f"Only the last {RUNS_MAX} runs of the task are shown.")
+        going = [each for each in messages if not any(_has_ended(each, run) for run in runs)]
+        return sorted(runs + going, key=age_of)
+
+    def _of_task(self, runs: list[Trace], leads: list[Trace]) -> Story:
+        task, followers = present(runs)[self._id]
+        lines, obstacle = [each.line for each in runs], self._now.obstacle
+        awaited = _follower(leads, self._id)
+        group_id = task.group_id or _group_behind(followers)
+        if any(each.line.group_id == group_id and _follower([each], self._id) for each in leads):
+            group_id = ""  # Celery may give the body of a chord the id of its header
+        return self._told(
+            task_sentence(task, obstacle, self._now_ms),
+            task=task,
+            runs=lines,
+            events=list(events_of(lines, obstacle, self._now_ms)),
+            parents=self._parents(task),
+            after=[] if task.state in views.ENDED else [unsent(each) for each in followers],
+            children=self._children(lines),
+            header=None if awaited is None else self._group(awaited.header_id, leads),
+            group=self._group(group_id, runs),
+        )
+
+    def _parents(self, task: TaskLine) -> list[TaskLine]:
+        """Return the tasks from the root down to the parent of a task."""
+        found: dict[str, TaskLine] = {task.task_id: task}
+        id = task.parent_id
+        while id and id not in found:
+            if len(found) > PARENTS_MAX or self._limits.is_over():
+                self._limits.miss("Only the root and the nearest parents are shown.")
+                break
+            found[id] = self._line_of(id)
+            id = found[id].parent_id
+        if task.root_id and task.root_id not in found and task.parent_id:
+            found[task.root_id] = self._line_of(task.root_id)
+        return list(found.values())[:0:-1]
+
+    def _line_of(self, id: str) -> TaskLine:
+        traces = self._now.find([id]) or self._past.runs(TaskFilter(task_id=id), 1).traces
+        known = present(traces or self._past.results([id])).get(id)
+        return TaskLine(task_id=id, state=views.UNKNOWN) if known is None else known.line
+
+    def _children(self, runs: list[TaskLine]) -> TaskList:
+        begun = [run for run in runs if run.begun_ms is not None]
+        if not begun:
+            return TaskList()
+        since_ms = min(run.begun_ms or 0 for run in begun) - SLACK_MS
+        until_ms = max(run.ended_ms or 1 << 62 for run in begun) + SLACK_MS
+        unread: list[Unread] = []
+        traces = [
+            self._now.trace(message)
+            for message in self._now.search(Window(since_ms, until_ms), 0, unread)
+            if message.headers.get("parent_id") == self._id
+        ]
+        wanted = TaskFilter(parent_id=self._id, since_ms=max(0, since_ms))
+        ended = self._past.runs(wanted, CHILDREN_MAX).traces
+        if len(ended) == CHILDREN_MAX:
+            self._limits.miss(
+                f"Of what it has sent, only the last {CHILDREN_MAX:,} runs were read."
+            )
+        for each in unread:
+            self._limits.miss(each.text)
+        children = present(traces + ended)
+        retried = [id for id, each in children.items() if each.line.state == "retry"]
+        children |= present(self._now.find(retried))
+        children.pop(self._id, None)
+        return listed((each.line for each in children.values()), self._limit)
+
+    # --- a task that was not sent ---------------------------------------------------------
+
+    def _leads_in_queues(self) -> list[Trace]:
+        """Return the first message that names the id as its group, or among its followers."""
+        unread: list[Unread] = []
+        large: set[str] = set()
+        is_some_cut = False
+        for message in self._now.search(Window(), PREVIEW, unread):
+            group_id = message.headers.get("group")
+            if group_id != self._id and self._id not in message.body:
+                if len(message.body) < PREVIEW or f"{group_id}" in large:
+                    continue
+                if len(large) >= LARGE_MAX:
+                    is_some_cut = True
+                    continue
+                large.add(f"{group_id or message.task_id}")
+            whole = self._now.whole(message)
+            is_some_cut |= len(whole.body.encode()) < whole.body_bytes
+            if message.task != UNLOCK and (lead := self._lead(self._now.trace(whole), whole.body)):
+                return [lead]
+        for each in unread:
+            self._limits.miss(each.text)
+        if is_some_cut:
+            self._limits.miss("Of some large messages, only the beginning was looked at.")
+        return []
+
+    def _lead(self, trace: Trace, body: str) -> Trace | None:
+        """Return the trace of a message if its task leads to the id."""
+        if trace.line.group_id == self._id or any(self._id in f.ids for f in trace.followers):
+            return trace
+        if len(self._id) >= 32 and self._id in body and not body.startswith("["):
+            # A node decodes no pickle. But no such id stands in a message by chance.
+            self._limits.miss("The messages are not JSON, so the id may also be an argument.")
+            return trace._replace(followers=(Follower(self._id, "", trace.line.group_id),))
+        return None
+
+    def _of_unsent(
+        self, awaited: Follower | None, leads: list[Trace], stored: list[Trace]
+    ) -> Story:
+        """Tell of a task without a message or a run. stored: its result, if it has one."""
+        obstacle, before = self._now.obstacle, self._before(leads)
+        header_id = awaited.header_id if awaited is not None else ""
+        if not header_id and before and before[0].group_id:
+            header_id = before[0].group_id  # an earlier chord of its chain
+        header = self._group(header_id, leads)
+        task = unsent(awaited) if awaited is not None else stored[0].line
+        if stored:
+            task = replace(stored[0].line, task=stored[0].line.task or task.task)
+        name = task.task or "The task"
+        if header is not None and (header.body is None or header.body.state == views.NOT_SENT):
+            how = "was not sent" if stored else "waits for a chord"
+            sentence, before = f"{name} {how}: {header.sentence}", []
+        elif before and task.state != "success":
+            sentence = unsent_sentence(name, before[0], obstacle, self._now_ms)
+        else:
+            sentence = task_sentence(task, obstacle, self._now_ms)
+        nearest = [*before, *(header.parts.tasks if header is not None else ())]
+        parents = self._parents(nearest[0]) if nearest else []
+        return self._told(sentence, task=task, before=before, header=header, parents=parents)
+
+    def _before(self, leads: list[Trace]) -> list[TaskLine]:
+        """Return the tasks that the id follows and that have not succeeded, or the last one."""
+        if not leads:
+            return []
+        newest = leads[0]
+        ids = [newest.line.task_id]
+        for each in newest.followers:
+            if self._id in each.ids:
+                break
+            ids.append(each.task_id)
+        lines = [each.line for each in present(leads + self._now.find(ids)).values()]
+        unfinished = [each for each in lines if each.state != "success"]
+        return sorted(unfinished, key=attention_of) or [newest.line]
+
+
+def _follower(leads: list[Trace], id: str) -> Follower | None:
+    return next((each for lead in leads for each in lead.followers if each.task_id == id), None)
+
+
+def _group_behind(followers: tuple[Follower, ...]) -> str:
+    """Return the group of which a task's chain is a part."""
+    return next((f.group_id for f in followers if f.group_id not in ("", f.header_id)), "")
+
+
+def _has_ended(message: Trace, run: Trace) -> bool:
+    """Whether a run is the end of a message that was under way a moment ago."""
+    was, end = message.line, run.line
+    if was.state not in views.UNDER_WAY or was.sent_ms != end.sent_ms or end.state == "retry":
+        return False
+    return (end.ended_ms or 0) >= time.time() * 1000 - SLACK_MS

@@ -1,0 +1,76 @@
+// What is going to run: the entries of `celery beat -S raftmq`, and the tasks with an ETA.
+
+import { html, useState } from "./vendor/preact.js";
+import { clusterClock, linkTo, pathOf, useLive } from "./live.js";
+import { Fault, Name, Time, errorText, exact, span } from "./parts.js";
+import { Gaps, State, taskLink } from "./story.js";
+import { Table } from "./tables.js";
+
+export function Schedule({ vhost }) {
+  const [sort, setSort] = useState(null);
+  const { data, fault } = useLive(pathOf(["schedule"], { vhost, limit: 100 }), 3000);
+  if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
+  const { schedulers, scheduled, scheduled_count: count } = data;
+  return html`<div class="story">
+    <${Fault} fault=${fault} data=${data} />
+    <ul class="findings" hidden=${!schedulers.length}>
+      ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${each.sentence}</li>`)}
+    </ul>
+    <${Gaps} of=${data.gaps} />
+    <section>
+      <h2>Periodic tasks</h2>
+      <${Table}
+        label="Periodic tasks" columns=${entryColumns(data, vhost)} rows=${data.entries} id=${(entry) => `${entry.scheduler} ${entry.name}`}
+        sort=${sort} onSort=${setSort}
+        empty=${schedulers.length ? "No entries are known." : html`No scheduler is known. <code>celery -A app beat -S raftmq</code> starts one.`}
+      />
+    </section>
+    <section>
+      <h2>Tasks with an ETA</h2>
+      <${Table}
+        label="Scheduled tasks" columns=${etaColumns(data, vhost)} rows=${scheduled} id=${(line) => `${line.queue} ${line.message_id}`}
+        empty="No task with an ETA waits in a queue."
+      />
+      ${count > scheduled.length && html`<p class="more">These are the next ${exact(scheduled.length)} of ${exact(count)}. The page of a queue shows all of its scheduled tasks.</p>`}
+    </section>
+  </div>`;
+}
+
+const Soon = ({ ms, now }) => html`<span><${Time} ms=${ms} /> <span class="faint">${ms && `in ${span((ms - now) / 1000)}`}</span></span>`;
+
+function entryColumns({ schedulers, now_ms: now }, vhost) {
+  const next = (entry) => (entry.is_overdue
+    ? html`<span class="word critical" title=${new Date(entry.next_ms).toString()}>overdue by ${span((now - entry.next_ms) / 1000)}</span>`
+    : html`<${Soon} ms=${entry.next_ms} now=${now} />`);
+  return [
+    {
+      name: "Entry",
+      by: (entry) => entry.name,
+      cell: (entry) => html`<div class="lines"><${Name} of=${entry.name} /><${Name} of=${entry.task} href=${linkTo(["tasks"], { name: entry.task, vhost })} /></div>`,
+    },
+    schedulers.length > 1 && { name: "Application", by: (entry) => entry.scheduler, rank: 3, cell: (entry) => html`<${Name} of=${entry.scheduler} />` },
+    { name: "Schedule", rank: 2, cell: (entry) => html`<bdi class="words">${entry.schedule}</bdi>` },
+    { name: `Next run${clusterClock()}`, by: (entry) => entry.next_ms, cell: next },
+    { name: "Last run", by: (entry) => entry.last_ms, rank: 3, cell: (entry) => html`<${Time} ms=${entry.last_ms} />` },
+    { name: "Result", by: (entry) => entry.last?.state ?? "", cell: (entry) => html`<${Result} entry=${entry} vhost=${vhost} />` },
+  ].filter(Boolean);
+}
+
+function Result({ entry: { last, fault }, vhost }) {
+  const why = last ? last.state !== "success" && (errorText(last) || last.note) : fault;
+  return html`<div class="lines">
+    ${last ? html`<a href=${taskLink(last.task_id, vhost)}><${State} of=${last.state} /></a>` : fault && html`<span class="word critical">not sent</span>`}
+    ${why && html`<span class="faint"><${Name} of=${why} /></span>`}
+  </div>`;
+}
+
+function etaColumns({ now_ms: now }, vhost) {
+  const message = (line) => linkTo(["queues", vhost, line.queue, String(line.message_id)]);
+  return [
+    { name: `Due${clusterClock()}`, cell: (line) => html`<${Soon} ms=${line.due_ms} now=${now} />` },
+    { name: "Task", cell: (line) => html`<${Name} of=${line.task || `message ${line.message_id}`} href=${message(line)} />` },
+    { name: "Arguments", rank: 3, cell: (line) => line.arguments && html`<code class="faint"><${Name} of=${line.arguments} /></code>` },
+    { name: "Queue", rank: 2, cell: (line) => html`<${Name} of=${line.queue} href=${linkTo(["queues", vhost, line.queue])} />` },
+    { name: "Note", rank: 2, cell: (line) => line.note || (line.retries > 0 && `retry ${line.retries}`) },
+  ];
+}

@@ -1,0 +1,154 @@
+// One task or group as a line in time: its runs, its parents, what it has sent, and its chord.
+
+import { html, useState } from "./vendor/preact.js";
+import { linkTo, pathOf, useLive } from "./live.js";
+import { Facts, Fault, Name, Time, duration, errorText, exact } from "./parts.js";
+import { Table } from "./tables.js";
+
+const LISTED = 200;
+const LISTED_MAX = 10000;
+const COLOURS = {
+  success: "good", running: "chosen", held: "chosen", retry: "warning", revoked: "warning", ignored: "warning",
+  failure: "critical", rejected: "critical", lost: "critical", dead: "critical",
+};
+const UNDER_WAY = ["waiting", "scheduled", "held", "running"];
+
+const colourOf = (state) => COLOURS[state] ?? "plain";
+const wordOf = (state) => state.replace("_", " ");
+export const State = ({ of }) => html`<span class=${`word ${colourOf(of)}`}>${wordOf(of)}</span>`;
+export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
+
+/** What the node could not see. */
+export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap} class="note">${gap}</li>`)}</ul>`;
+
+/** children: shown in the first card, such as buttons. */
+export function Story({ vhost, id, children }) {
+  const [limit, setLimit] = useState(LISTED);
+  const { data, fault } = useLive(pathOf(["tasks", id, "story"], { vhost, limit }), 3000, { view: `${vhost} ${id}` });
+  if (!data && fault?.status === 404 && !fault.isOfOldNode) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
+  if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
+  const { task, header, group, now_ms: now } = data;
+  const more = limit < LISTED_MAX && (() => setLimit(Math.min(LISTED_MAX, 5 * limit)));
+  const shared = { vhost, now, id, more };
+  const traceback = [task, ...data.runs.toReversed()].find((run) => run?.traceback)?.traceback;
+  return html`<div class="story">
+    <${Fault} fault=${fault} data=${data} />
+    <section class="card" aria-label="Now">
+      <p class="sentence">${data.sentence}</p>
+      ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parents, the root first">
+        ${data.parents.map((parent) => html`<li key=${parent.task_id}>
+          <${Name} of=${parent.task || parent.task_id} href=${taskLink(parent.task_id, vhost)} /> <${State} of=${parent.state} />
+        </li>`)}
+        <li>${task ? html`<${Name} of=${task.task || "this task"} />` : "this group"}</li>
+      </ol>`}
+      ${task && html`<${Facts} of=${[
+        ["State", html`<${State} of=${task.state} />`],
+        ["Queue", task.queue && html`<${Name} of=${task.queue} href=${linkTo(["queues", vhost, task.queue])} />`],
+        ["Message", task.message_id && html`<a href=${linkTo(["queues", vhost, task.queue, String(task.message_id)])}>${task.message_id}</a>`],
+        ["Worker", task.worker && html`<${Name} of=${task.worker} href=${linkTo(["workers"], { filter: task.worker })} />`],
+        ["Due", task.due_ms && html`<${Time} ms=${task.due_ms} />`],
+        ["Arguments", task.arguments && html`<code><bdi>${task.arguments}</bdi></code>`],
+      ]} />`}
+      ${children}
+    </section>
+    <${Gaps} of=${data.gaps} />
+    ${data.events.length > 0 && html`<section class="card" aria-label="What has happened">
+      <h2>What has happened</h2>
+      <${Axis} lines=${data.runs} now=${now} />
+      <ol class="moments">
+        ${data.events.map((event, at) => html`<li key=${at} class=${`is-${colourOf(event.state)}`}>
+          <span class="faint">${event.at_ms ? html`<${Time} ms=${event.at_ms} />` : "now"}</span> <bdi>${event.text}</bdi>
+        </li>`)}
+      </ol>
+    </section>`}
+    ${traceback && html`<section class="card"><h2>Traceback</h2><pre>${traceback}</pre></section>`}
+    <${Lines} title="It follows" tasks=${data.before} ...${shared} />
+    ${header && html`<${Group} title="Parts of the chord" group=${header} said=${data.sentence} ...${shared} />`}
+    <${Lines} title="It has sent" ...${data.children} ...${shared} />
+    <${Lines} title="After it come" tasks=${data.after} ...${shared} />
+    ${group && html`<${Group} title=${task ? "Its group" : "Parts"} group=${group} said=${data.sentence} ...${shared} />`}
+  </div>`;
+}
+
+function Group({ title, group, said, ...shared }) {
+  const { id, vhost } = shared;
+  const { body } = group;
+  return html`<${Lines} title=${title} ...${group.parts} ...${shared} numbered>
+    ${!said.includes(group.sentence) && html`<p>${group.sentence}</p>`}
+    <progress max=${group.size} value=${group.ended} aria-label="Parts that have ended"></progress>
+    <${Facts} of=${[
+      group.group_id !== id && ["Group", html`<${Name} of=${group.group_id} href=${taskLink(group.group_id, vhost)} />`],
+      body && body.task_id !== id && ["Body", html`<${Name} of=${body.task || body.task_id} href=${taskLink(body.task_id, vhost)} /> <${State} of=${body.state} />`],
+    ]} />
+  <//>`;
+}
+
+/** A table of tasks, each with a bar on one axis. states: how many there are in all, by state. */
+function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, children }) {
+  if (!tasks.length && !children) return html`<section hidden></section>`;
+  const all = Object.values(states).reduce((sum, count) => sum + count, 0);
+  const range = rangeOf(tasks, now);
+  const columns = [
+    numbered && { name: "Part", number: true, rank: 2, cell: (line) => (line.group_index === null ? "" : line.group_index + 1) },
+    {
+      name: "Task",
+      cell: (line) => html`<div class="doing">
+        <${Name} of=${line.task || line.task_id} href=${line.task_id !== id && taskLink(line.task_id, vhost)} />
+        <code class="faint" title=${line.arguments}><bdi>${line.arguments}</bdi></code>
+      </div>`,
+    },
+    { name: "State", cell: (line) => html`<${State} of=${line.state} />` },
+    { name: "Where", rank: 2, cell: (line) => (line.worker || line.queue) && html`<${Name} of=${line.worker || `queue ${line.queue}`} />` },
+    { name: "Waited and ran", rank: 3, cell: (line) => html`<${Bar} line=${line} range=${range} now=${now} />` },
+    { name: "Ran", number: true, rank: 3, cell: (line) => (line.begun_ms && line.state !== "held" ? duration(((line.ended_ms ?? now) - line.begun_ms) / 1000) : "") },
+    tasks.some(noteOf) && { name: "Note", rank: 2, cell: (line) => noteOf(line) && html`<${Name} of=${noteOf(line)} />` },
+  ].filter(Boolean);
+  return html`<section aria-label=${title}>
+    <div class="heading">
+      <h2>${title}</h2>
+      <span>${Object.entries(states).map(([state, count]) => html`${" "}<span key=${state} class=${`word ${colourOf(state)}`}>${exact(count)} ${wordOf(state)}</span>`)}</span>
+    </div>
+    ${children}
+    <${Table} label=${title} columns=${columns} rows=${tasks} id=${(line) => line.task_id} empty="No part was found." />
+    ${all > tasks.length && html`<p class="more">
+      ${exact(all - tasks.length)} more are not listed. ${more && html`<button onClick=${more}>List more</button>`}
+    </p>`}
+  </section>`;
+}
+
+const noteOf = (line) => [line.retries > 0 && `retry ${line.retries}`, errorText(line), line.note].filter(Boolean).join("; ");
+
+// --- bars ------------------------------------------------------------------------------------
+
+const endOf = (line, now) => line.ended_ms ?? (UNDER_WAY.includes(line.state) ? Math.max(now, line.begun_ms ?? 0, line.sent_ms) : line.sent_ms);
+
+/** [first, last] time of some tasks. */
+function rangeOf(lines, now) {
+  const timed = lines.filter((line) => line.sent_ms);
+  return [Math.min(...timed.map((line) => line.sent_ms)), Math.max(...timed.map((line) => endOf(line, now)))];
+}
+
+/** A thin line while a task waited, and a thick one while it ran. */
+function Bar({ line, range: [first, last], now }) {
+  if (!line.sent_ms) return html`<div class="lane"></div>`;
+  const end = endOf(line, now);
+  const begun = (line.state !== "held" && line.begun_ms) || end;
+  const percent = (ms) => `${(100 * ms) / Math.max(1, last - first)}%`;
+  const place = (from, to) => ({ left: percent(from - first), width: percent(to - from) });
+  const ran = begun < end || line.ended_ms;
+  const title = `waited ${duration((begun - line.sent_ms) / 1000)}${line.begun_ms && ran ? `, ran ${duration((end - begun) / 1000)}` : ""}`;
+  return html`<div class="lane" role="img" title=${title} aria-label=${title}>
+    <i class="waited" style=${place(line.sent_ms, begun)}></i>
+    ${ran && html`<i class=${`ran is-${colourOf(line.state)}`} style=${place(begun, end)}></i>`}
+  </div>`;
+}
+
+/** All runs of one task. */
+function Axis({ lines, now }) {
+  const range = rangeOf(lines, now);
+  if (!(range[1] > range[0])) return html`<div hidden></div>`;
+  return html`<div class="axis">
+    <div class="lanes">${lines.map((line, at) => html`<${Bar} key=${at} line=${line} range=${range} now=${now} />`)}</div>
+    <p class="faint"><${Time} ms=${range[0]} /><span>${duration((range[1] - range[0]) / 1000)}</span><${Time} ms=${range[1]} /></p>
+  </div>`;
+}

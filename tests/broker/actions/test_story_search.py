@@ -1,0 +1,22 @@
+"""The bisection by which a story passes over the old messages of a deep queue."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from broker.actions.story.queues import last_of
+
+
+@given(st.sets(st.integers(1, 1 << 48) | st.integers(1, 300), min_size=1).map(sorted))
+def test_the_last_number_is_found_with_few_questions(numbers: list[int]) -> None:
+    asked: list[int] = []
+
+    def first_behind(number: int) -> int | None:
+        asked.append(number)
+        return next(iter(numbers[bisect_right(numbers, number) :]), None)
+
+    assert last_of(numbers[0], first_behind) == numbers[-1]
+    assert len(asked) <= 70

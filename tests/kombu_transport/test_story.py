@@ -1,0 +1,275 @@
+"""The stories of real workflows: what they wait for, with each kind of result backend."""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, chain, chord, group
+from click.testing import CliRunner
+
+from broker.actions.stories import TellStory
+from broker.actions.story import groups, queues
+from broker.actions.story.views import Story
+from broker.cli import cli
+from broker.client import Client
+from broker.errors import NotFound
+from tests.celery_worker import Worker
+from tests.cluster import Cluster
+from tests.entry_points import found_in_this_process, python_path
+
+pytestmark = pytest.mark.slow
+
+
+class Shop:
+    """An application with a worker, in a virtual host of its own."""
+
+    def __init__(self, cluster: Cluster, folder: Path, backend: str = "") -> None:
+        self.vhost = folder.name
+        self.url = f"{cluster.url.rstrip('/')}/{self.vhost}"
+        settings = {"result_backend": backend or self.url, "task_acks_late": False}
+        self.app = Celery("shop", broker=self.url, set_as_current=False)
+        self.app.conf.update(settings)
+        self.client = Client(self.url)
+        self.worker = Worker(
+            self.url,
+            folder,
+            pool="threads",
+            concurrency=4,
+            application="tests.kombu_transport.story_app",
+            configuration=settings,
+            environment=python_path(folder / "installed"),
+        )
+
+    def __enter__(self) -> Shop:
+        self.worker.start()
+        self.worker.wait_ready()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.worker.end()
+        self.client.close()
+        self.app.close()
+
+    def part(self, queue: str = "celery", *args: Any, **kwargs: Any) -> Any:
+        return self.app.signature("shop.part", args, kwargs, queue=queue, immutable=True)
+
+    def total(self) -> Any:
+        return self.app.signature("shop.total")
+
+    def chord(self, parts: list[Any]) -> Any:
+        return chord(parts, self.total(), app=self.app).apply_async()
+
+    def story(self, id: str, *words: str, limit: int = 1000) -> Story:
+        """The story, as soon as its sentence has these words."""
+        ends = time.monotonic() + 20
+        while True:
+            try:
+                story = TellStory(id, limit).act(self.client)
+                said = story.sentence
+            except NotFound as error:
+                said = str(error)
+            else:
+                if all(word in said for word in words):
+                    return story
+            assert time.monotonic() < ends, said
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with found_in_this_process(tmp_path_factory.mktemp("installed")):
+        yield
+
+
+@pytest.fixture(scope="module")
+def shop(
+    single: Cluster, installed: None, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Shop]:
+    with Shop(single, tmp_path_factory.mktemp("shop")) as shop:
+        yield shop
+
+
+@pytest.fixture
+def slow(shop: Shop) -> Iterator[str]:
+    """A queue without a consumer."""
+    name = f"slow-{uuid.uuid4().hex[:6]}"
+    yield name
+    shop.client.delete_queue(name)
+
+
+def test_a_chord_says_what_it_waits_for_by_each_of_its_ids(
+    shop: Shop, slow: str, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    parts = [shop.part() for _ in range(17)]
+    body = shop.chord([*parts, shop.part(slow), shop.part(slow), shop.part(gate=str(gate))])
+    waits = (
+        f"17 of 20 have ended; 2 wait in queue {slow}, which has no consumer; 1 has been running"
+    )
+    story = shop.story(body.id, f"shop.total waits for a chord: {waits} on w1@test for ")
+    header = story.header
+    assert (story.task.state, story.gaps, header.group_id) == ("not_sent", [], body.parent.id)
+    assert (header.size, header.counted, header.unseen) == (20, 17, 0)
+    assert header.parts.states == {"running": 1, "waiting": 2, "success": 17}
+    assert [each.group_index for each in header.parts.tasks[:4]] == [19, 17, 18, 0]
+    assert shop.story(body.parent.id, waits).group.body.task_id == body.id
+    for part, said in ((0, "succeeded on w1@test"), (17, f"in queue {slow}, which has no")):
+        assert waits in shop.story(body.parent[part].id, said).group.sentence
+    gate.touch()
+    waiting = [each.message_id for each in header.parts.tasks[1:3]]
+    shop.client.move_messages(slow, waiting, "", "celery")
+    story = shop.story(body.id, "shop.total succeeded")
+    assert story.header.sentence.startswith("20 of 20 have ended. The body shop.total succeeded")
+    assert story.group is None
+
+
+def test_a_body_that_is_a_chain_is_no_part_of_its_chord(shop: Shop, slow: str) -> None:
+    body = chain(shop.total(), shop.part(slow), shop.part())
+    last = chord([shop.part(), shop.part()], body, app=shop.app).apply_async()
+    waiting = shop.story(last.id, "It follows shop.part", slow).before[0]
+    first = shop.story(waiting.parent_id)
+    assert first.header.sentence.startswith("2 of 2 have ended. The body shop.total succeeded")
+    assert first.group is None and shop.story(waiting.task_id).group is None
+
+
+@pytest.mark.parametrize("argument", ["", "x" * 10_000])
+def test_a_chord_is_found_before_any_part_has_run(shop: Shop, slow: str, argument: str) -> None:
+    body = shop.chord([shop.part(slow, argument) for _ in range(3)])
+    shop.client.pause_queue(slow)
+    shop.story(body.id, f"0 of 3 have ended; 3 wait in queue {slow}, which is paused since")
+
+
+def test_a_failed_part_fails_the_chord(shop: Shop) -> None:
+    body = shop.chord([shop.part(), shop.part(how="fail")])
+    said = "2 of 2 have ended (1 failed with KeyError). The body shop.total does not run"
+    story = shop.story(body.id, "shop.total was not sent", said)
+    assert (story.task.state, story.task.error) == ("failure", "ChordError")
+
+
+def test_an_ignored_part_keeps_the_chord_open(shop: Shop) -> None:
+    body = shop.chord([shop.part(), shop.part(how="ignore"), shop.part(how="later")])
+    said = "2 of 3 have ended (1 raised Ignore); 1 is due in 59m. Celery does not count"
+    assert shop.story(body.id, said).header.counted == 1
+
+
+def test_a_step_of_a_chain_stands_for_its_part(shop: Shop, slow: str) -> None:
+    stuck = chain(shop.part(), shop.part(slow), shop.part())
+    body = shop.chord([chain(shop.part(), shop.part()), stuck])
+    story = shop.story(body.id, f"1 of 2 has ended; 1 waits in queue {slow}")
+    step = story.header.parts.tasks[0]
+    assert (step.group_index, step.note) == (1, "a step before shop.part")
+    assert shop.story(step.task_id).group.group_id == story.header.group_id
+
+
+def test_a_chord_in_a_chord_and_a_chain_behind_it(shop: Shop, slow: str) -> None:
+    inner = chord([shop.part(), shop.part(slow)], shop.total(), app=shop.app)
+    last = (chord([inner, shop.part()], shop.total(), app=shop.app) | shop.part()).apply_async()
+    shop.story(last.id, "shop.part waits for a chord", f"1 waits in queue {slow}")
+    shop.story(last.parent.id, f"1 of 2 has ended; 1 waits in queue {slow}")
+
+
+def test_the_end_of_a_chain_names_the_task_that_it_follows(shop: Shop, slow: str) -> None:
+    last = chain(shop.part(), shop.part(slow), shop.part(), shop.total()).apply_async()
+    story = shop.story(last.id, "shop.total has not been sent. It follows shop.part", slow)
+    assert [each.task_id for each in story.before] == [last.parent.parent.id]
+    assert [each.task for each in shop.story(last.parent.parent.id).after][-1] == "shop.total"
+    last = chain(shop.part(how="fail"), shop.total()).apply_async()
+    shop.story(last.id, "was not sent, because shop.part failed on w1@test", "KeyError")
+    header = group([shop.part(), shop.part()], app=shop.app)
+    last = chain(shop.part(slow), header, shop.total()).apply_async()
+    shop.story(last.id, "shop.total has not been sent. It follows shop.part", slow)
+
+
+def test_a_task_has_its_runs_its_parents_and_its_children(shop: Shop, slow: str) -> None:
+    shop.app.send_task("shop.order", (slow, 2), task_id=f"{slow}-2")
+    story = shop.story(f"{slow}-last", "Retry 1 of shop.part failed on w1@test")
+    assert [run.state for run in story.runs] == ["retry", "failure"]
+    states = "waiting running retry waiting running failure"
+    assert [each.state for each in story.events] == states.split()
+    assert "TimeoutError: the bank is slow" in story.events[2].text
+    assert 'raise KeyError("currency")' in story.task.traceback
+    assert [each.task_id for each in story.parents] == [f"{slow}-{n}" for n in (2, 1, 0)]
+    assert shop.story(f"{slow}-0", "succeeded").children.states == {"failure": 1, "waiting": 1}
+    assert [each.task_id for each in shop.story(f"{slow}-2").children.tasks] == [f"{slow}-1"]
+
+
+def test_parts_are_found_at_the_back_of_a_deep_queue(
+    shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(queues.LOOKED_MAX, "ready", 300)
+    monkeypatch.setattr(groups, "PUBLISH_MS", 0)
+    shop.client.declare_queue(slow)
+    with shop.client.pipeline() as pipeline:
+        for number in range(3000):
+            pipeline.publish(b"", routing_key=slow, priority=0 if number % 3 else 5)
+    body = shop.chord([shop.part(), shop.part(slow)])
+    shop.story(body.id, f"1 of 2 has ended; 1 waits in queue {slow}")
+    monkeypatch.setitem(queues.LOOKED_MAX, "ready", 100)
+    story = shop.story(body.id, f"1 was not seen, and may be further back in queue {slow}, which")
+    assert story.gaps == [
+        f"Queue {slow} has 3,001 ready messages, and only 100 of them were looked at."
+    ]
+
+
+def test_a_large_chord_is_counted_and_its_early_failure_is_found(
+    shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(groups, "RUNS_MAX", 10)
+    monkeypatch.setattr(groups, "WRONG_MAX", 10)
+    body = shop.chord([shop.part(how="fail"), *(shop.part() for _ in range(98)), shop.part(slow)])
+    story = shop.story(body.id, "99 of 100 have ended (1 failed with KeyError); 1 waits", limit=5)
+    assert len(story.header.parts.tasks) == 5 and "only the last 10 runs" in story.gaps[0]
+
+
+def test_without_a_history_the_result_backend_still_counts(shop: Shop, slow: str) -> None:
+    shop.client.tasks.keep(keep_ms=0)
+    try:
+        body = shop.chord([shop.part(), shop.part(), shop.part(slow)])
+        story = shop.story(body.id, f"2 of 3 have ended; 1 waits in queue {slow}")
+        assert story.gaps == ["Ended runs are not shown, because the history is switched off."]
+        assert shop.story(body.parent[0].id, "succeeded").task.note == "from its stored result"
+    finally:
+        shop.client.tasks.keep(keep_ms=3_600_000)
+
+
+def test_a_chord_with_a_result_backend_that_polls(
+    single: Cluster, installed: None, tmp_path: Path
+) -> None:
+    with Shop(single, tmp_path, f"file://{tmp_path}") as shop:
+        body = shop.chord([shop.part(), shop.part("slow"), shop.part("slow")])
+        story = shop.story(body.id, "1 of 3 has ended; 2 wait in queue slow, which has no consumer")
+        assert story.header.counted is None
+        shop.story(shop.chord([shop.part("slow")]).id, "0 of 1 have ended; 1 waits")
+
+
+def test_a_pickled_chord_is_found_without_being_decoded(shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part(slow).set(serializer="pickle") for _ in range(2)])
+    assert "not JSON" in shop.story(body.id, "0 of 2 have ended; 2 wait").gaps[0]
+
+
+def test_purged_and_unknown_parts_fail_the_chord(shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part(), shop.part(slow)])
+    shop.story(body.id, "1 of 2 has ended")
+    shop.client.purge_queue(slow)
+    shop.story(body.id, "(1 was revoked)", f"only when queue {slow} has a worker")
+    body = shop.chord([shop.app.signature("nobody.knows"), shop.part(slow)])
+    shop.story(body.id, "(1 was rejected with NotRegistered)", "shop.total does not run")
+
+
+def test_the_command_and_the_path_tell_the_same(single: Cluster, shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part("celery", "\x1b[2J", how="fail"), shop.part(), shop.part(slow)])
+    sentence = shop.story(body.id, "2 of 3 have ended").sentence
+    told = CliRunner().invoke(cli, ["task", "story", f" {body.id}", "--limit=2", "--url", shop.url])
+    assert told.output.startswith(sentence) and "... and 1 more" in told.output
+    assert body.parent[2].id in told.output and "\x1b" not in told.output
+    status, answer = single.nodes[0].http(f"/tasks/{body.id}/story?vhost={shop.vhost}", 10)
+    assert (status, json.loads(answer)["sentence"]) == (200, sentence)
+    assert single.nodes[0].http(f"/tasks/{body.id}/story", 10)[0] == 404  # another virtual host
+    assert single.nodes[0].http("/tasks/%00/story", 10)[0] == 400
+    told = CliRunner().invoke(cli, ["task", "story", "order-4711", "--url", shop.url])
+    assert told.exit_code == 1 and "has the id 'order-4711'" in told.output
