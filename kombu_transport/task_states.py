@@ -5,7 +5,7 @@ the task's message is in the broker
     scheduled                          -> SCHEDULED    until `due`
     ready, or moving to another queue  -> QUEUED
     checked out                        -> CHECKED_OUT  by `worker` since `since`; or STARTED
-    its worker went away               -> LOST         until another worker has ended the task
+    its worker went away               -> LOST         with `worker`, until another one ends it
     dead                               -> DEAD         because of `reason`
 its message was removed, and no worker has ended the task yet
     expired, purged, revoked, ...      -> REVOKED      because of `reason`
@@ -24,6 +24,7 @@ from celery import states
 
 from broker.client import Client, MessageView
 from broker.client.queues.messages import Removed
+from broker.client.tasks.past import lost_with
 from broker.wire.queues import Ending, why_ended
 from kombu_transport.app_client import client_of
 
@@ -58,8 +59,8 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""  #: name of the task
     queue: str = ""  #: the queue with its message
     due: datetime | None = None  #: when a scheduled message becomes ready
-    worker: str = ""  #: the worker that holds it, or host:pid if the worker does not report
-    since: datetime | None = None  #: since when the worker holds it
+    worker: str = ""  #: that holds it, or with which it was lost; host:pid if it does not report
+    since: datetime | None = None  #: since when the worker holds it, or is gone
     deliveries: int = 0  #: deliveries so far
     reason: str = ""  #: why the message is dead, or was removed
 
@@ -70,7 +71,7 @@ def task_state(app: Any, task_id: str) -> TaskState:
     This takes one request to the broker if the task has no message, a few if it has one, and one to
     the result backend. Raise as `client_of` does, and the errors of the result backend.
     """
-    seen, worker, result_state = None, "", states.PENDING
+    seen, worker, since_ms, result_state = None, "", None, states.PENDING
     with client_of(app) as client:
         for _ in range(ATTEMPTS):
             traced = client.trace_task(task_id)
@@ -78,7 +79,7 @@ def task_state(app: Any, task_id: str) -> TaskState:
             found = [one for one in traced if not isinstance(one, Removed)]
             found.sort(key=lambda one: list(_STATES).index(one.state))
             seen = client.message(found[0].queue, found[0].id) if found else None
-            worker = _worker_of(client, seen) if seen is not None else ""
+            worker, since_ms = _worker_of(client, seen) if seen is not None else ("", None)
             # Ask for the result last. If the task has ended meanwhile, its result is there.
             result_state = _result_state(app, task_id)
             if seen is not None or not found or result_state in states.READY_STATES:
@@ -112,7 +113,7 @@ def task_state(app: Any, task_id: str) -> TaskState:
         queue=seen.queue,
         due=_time(seen.due_ms),
         worker=worker,
-        since=_time(seen.holder.since_ms) if seen.holder is not None else None,
+        since=_time(since_ms),
         deliveries=seen.deliveries,
         reason=seen.reason,
     )
@@ -126,14 +127,17 @@ def _result_state(app: Any, task_id: str) -> str:
     return str(meta["status"])
 
 
-def _worker_of(client: Client, seen: MessageView) -> str:
+def _worker_of(client: Client, seen: MessageView) -> tuple[str, int | None]:
+    """Return who holds a message, and since when; or with whom its task was lost, and when."""
+    if seen.lost and (gone := lost_with(client, [(seen.queue, seen.id)])) is not None:
+        return gone.worker, gone.at_ms
     holder = seen.holder
     if holder is None:
-        return ""
+        return "", None
     for session in client.inspect("sessions"):
         if session["id"] == holder.session and "worker" in session["info"]:
-            return str(session["info"]["worker"])
-    return f"{holder.host}:{holder.pid}"
+            return str(session["info"]["worker"]), holder.since_ms
+    return f"{holder.host}:{holder.pid}", holder.since_ms
 
 
 def _time(ms: int | None) -> datetime | None:

@@ -14,6 +14,7 @@ from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import decode_content
 from broker.wire.task_ends import EndState
 from kombu_transport.task_records import record_run
+from kombu_transport import task_state
 from tests.celery_worker import Worker
 from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process, python_path
@@ -128,6 +129,8 @@ def test_a_lost_task_names_the_worker_that_was_killed_with_it(
         held = lambda: client.browse(queue, state="checked_out").messages  # noqa: E731
         eventually(lambda: any(each.running for each in held()), 20, "a running task")
         worker.kill()
+    eventually(lambda: task_state(app, sent.id).state == "LOST", 10, "a lost task")
+    assert task_state(app, sent.id).worker == f"{queue}@test"
     (tmp_path / "heir").mkdir()
     with worker_of(single, tmp_path / "heir", queue, "solo", late=False, name="heir"):
         ((run,),) = ended(client, queue, 1).values()
