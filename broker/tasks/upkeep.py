@@ -24,6 +24,8 @@ from broker.wire.tasks import HistoryTrim, NumbersSeal
 
 PAGE_BYTES: Final = 64 << 10
 """Closed slices of this size make a page."""
+KEPT_BYTES: Final = 1 << 20
+"""So much history stays on a disk that is nearly full."""
 LATE_MS: Final = 3_600_000
 """What is too old goes so much later, if it is no block: few tasks must not cost an entry each."""
 
@@ -87,14 +89,21 @@ def page_for(vhost: str, closed: list[Closed]) -> bytes:
     return pack_page((start_ms, counts[vhost]) for start_ms, counts in closed if vhost in counts)
 
 
-def trim(cluster: Cluster) -> None:
-    """Propose to forget what exceeds the limits, in the shards that this node leads."""
+def trim(cluster: Cluster, *, makes_room: bool) -> None:
+    """Propose to forget what exceeds the limits, in the shards that this node leads.
+
+    makes_room: forget the older half too, because the node has no room for messages.
+    """
     limits, now_ms = cluster.shard_zero.machine[TaskMachine].limits, cluster.unix_ms
     shards = [shard for shard in cluster.shards.values() if shard.number != TOPOLOGY]
     histories = [shard.machine[TaskMachine].history for shard in shards]
+    bytes_max = limits.bytes_max
+    if makes_room and (half := sum(each.bytes_since(0) for each in histories) // 2) >= KEPT_BYTES:
+        bytes_max = min(bytes_max, half)
+        cluster.log(f"node {cluster.node} deletes the older half of the history to make room")
 
     def fits(at_ms: int) -> bool:
-        return sum(each.bytes_since(at_ms) for each in histories) <= limits.bytes_max
+        return sum(each.bytes_since(at_ms) for each in histories) <= bytes_max
 
     too_old_ms = keep_from_ms = max(0, now_ms - limits.keep_ms)
     if not fits(keep_from_ms):

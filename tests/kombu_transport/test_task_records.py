@@ -13,8 +13,8 @@ from celery.worker.request import Request
 from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import decode_content
 from broker.wire.task_ends import EndState
-from kombu_transport.task_records import record_run
 from kombu_transport import task_state
+from kombu_transport.task_records import record_run
 from tests.celery_worker import Worker
 from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process, python_path
