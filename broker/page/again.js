@@ -50,7 +50,7 @@ export function RunAgain({ filters, close }) {
   </p>`)}</div>`;
   if (!seen?.sent)
     return html`<${Dialog} title="Run again" close=${close}>
-      ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to send.</p>` : html`<progress aria-label="Counting"></progress><p>Counting …</p>`}
+      ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to send.${filters.state === "lost" && !seen.causes.length && " A lost task can run again once a worker of its queue has ended it."}</p>` : html`<progress aria-label="Counting"></progress><p>Counting …</p>`}
       ${leftOut}
       <div class="buttons"><button onClick=${close}>Close</button></div>
     <//>`;

@@ -9,18 +9,6 @@ import { Table } from "./tables.js";
 
 const TASKS = 5; // lost tasks in the row of a worker
 
-/** Until another worker has ended a lost task, only its message has its name. */
-function LostTask({ vhost, queue, message, task, task_id }) {
-  const may = hasRole(vhost, "app");
-  const isEnded = Boolean(task_id || task);
-  const { data } = useLive(may && !isEnded ? pathOf(["queues", vhost, queue, "messages", message]) : null, 60000);
-  const [name, id] = [task || data?.task, task_id || data?.task_id];
-  return html`<span>
-    <${Name} of=${name || "a task"} href=${may && id && taskLink(vhost, id)} />
-    ${!isEnded && html` <span class="faint">waits for a worker of queue <${Name} of=${queue} /> to end it</span>`}
-  </span>`;
-}
-
 /** wanted: text in its name or host, in lower case. */
 export function GoneWorkers({ vhost, wanted }) {
   const [again, setAgain] = useState(null);
@@ -31,7 +19,8 @@ export function GoneWorkers({ vhost, wanted }) {
   const how = (each) => html`<span class=${`word ${each.goodbye ? "plain" : "critical"}`} title=${each.reason}>
     ${each.goodbye ? "shut down" : "killed or cut off"}
   </span>`;
-  const lost = (each) => html`<${LostTask} key=${`${each.queue} ${each.message}`} ...${each} vhost=${vhost} />`;
+  const lost = ({ queue, task, task_id }) =>
+    html`<${Name} of=${task || `a task in queue ${queue}`} href=${may && task_id && taskLink(vhost, task_id)} />`;
   const tasks = (each) => html`<div class="lines">
     <span class=${each.lost ? "error" : "faint"}>
       ${[each.lost && `${plural(each.lost, "task")} lost`, each.returned && `${exact(each.returned)} went back`].filter(Boolean).join(", ") || "none"}

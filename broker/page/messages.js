@@ -7,7 +7,7 @@ import { useHolders } from "./processes.js";
 import { textOf } from "./results.js";
 import { Table } from "./tables.js";
 import { Decisions } from "./decide.js";
-import { Task } from "./tasks.js";
+import { StoredResult } from "./tasks.js";
 
 const PAGE = 100;
 const TASKS = 12; // most buttons for tasks
@@ -206,7 +206,7 @@ export function Message({ vhost, name, id }) {
       />
     </div>
     <div class="card"><h2>Arguments</h2><pre>${contentOf(message)}</pre></div>
-    ${message.task_id && html`<${Task} id=${message.task_id} vhost=${vhost} beside=${task} />`}
+    ${message.task_id && html`<${StoredResult} asked=${task} />`}
     <div class="split">
       <div class="card">
         <h2>History</h2>

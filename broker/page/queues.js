@@ -4,6 +4,7 @@ import { html, useRef, useState } from "./vendor/preact.js";
 import { linkTo, hasRole, pathOf, setFields, useHere, useLive } from "./live.js";
 import { Chart, useTrail } from "./charts.js";
 import { Count, Facts, Fault, Field, Heading, Name, Rate, Tabs, span } from "./parts.js";
+import { useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
 import { DeleteQueue, PauseQueue } from "./decide.js";
 import { Keys } from "./keys.js";
@@ -96,6 +97,7 @@ export function Queue({ vhost, name }) {
   const [[Change], setChange] = useState([]); // in a list, because Preact would call a function
   const first = useRef(null); // the first state that had messages; its tab stays open when it is empty
   const trail = useTrail(queue, (q) => [q.ready, q.publish_rate, q.ack_rate]);
+  const deploys = useDeploys(vhost);
   const gone = fault?.status === 404;
   if (!queue || gone)
     return html`<${Heading} title=${name} /><${Fault} fault=${fault} />`;
@@ -127,9 +129,9 @@ export function Queue({ vhost, name }) {
       />
     </div>
     <div class="split charts">
-      <div class="card"><${Chart} title="Ready messages" times=${trail.times} lines=${[["ready", values(0)]]} height=${110} /></div>
+      <div class="card"><${Chart} title="Ready messages" times=${trail.times} deploys=${deploys} lines=${[["ready", values(0)]]} height=${110} /></div>
       <div class="card">
-        <${Chart} title="Per second" times=${trail.times} lines=${[["in", values(1)], ["out", values(2)]]} height=${110} />
+        <${Chart} title="Per second" times=${trail.times} deploys=${deploys} lines=${[["in", values(1)], ["out", values(2)]]} height=${110} />
       </div>
     </div>
     <${Tabs}

@@ -22,16 +22,16 @@ export function partsOf(traceback) {
   // After the last frame come its lines of code, and then the error, which may have several lines.
   const begin = lines.findIndex((line, i) => i > frame && !line.startsWith("    "));
   let isLeftOut = false;
-  const own = lines.filter((line) => {
+  const own = lines.filter((line, i) => {
     const of = FRAME.exec(line);
-    if (of) isLeftOut = OF_CELERY.test(of[1]);
+    if (of) isLeftOut = i < frame && OF_CELERY.test(of[1]); // the line that raised always stays
     else if (!line.startsWith("    ")) isLeftOut = false;
     return !isLeftOut;
   });
   return { error: begin < 0 ? lines.at(-1) : lines.slice(begin).join("\n"), own: own.join("\n"), whole: lines.join("\n") };
 }
 
-function Traceback({ of }) {
+export function Traceback({ of }) {
   const { error, own, whole } = partsOf(of);
   return html`<h2>Error</h2>
     <pre class="error">${error}</pre>
@@ -57,6 +57,3 @@ export function Result({ result, ended }) {
     ${progress && html`<p class="progress"><progress max=${progress[1]} value=${progress[0]}></progress> ${exact(progress[0])} of ${exact(progress[1])}</p>`}
     ${(!progress || Object.keys(result.result).length > 2) && html`<pre>${textOf(result.result)}</pre>`}`;
 }
-
-export const argumentsOf = ({ args, kwargs }) =>
-  textOf(args) + (kwargs && Object.keys(kwargs).length ? ` ${textOf(kwargs)}` : "");

@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
 import { Facts, Fault, Name, Time, duration, errorText, exact } from "./parts.js";
+import { Traceback } from "./results.js";
 import { Table } from "./tables.js";
 
 const LISTED = 200;
@@ -61,7 +62,7 @@ export function Story({ vhost, id, children }) {
         </li>`)}
       </ol>
     </section>`}
-    ${traceback && html`<section class="card"><h2>Traceback</h2><pre>${traceback}</pre></section>`}
+    ${traceback && html`<section class="card"><${Traceback} of=${traceback} /></section>`}
     <${Lines} title="It follows" tasks=${data.before} ...${shared} />
     ${header && html`<${Group} title="Parts of the chord" group=${header} said=${data.sentence} ...${shared} />`}
     <${Lines} title="It has sent" ...${data.children} ...${shared} />

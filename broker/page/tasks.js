@@ -1,14 +1,15 @@
-// One task by its id, with its state, worker and result; and the scheduled tasks of all queues.
+// The addresses of tasks: one task by its id, one task name, the history, and the schedule.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, clusterClock, linkTo, hasRole, pathOf, useHere, useLive, vhostIn } from "./live.js";
-import { Facts, Fault, Heading, Name, Time, ago, exact } from "./parts.js";
-import { Result, argumentsOf } from "./results.js";
-import { History } from "./history.js";
-import { NumbersOnly, Vhosts, spanIn } from "./scope.js";
-import { TaskName } from "./task_name.js";
-import { Table } from "./tables.js";
+import { ask, hasRole, linkTo, pathOf, useHere, useLive, vhostIn } from "./live.js";
+import { Facts, Fault, Heading, Name, Time } from "./parts.js";
+import { Result } from "./results.js";
 import { Confirm } from "./decide.js";
+import { History } from "./history.js";
+import { Schedule } from "./schedule.js";
+import { NumbersOnly, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
+import { Story } from "./story.js";
+import { TaskName } from "./task_name.js";
 
 export function Tasks() {
   const { query } = useHere();
@@ -18,113 +19,81 @@ export function Tasks() {
   return html`<${History} />`;
 }
 
-function OneTask({ id, vhost }) {
-  return html`
-    <${Heading} title="Task"><code>${id}</code><${Vhosts} vhost=${vhost} /><//>
-    ${hasRole(vhost, "app") ? html`<${Task} id=${id} vhost=${vhost} />` : html`<${NumbersOnly} />`}
-  `;
-}
-
 export function Scheduled() {
   const vhost = vhostIn(useHere().query);
-  const { data, fault } = useLive(pathOf(["scheduled"], { vhost, limit: 100 }), 5000);
-  const columns = [
-    { name: `Due${clusterClock()}`, cell: (m) => html`<${Time} ms=${m.due_ms} />` },
-    {
-      name: "Task",
-      cell: (m) => html`<${Name} of=${m.task || `message ${m.id}`} href=${linkTo(["queues", vhost, m.queue, String(m.id)])} />`,
-    },
-    { name: "Queue", cell: (m) => html`<${Name} of=${m.queue} href=${linkTo(["queues", vhost, m.queue])} />`, rank: 2 },
-    { name: "Task id", cell: (m) => html`<code class="faint">${m.task_id}</code>`, rank: 3 },
-  ];
   return html`
     <${Heading} title="Schedule"><${Vhosts} vhost=${vhost} /><//>
-    <h2>Scheduled tasks, the next first</h2>
-    <${Fault} fault=${fault} data=${data} />
-    ${data && html`<${Table}
-      label="Scheduled tasks" columns=${columns} rows=${data.messages} id=${(m) => `${m.queue} ${m.id}`}
-      empty="There are no scheduled tasks."
-    />`}
-    ${data?.next && html`<p class="more">These are the next ${exact(data.messages.length)} tasks. The page of a queue shows all of its scheduled tasks.</p>`}
+    ${hasRole(vhost, "app")
+      ? html`<${Schedule} key=${vhost} vhost=${vhost} />`
+      : html`<p class="empty">To see the schedule you need the role app. The page Queues has the numbers of scheduled messages.</p>`}
   `;
 }
 
 // --- one task --------------------------------------------------------------------------------
 
-const STATES = {
-  QUEUED: ["plain", "waits for a worker"],
-  SCHEDULED: ["plain", "is scheduled"],
-  CHECKED_OUT: ["good", "is held by a worker"],
-  STARTED: ["good", "runs"],
-  SUCCESS: ["good", "succeeded"],
-  FAILURE: ["critical", "failed"],
-  DEAD: ["critical", "is dead, and stays in its queue"],
-  LOST: ["critical", "was lost with its worker"],
-  RETRY: ["warning", "failed, and will be retried"],
-  REVOKED: ["warning", "was revoked"],
-};
 const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
 
-/** The state of a task, its result and traceback. beside: its data, if the page of its message has them. */
-export function Task({ id, vhost, beside }) {
+/** id: of a task or a group. */
+function OneTask({ id, vhost }) {
   const [decision, setDecision] = useState(null);
-  const asked = useLive(beside ? null : pathOf(["tasks", id], { vhost }));
-  const { data, fault } = beside ?? asked;
-  if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
-  const { result } = data;
-  const state = data.state ?? "UNKNOWN";
-  if (beside && !result) return html`<div hidden></div>`;
-  const [colour, words] = STATES[state] ?? ["plain", state === "UNKNOWN" ? "is not known here" : state.toLowerCase()];
   const may = hasRole(vhost, "app");
-  return html`<div>
-    <section class="card">
-      <div class="heading">
-        <h2><${Name} of=${result?.name ?? "This task"} /> <span class=${`word ${colour}`}>${words}</span></h2>
-        ${may && !beside && ENDED.includes(state) && html`<button class="main" onClick=${() => setDecision("again")}>Run again…</button>`}
-        ${may && !beside && data.found.length > 0 && html`<button class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
+  const { data } = useLive(may ? pathOf(["tasks", id], { vhost }) : null, 3000);
+  const name = data?.task || data?.result?.name;
+  const ended = ENDED.includes(data?.state);
+  const close = () => setDecision(null);
+  return html`
+    <${Heading} title=${name || "Task"}>
+      <div class="buttons summary">
+        <code class="faint id">${id}</code>
+        <${Vhosts} vhost=${vhost} />
+        ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All with this name</a>`}
+        ${ended && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Run again…</button>`}
+        ${data?.found.length > 0 && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
       </div>
-      <${Facts}
-        of=${[
-          ["Worker", data.worker && html`<a href=${linkTo(["workers"], { filter: data.worker })}><bdi>${data.worker}</bdi></a>`],
-          ["Has it for", data.since_ms && ago(data.since_ms)],
-          ["Due", data.due_ms && html`<${Time} ms=${data.due_ms} />${clusterClock()}`],
-          ["Ended", result?.date_done && html`<${Time} ms=${Date.parse(result.date_done)} />`],
-          ["Retries", result?.retries],
-          ...(beside ? [] : data.found.map((place) => [
-            "Message",
-            html`<a href=${linkTo(["queues", vhost, place.queue, String(place.id)])}>in queue <bdi>${place.queue}</bdi></a>`,
-          ])),
-        ]}
-      />
-      ${result?.args && !beside && html`<h2>Arguments</h2><pre>${argumentsOf(result)}</pre>`}
-      ${result && html`<${Result} result=${result} ended=${ENDED.includes(state)} />`}
-      ${state === "UNKNOWN" && html`<p class="faint">
-        There is neither a message nor a result of this task. It may have ended long ago, its application may not
-        store results here, or it was sent to another virtual host.
-      </p>`}
-    </section>
-    ${decision === "again" && html`<${Again} task=${data} vhost=${vhost} close=${() => setDecision(null)} />`}
-    ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${() => setDecision(null)} />`}
-  </div>`;
+    <//>
+    ${may
+      ? html`<${Story} vhost=${vhost} id=${id}>
+          <p class="note" hidden=${!data?.again_id}>It was sent again, as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
+          <div class="result">${data?.result && !data.result.traceback && html`<${Result} result=${data.result} ended=${ended} />`}</div>
+        <//>`
+      : html`<${NumbersOnly} />`}
+    ${decision === "again" && html`<${Again} task=${data} vhost=${vhost} close=${close} />`}
+    ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${close} />`}
+  `;
 }
 
-/** Why a task would run once more than anybody wants; "" if it would not. */
-function doubtOf({ again_id, found, runs = [], state }) {
-  if (again_id) return "It was sent again before.";
-  if (found.length) return "Its message is still in a queue. If you send that back too, the task runs twice.";
-  return state === "SUCCESS" && runs.some((run) => run.can_run_again) ? "It has succeeded since it failed." : "";
+/** The stored result of a task, for the page of its message. asked: of `useLive`. */
+export function StoredResult({ asked: { data, fault } }) {
+  if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
+  const { result, worker } = data;
+  if (!result) return html`<div hidden></div>`;
+  return html`<div><section class="card">
+    <${Facts}
+      of=${[
+        ["State of the task", result.status],
+        ["Worker", worker && html`<${Name} of=${worker} href=${linkTo(["workers"], { filter: worker })} />`],
+        ["Ended", result.date_done && html`<${Time} ms=${Date.parse(result.date_done)} />`],
+        ["Retries", result.retries],
+      ]}
+    />
+    <${Result} result=${result} ended=${ENDED.includes(result.status)} />
+  </section></div>`;
 }
 
+/** A failed run is sent only once, unless the user has been told so and insists. */
 function Again({ task, vhost, close }) {
-  const [doubt] = useState(() => doubtOf(task));
+  const [wasSent] = useState(Boolean(task.again_id));
+  const [force, setForce] = useState(wasSent);
   const work = async () => {
-    const body = doubt ? { vhost, force: true } : { vhost };
-    const sent = await ask(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body });
-    location.hash = linkTo(["tasks"], { id: sent.task_id, vhost });
+    const sent = await ask(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force } }).catch((why) => {
+      if (why.status === 409 && why.message.includes("force")) setForce(true);
+      throw why;
+    });
+    location.hash = taskLink(vhost, sent.task_id);
     return { text: `The task was ${sent.already ? "already " : ""}sent again, with a new id. This is its page.` };
   };
-  return html`<${Confirm} title="Run this task again?" button="Run again" atOnce work=${work} close=${close}>
-    ${doubt && html`<p class="warning note">${doubt}</p>`}
+  return html`<${Confirm} title="Run this task again?" button=${force ? "Run it anyway" : "Run again"} atOnce work=${work} close=${close}>
+    ${wasSent && html`<p class="warning note">It was sent again before.</p>`}
     <p>The new task has the same name and arguments, and repeats everything that this task has done.</p>
   <//>`;
 }

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from celery import chord
 
 from broker.wire.tasks import FINE_MS, HISTORY_MS
 from tests.browser.conftest import Open, sync_api
@@ -106,6 +107,21 @@ def test_a_search_tells_what_became_of_an_order(look: Open, shop: Shop) -> None:
     expect(found).to_contain_text([re.compile(f"{name}.*4711.*succeeded") for name in (PAY, PACK)])
     found.get_by_role("link", name=PAY).click()
     page.get_by_text("paid 4711").first.wait_for()
+
+
+def test_two_clicks_show_why_a_chord_does_not_finish(
+    look: Open, cluster: Cluster, tmp_path: Path
+) -> None:
+    with Shop(f"{cluster.url.rstrip('/')}/chord", tmp_path) as shop, shop.worker():
+        part = shop.app.signature
+        chord([part(MAIL, (4711,)), part(MAIL, (4712,), queue="slow")], app=shop.app)(part(MAIL))
+        shop.wait_for(1)
+        page = look("#/?vhost=chord")
+        page.get_by_role("searchbox").fill("4711")
+        page.get_by_role("button", name="Find").click()
+        rows(page, "Runs").get_by_role("link", name=MAIL).click()
+        page.get_by_text("1 waits in queue slow, which has no consumer").wait_for()
+        shop.client.delete_queue("slow")
 
 
 def test_filters_and_older_runs(look: Open, shop: Shop) -> None:
@@ -278,7 +294,6 @@ def test_one_click_shows_which_worker_died_and_with_what(
             doomed.kill()
         page = look("#/workers?vhost=dying")
         rows(page, "Gone workers").get_by_role("link", name="shop.export").wait_for()
-        page.get_by_text("waits for a worker of queue celery").wait_for()
         with shop.worker("calm"):
             shop.wait_for(1)
     page = look()
@@ -320,7 +335,7 @@ def test_the_page_says_that_the_history_is_off(look: Open, shop: Shop) -> None:
     shop.client.tasks.keep(keep_ms=HISTORY_MS)
 
 
-PICTURE_S = 200
+PICTURE_S = 500
 
 
 @pytest.mark.skipif(not os.environ.get("PICTURES"), reason="it takes minutes; set PICTURES")
@@ -331,10 +346,10 @@ def test_the_picture_of_the_manual(chromium: Any, tmp_path: Path, pictures: Path
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()
         with Shop(cluster.url, tmp_path) as shop, shop.worker():
-            page = chromium.new_page(viewport={"width": 1280, "height": 940})
+            page = chromium.new_page(viewport={"width": 1280, "height": 905})
             began, is_broken = time.monotonic(), False
             while (age_s := time.monotonic() - began) < PICTURE_S:
-                if age_s > PICTURE_S / 2 and not is_broken:
+                if age_s > 0.6 * PICTURE_S and not is_broken:
                     is_broken = bool(shop.client.tasks.mark_deploy("3f2a1c"))
                 order = chance.randrange(40_000, 50_000)
                 shop.send(PAY, order, "" if is_broken and chance.random() < 0.44 else "EUR")

@@ -64,11 +64,16 @@ def test_three_clicks_lead_to_the_traceback(look: Open, cluster: Cluster, tmp_pa
         assert clicks.count == 3
         page.get_by_role("link", name=task.id).click()
         page.get_by_role("button", name="Run again…").click()
-        page.get_by_role("dialog").get_by_text("Its message is still in a queue").wait_for()
         page.get_by_role("dialog").get_by_role("button", name="Run again").click()
         page.get_by_text("The task was sent again").wait_for()
         page.wait_for_url(lambda url: task.id not in url)
         page.locator(".error").get_by_text("OwnError").wait_for()
+        page.go_back()
+        page.get_by_role("link", name="a new task").wait_for()
+        page.get_by_role("button", name="Run again…").click()
+        page.get_by_role("dialog").get_by_text("It was sent again before.").wait_for()
+        page.get_by_role("button", name="Run it anyway").click()
+        page.wait_for_url(lambda url: task.id not in url)
         page.get_by_role("link", name="Workers", exact=True).click()
         page.get_by_text("w1@test").wait_for()
 

@@ -82,6 +82,7 @@ def test_who_only_looks_sees_numbers_deploys_and_workers_but_no_runs(
         ("#/tasks?name=shop.orders.pay", "Runs per minute"),
         ("#/workers", "shut down"),
         ("#/tasks", "you need the role app"),
+        ("#/schedule", "To see the schedule you need the role app"),
         ("#/tasks?id=any", "you need the role app"),
     ):
         page.get_by_role("button", name="Log out").wait_for()

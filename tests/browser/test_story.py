@@ -1,0 +1,99 @@
+"""A chord that does not finish, a failed task and the schedule, in a browser."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chain
+from celery.schedules import crontab
+
+from kombu_transport.beat import RaftMQScheduler
+from tests.browser.conftest import Open
+from tests.cluster import Cluster, eventually
+from tests.entry_points import found_in_this_process
+from tests.kombu_transport.test_story import Shop
+
+pytestmark = pytest.mark.browser
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with (
+        found_in_this_process(tmp_path_factory.mktemp("installed")),
+        Shop(cluster, tmp_path_factory.mktemp("shop")) as shop,
+    ):
+        yield shop
+
+
+def fits(page: Any) -> bool:
+    return bool(page.evaluate("document.documentElement.scrollWidth <= innerWidth"))
+
+
+def test_a_chord_leads_to_its_parts_and_follows_them(
+    look: Open, shop: Shop, tmp_path: Path, pictures: Path
+) -> None:
+    gate = tmp_path / "gate"
+    parts = [shop.part("celery", number) for number in range(8)]
+    stuck = chain(shop.part(), shop.part("slow", MARKUP), shop.part())
+    body = shop.chord([*parts, stuck, shop.part(gate=str(gate))])
+    shop.story(body.id, "8 of 10 have ended", "1 waits", "running")
+    page = look(f"#/tasks?id={body.id}&vhost={shop.vhost}")
+    page.get_by_text("1 waits in queue slow, which has no consumer; 1 has been running").wait_for()
+    rows = page.get_by_role("table", name="Parts of the chord").locator("tbody tr")
+    assert rows.count() == 10 and MARKUP in rows.nth(1).inner_text()
+    page.screenshot(path=pictures / "chord.png", full_page=True)
+    gate.touch()
+    page.get_by_text("9 of 10 have ended").wait_for()
+    rows.filter(has_text=MARKUP).get_by_role("link").click()
+    page.get_by_role("region", name="Now").get_by_text("shop.part has waited").wait_for()
+    assert page.get_by_role("table", name="After it come").get_by_text("shop.total").is_visible()
+    assert page.locator("main img").count() == 0
+
+
+def test_a_failed_task_has_its_runs_its_traceback_and_its_parents(
+    look: Open, shop: Shop, pictures: Path
+) -> None:
+    shop.app.send_task("shop.order", ("o", 1), task_id="o-1")
+    shop.story("o-last", "failed")
+    phone = look(f"#/tasks?id=o-last&vhost={shop.vhost}", phone=True, dark=True)
+    phone.get_by_role("region", name="What has happened").wait_for()
+    phone.screenshot(path=pictures / "failed-phone.png", full_page=True)
+    assert fits(phone)
+    page = look(f"#/tasks?id=o-last&vhost={shop.vhost}")
+    events = page.get_by_role("region", name="What has happened").get_by_role("listitem")
+    events.first.wait_for()
+    assert events.count() == 6 and "TimeoutError: the bank is slow" in events.nth(2).inner_text()
+    assert page.locator(".axis .ran").count() == 2
+    assert page.get_by_text('raise KeyError("currency")').first.is_visible()
+    page.screenshot(path=pictures / "failed.png", full_page=True)
+    page.get_by_role("list", name="Parents, the root first").get_by_role("link").first.click()
+    page.get_by_role("table", name="It has sent").get_by_text("('o', 0)").wait_for()
+
+
+def test_the_schedule_shows_results_and_what_is_overdue(
+    look: Open, shop: Shop, pictures: Path
+) -> None:
+    shop.app.conf.beat_schedule = {
+        MARKUP: {"task": "shop.part", "schedule": 1, "kwargs": {"how": "fail"}},
+        "report": {"task": "shop.total", "schedule": crontab("30", "7", "mon-fri")},
+    }
+    shop.part().apply_async(countdown=3600)
+    page = look(f"#/schedule?vhost={shop.vhost}")
+    page.get_by_text("No scheduler is known").wait_for()
+    scheduler = RaftMQScheduler(app=shop.app)
+    eventually(lambda: scheduler.tick() and scheduler.schedule[MARKUP].total_run_count, 20, "a run")
+    scheduler.close()
+    page.get_by_text("No scheduler of shop is active").wait_for()
+    entry = page.get_by_role("row").filter(has_text=MARKUP)
+    entry.get_by_text("overdue by").wait_for()
+    entry.get_by_text("KeyError: 'currency'").wait_for()
+    assert page.get_by_text("at 07:30 on Monday to Friday (UTC)").is_visible()
+    assert "in 59 min" in page.get_by_role("table", name="Scheduled tasks").inner_text()
+    page.screenshot(path=pictures / "schedule.png", full_page=True)
+    entry.get_by_role("link", name="failure").click()
+    page.get_by_role("region", name="Now").get_by_text("shop.part failed on w1@test").wait_for()
