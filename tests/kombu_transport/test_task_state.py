@@ -50,4 +50,4 @@ def test_where_a_task_is(triple: Cluster, tmp_path: Path) -> None:
         app.backend.client.open()
         with app.connection() as connection:
             connection.default_channel.queue_delete(queue)
-        assert state(eta).state == "UNKNOWN"
+        assert state(eta).state == "REVOKED"
