@@ -30,6 +30,7 @@ from broker.wire.task_ends import EndState
 from kombu_transport.failed_tasks import KeepsFailure, keep
 from kombu_transport.message import Message
 from kombu_transport.removed_tasks import stored_meta
+from kombu_transport.results_chord import Chords
 from kombu_transport.task_records import error_in, record_run, state_after
 from kombu_transport.task_requests import extend_requests, extended
 from kombu_transport.worker_consumer import WorkerConsumer
@@ -101,6 +102,7 @@ class FollowedRequest(Request):
         elif (state := _earlier_end(self)) is not None:
             logger.info("Task %s[%s] had ended before its worker went away", self.name, self.id)
             record_run(self, state, error="" if state is EndState.SUCCESS else _UNTOLD)
+            _count_in_chord(self)
         elif self._message.ending == Ending.LOST and self._message.channel.is_reported(self.id):
             logger.info("Task %s[%s] still runs in another worker", self.name, self.id)
             self._message.release_later()
@@ -148,6 +150,10 @@ class FollowedRequest(Request):
         """Celery asks this from version 5.7 on, if a process of the pool has died."""
         if stored := super()._success_was_stored():
             record_run(self, EndState.SUCCESS)
+            try:
+                _count_in_chord(self)
+            except Exception:  # of the result backend; it would end the worker
+                logger.exception("Cannot count task %s[%s] in its chord", self.name, self.id)
         return stored
 
     def _retry_worker_lost(self, error: BaseException, *args: Any) -> Any:
@@ -188,6 +194,18 @@ def _earlier_end(request: Any) -> EndState | None:
     if state in states.PROPAGATE_STATES and DEATHS in request._message.headers:
         return None  # somebody has sent a dead letter back: that end is from before
     return EndState[state] if state in states.READY_STATES else None
+
+
+def _count_in_chord(request: Any) -> None:
+    """Count a task in its chord, because its process may have died just after it stored the result.
+
+    Only our own backend counts a part once, however often it is told.
+    """
+    backend, context = request.task.backend, request._context
+    if context.chord and isinstance(backend, Chords):
+        meta = stored_meta(request, request.id)
+        if meta["status"] in states.READY_STATES:
+            backend.on_chord_part_return(context, meta["status"], meta["result"])
 
 
 def _stored_state(request: Any) -> str:

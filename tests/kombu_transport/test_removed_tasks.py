@@ -212,6 +212,16 @@ class TestWithAWorker:
         raised(lost, Exception, "went away")
         raised(purged, TaskRevokedError, "deleted by")
 
+    def test_a_chord_goes_on_if_a_worker_died_just_after_the_result(
+        self, single: Cluster, app: Celery
+    ) -> None:
+        part = tasks.add.s(1, 1).set(queue=Queue("stored", routing_key="stored"))
+        joined = chord([part, tasks.add.s(2, 2)], tasks.total.s())()
+        app.backend.store_result(joined.parent.results[0].id, 30, "SUCCESS")
+        begin_and_leave(single, "stored")
+        app.control.add_consumer("stored", exchange=QUEUE, routing_key="stored", reply=True)
+        assert joined.get(timeout=END_S) == 34
+
     def test_a_worker_ends_the_tasks_of_its_deleted_queue(self, client: Client) -> None:
         """It connects again, and declares the queue."""
         waiting = tasks.add.apply_async((1, 1), countdown=600)

@@ -11,6 +11,7 @@ history                 one final row for each task, which says what its caller 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import random
@@ -51,7 +52,9 @@ CHORD_SIZE = 3
 RUN_S = 2.0
 BUSY = 4
 """So many of the ten places in the pools are busy on average, at any rate."""
-CATCH_UP_S = 5.0
+CATCH_UP_S = 30.0
+"""After an outage the senders make up for so long a time."""
+SENDERS = 4
 START_S = 10.0
 """Workers need some time to start."""
 KILL_EVERY_S = (2.0, 6.0)
@@ -165,20 +168,25 @@ def run(directory: Path, *, seconds: float, per_s: float, seed: int) -> TaskRepo
     ):
         cluster.wait_ready()
         workers = Workers(cluster.url, directory, chance)
-        sender = Sender(path, per_s, random.Random(seed))
+        sent: list[Sent] = []
+        numbers = itertools.count()
+        senders = [
+            Sender(path, per_s, random.Random(f"{seed}/{n}"), sent, numbers) for n in range(SENDERS)
+        ]
         try:
             faults = Faults(cluster, [1, 2, 3], "workers", workers.mortals, chance, workers.strike)
-            caller = Caller(sender.sent)
-            sender.start()
-            caller.start()
+            caller = Caller(sent)
+            for thread in (*senders, caller):
+                thread.start()
             faults.run(now_ms() + seconds * 1000)
             cluster.wait_ready(30)
             workers.replace_dead()
-            sender.end()
+            for sender in senders:
+                sender.end()
             faults.counts["workers killed"] += workers.kills
             report = TaskReport(seconds, faults.counts)
             caller.end()
-            _judge(report, path, sender.sent, _history(cluster.url, sender.sent))
+            _judge(report, path, sent, _history(cluster.url, sent))
         finally:
             workers.end()
     return report
@@ -213,9 +221,17 @@ class Sent:
 class Sender(threading.Thread):
     """Sends tasks, and remembers those that were confirmed."""
 
-    def __init__(self, path: Path, per_s: float, chance: random.Random) -> None:
+    def __init__(
+        self,
+        path: Path,
+        per_s: float,
+        chance: random.Random,
+        sent: list[Sent],
+        numbers: Iterator[int],
+    ) -> None:
+        """per_s: of all senders together, which share the last two."""
         super().__init__(daemon=True)
-        self.sent: list[Sent] = []
+        self.sent, self._numbers = sent, numbers
         self._path, self._per_s, self._chance = path, per_s, chance
         self._number = 0
         self._ends = threading.Event()
@@ -224,9 +240,12 @@ class Sender(threading.Thread):
         due = time.monotonic()
         while not self._ends.wait(max(0.0, due - time.monotonic())):
             before = self._number
-            with contextlib.suppress(KombuError, AMQPError):  # while no node answers
+            with contextlib.suppress(KombuError, AMQPError, OSError):  # while no node answers
                 self._send()
-            due = max(due, time.monotonic() - CATCH_UP_S) + (self._number - before) / self._per_s
+            due = (
+                max(due, time.monotonic() - CATCH_UP_S)
+                + (self._number - before) * SENDERS / self._per_s
+            )
 
     def end(self) -> None:
         """Send nothing more."""
@@ -261,7 +280,7 @@ class Sender(threading.Thread):
             self.sent.append(merged)
 
     def _task(self) -> tuple[Any, Sent]:
-        number, self._number = self._number, self._number + 1
+        number, self._number = next(self._numbers), self._number + 1
         kind, id = self._chance.choice(("early", "late")), str(uuid.uuid4())
         seconds = self._chance.uniform(0, min(RUN_S, 2 * BUSY / self._per_s))
         task = getattr(tasks, kind).s(str(self._path), number, seconds).set(task_id=id)
