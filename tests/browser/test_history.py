@@ -224,8 +224,8 @@ def test_a_bar_leads_to_its_runs(look: Open, shop: Shop) -> None:
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 def test_everybody_can_read_the_pages_of_tasks(look: Open, shop: Shop, dark: bool) -> None:
-    page = look(dark=dark)
-    assert serious_faults(page, PLACES, dark) == {}
+    one = f"#/tasks?id={shop.client.tasks.failures()[0].example_id}"
+    assert serious_faults(look(dark=dark), (*PLACES, one), dark) == {}
 
 
 def test_odd_names_and_errors_are_text_and_fit_a_phone(

@@ -35,7 +35,7 @@ def fits(page: Any) -> bool:
 
 
 def test_a_chord_leads_to_its_parts_and_follows_them(
-    look: Open, shop: Shop, tmp_path: Path, pictures: Path
+    look: Open, shop: Shop, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
     parts = [shop.part("celery", number) for number in range(8)]
@@ -46,7 +46,6 @@ def test_a_chord_leads_to_its_parts_and_follows_them(
     page.get_by_text("1 waits in queue slow, which has no consumer; 1 has been running").wait_for()
     rows = page.get_by_role("table", name="Parts of the chord").locator("tbody tr")
     assert rows.count() == 10 and MARKUP in rows.nth(1).inner_text()
-    page.screenshot(path=pictures / "chord.png", full_page=True)
     gate.touch()
     page.get_by_text("9 of 10 have ended").wait_for()
     rows.filter(has_text=MARKUP).get_by_role("link").click()
@@ -55,14 +54,11 @@ def test_a_chord_leads_to_its_parts_and_follows_them(
     assert page.locator("main img").count() == 0
 
 
-def test_a_failed_task_has_its_runs_its_traceback_and_its_parents(
-    look: Open, shop: Shop, pictures: Path
-) -> None:
+def test_a_failed_task_has_its_runs_its_traceback_and_its_parents(look: Open, shop: Shop) -> None:
     shop.app.send_task("shop.order", ("o", 1), task_id="o-1")
     shop.story("o-last", "failed")
     phone = look(f"#/tasks?id=o-last&vhost={shop.vhost}", phone=True, dark=True)
     phone.get_by_role("region", name="What has happened").wait_for()
-    phone.screenshot(path=pictures / "failed-phone.png", full_page=True)
     assert fits(phone)
     page = look(f"#/tasks?id=o-last&vhost={shop.vhost}")
     events = page.get_by_role("region", name="What has happened").get_by_role("listitem")
@@ -70,14 +66,11 @@ def test_a_failed_task_has_its_runs_its_traceback_and_its_parents(
     assert events.count() == 6 and "TimeoutError: the bank is slow" in events.nth(2).inner_text()
     assert page.locator(".axis .ran").count() == 2
     assert page.get_by_text('raise KeyError("currency")').first.is_visible()
-    page.screenshot(path=pictures / "failed.png", full_page=True)
     page.get_by_role("list", name="Parents, the root first").get_by_role("link").first.click()
     page.get_by_role("table", name="It has sent").get_by_text("('o', 0)").wait_for()
 
 
-def test_the_schedule_shows_results_and_what_is_overdue(
-    look: Open, shop: Shop, pictures: Path
-) -> None:
+def test_the_schedule_shows_results_and_what_is_overdue(look: Open, shop: Shop) -> None:
     shop.app.conf.beat_schedule = {
         MARKUP: {"task": "shop.part", "schedule": 1, "kwargs": {"how": "fail"}},
         "report": {"task": "shop.total", "schedule": crontab("30", "7", "mon-fri")},
@@ -94,6 +87,5 @@ def test_the_schedule_shows_results_and_what_is_overdue(
     entry.get_by_text("KeyError: 'currency'").wait_for()
     assert page.get_by_text("at 07:30 on Monday to Friday (UTC)").is_visible()
     assert "in 59 min" in page.get_by_role("table", name="Scheduled tasks").inner_text()
-    page.screenshot(path=pictures / "schedule.png", full_page=True)
     entry.get_by_role("link", name="failure").click()
     page.get_by_role("region", name="Now").get_by_text("shop.part failed on w1@test").wait_for()

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 import pytest
 
+from broker.client import Client
 from tests.browser.conftest import Open
-from tests.browser.test_page import go
+from tests.browser.test_page import confirm, go
+from tests.end_to_end.test_looking import TASK, publish
 from tests.upgrade.earlier import SECOND, NoHistory, Versions, check_out
 
 pytestmark = pytest.mark.browser
@@ -37,3 +40,16 @@ def test_the_pages_say_why_they_have_no_tasks(look: Open) -> None:
         page.get_by_text("The cluster keeps no history of tasks yet").wait_for()
         assert page.locator(".fault").all_inner_texts() == [], place
         assert page.get_by_text("No run").count() == 0, place
+
+
+def test_a_task_and_the_schedule_are_shown_all_the_same(look: Open, cluster: Versions) -> None:
+    with Client(cluster.url) as client:
+        client.declare_queue("later")
+        (id,) = publish(client, "later", not_before_ms=int(time.time() * 1000) + 3_600_000)
+    page = look("#/schedule")
+    page.get_by_role("table", name="Scheduled tasks").get_by_text(TASK).wait_for()
+    go(page, f"#/tasks?id={id}")
+    page.get_by_role("region", name="Now").get_by_text("scheduled", exact=True).wait_for()
+    page.get_by_role("button", name="Revoke…").click()
+    confirm(page, "Revoke")
+    page.get_by_text("The task was revoked.").wait_for()
