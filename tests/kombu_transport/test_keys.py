@@ -15,6 +15,7 @@ from kombu.pools import reset
 
 from broker.client import Client
 from broker.errors import InvalidArgument
+from broker.protocol import task_key
 from kombu_transport import Hold, publish_together
 from kombu_transport.celery_settings import SAFE
 from tests.celery_worker import Worker, lines_of
@@ -68,6 +69,18 @@ def worker_of(
     )
 
 
+def multiply(client: Client, queue: str, count: int) -> None:
+    """Replace the one task of a queue by so many with other ids. Celery would send them slowly."""
+    delivery = client.channel().get(queue, no_ack=True)
+    assert delivery is not None
+    id = delivery.content.headers["id"]
+    with client.pipeline() as pipeline:
+        for number in range(count):
+            new = f"{number:036}"
+            payload = delivery.payload.replace(id.encode(), new.encode())
+            pipeline.publish(payload, "", queue, options={"key": task_key(new)}, timeout=60)
+
+
 def key(name: object) -> dict[str, Any]:
     return {"headers": {"x-key": name}}
 
@@ -86,9 +99,8 @@ def test_a_flood_holds_up_nobody(
 ) -> None:
     path, queue, slots, length_s = tmp_path / "lines", f"flood-{flood}-{lengths}", 4, 0.5
     with at(triple, tmp_path, queue), Client(triple.url) as client:
-        with publish_together():
-            for _ in range(flood):
-                tasks.work.apply_async((str(path), length_s), **key("A"))
+        tasks.work.apply_async((str(path), length_s), **key("A"))
+        multiply(client, queue, flood)
         with worker_of(triple, tmp_path, queue, settings, concurrency=slots) as worker:
             worker.wait_ready()
             eventually(lambda: len(lines_of(path)) >= slots, SOON_S, "the first tasks")
