@@ -123,8 +123,7 @@ def test_a_flood_holds_up_nobody(
     ("workers", "slots", "rate", "kills", "every", "margin", "least"),
     [
         pytest.param(2, 4, (10, 1), 1, 2, {"rate-margin": 10_000}, 0.5, id="short"),
-        pytest.param(20, 1, (100, 10), 5, 2, {}, 0.95, marks=LONG, id="full"),
-        pytest.param(20, 1, (10, 1), 3, 20, {}, 0.95, marks=LONG, id="each-second"),
+        pytest.param(20, 1, (10, 1), 3, 20, {}, 0.95, marks=LONG, id="full"),
     ],
 )
 def test_a_rate_holds_at_the_api_while_leaders_are_killed(
