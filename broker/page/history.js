@@ -98,6 +98,7 @@ const FIELDS = { task: "Task", queue: "Queue", worker: "Worker", error: "Error" 
 const LINKED = { cause: "Cause", key: "Key", task_id: "Id", root_id: "Workflow", group_id: "Group" };
 const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES).map(([id, [, word]]) => [id, word])];
 const FAILED = /^((failed|failure|rejected|lost),?)+$/;
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
 export const SEARCH = { label: "Find a task by argument, name, error or id", placeholder: "4711, KeyError, …", maxlength: 500 };
 
@@ -115,6 +116,7 @@ export function History() {
   // A task that has not ended is in no history.
   const byId = useLive(may && /^\S{8,255}$/.test(text) ? pathOf(["tasks", text], { vhost }) : null, 10000).data;
   if (!may) return html`<${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><//><${NumbersOnly} />`;
+  const isKnown = byId && byId.state !== "UNKNOWN";
   const words = [...new Set(text.split(/\s+/))];
   const empty = text
     ? html`No run has ${words.length > 1 ? "all these words" : "this word"}. The search finds whole words, in tasks that have ended.
@@ -140,7 +142,9 @@ export function History() {
         key=${name} title="Remove this filter" onClick=${() => setFields({ [name]: "" })}
       >${label} <${Name} of=${filters[name]} /> ×</button>`)}
     </div>
-    <p class="note" hidden=${!byId?.state}>A task has this id: <a href=${taskLink(vhost, text)}>open it</a>.</p>
+    <p class="note" hidden=${!isKnown && !(byId && UUID.test(text))}>
+      ${isKnown ? "A task has this id" : "This may be the id of a group, or of a task that is not sent yet"}: <a href=${taskLink(vhost, text)}>open it</a>.
+    </p>
     <${Runs} filters=${filters} empty=${empty}>
       ${FAILED.test(state) && html`<button onClick=${() => setAgain(filters)}>Run all again…</button>`}
     <//>

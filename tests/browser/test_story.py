@@ -54,6 +54,21 @@ def test_a_chord_leads_to_its_parts_and_follows_them(
     assert page.locator("main img").count() == 0
 
 
+def test_the_search_offers_only_what_can_be_an_id(look: Open, shop: Shop) -> None:
+    body = shop.chord([shop.part("nobody")])
+    page = look(f"#/tasks?text={body.id}&vhost={shop.vhost}")
+    page.get_by_text("a task that is not sent yet").get_by_role("link").click()
+    page.get_by_text("1 waits in queue nobody").wait_for()
+    page.go_back()
+    search = page.get_by_label("Find a task by argument")
+    with page.expect_request_finished(lambda request: "/tasks/no.such.task" in request.url):
+        search.fill("no.such.task")
+    page.get_by_text("No run has this word").wait_for()
+    assert not page.get_by_role("link", name="open it").is_visible()
+    search.fill(body.parent.results[0].id)
+    page.get_by_text("A task has this id").wait_for()
+
+
 def test_a_failed_task_has_its_runs_its_traceback_and_its_parents(look: Open, shop: Shop) -> None:
     shop.app.send_task("shop.order", ("o", 1), task_id="o-1")
     shop.story("o-last", "failed")
