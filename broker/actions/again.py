@@ -10,6 +10,7 @@ import msgspec
 from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.history_as_text import counted
+from broker.actions.moments import DEPLOY
 from broker.actions.progress import say
 from broker.actions.run_filters import RunFilters, quoted
 from broker.errors import ConfigError
@@ -92,6 +93,8 @@ class RunAgain(RunFilters, kw_only=True):
         shown, others = msgspec.structs.asdict(seen), _left_out(seen)
         if not seen.sent:
             text = f"nothing to run again: {others or 'no failed task meets this'}"
+            if not others and self.since.strip().lower() == DEPLOY:
+                text += "; --since deploy means the last one, and `raftmq deploy list` has others"
             return Plan(text, shown, is_needless=True)
         # Tasks that fail while the command waits for an answer are not what somebody agrees to.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import Meta
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from broker.actions import history_as_text as as_text
 from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, InCommand
-from broker.actions.moments import check_moment, now_ms
+from broker.actions.moments import check_moment, now_ms, with_deploy_named
 from broker.actions.progress import say, searching
 from broker.actions.run_filters import RunFilters, Since, TaskName, Until, quoted, span_of
 from broker.errors import ConfigError
@@ -44,7 +45,24 @@ class _Search(RunFilters, ReadAction, kw_only=True):
         """Return a hint for somebody who has found nothing."""
         if self.worker and "@" not in self.worker:
             return "--worker needs the whole name, as in w1@web1; a part of it is found as a word"
-        return as_text.extent_text(client.tasks.size())
+        if meant := _similar_task(client, self.task.strip()):
+            return f"did you mean --task {quoted(meant)}?"
+        extent = as_text.extent_text(client.tasks.size())
+        if len(self.containing.split()) > 1:
+            return f"a run must have all of these words, so try fewer; {extent}"
+        return extent
+
+
+def _similar_task(client: Client, name: str) -> str:
+    """Return the task of the last hour that a misspelt name may mean; "" if the name is right."""
+    if not name or "*" in name:
+        return ""
+    parts = name.count(".") + 1
+    tasks = client.tasks.numbers(None).tasks
+    by_end = {".".join(each.task.split(".")[-parts:]): each.task for each in tasks}
+    if name in by_end:
+        return ""
+    return next((by_end[end] for end in get_close_matches(name, by_end, 1)), "")
 
 
 class ListRuns(_Search, kw_only=True):
@@ -119,6 +137,12 @@ class ListFailures(_Search, kw_only=True):
 
     def act(self, client: Client) -> list[FailureCause]:
         return client.tasks.failures(self.wanted(client), progress=searching)
+
+    def act_in_command(self, client: Client) -> list[FailureCause]:
+        # People use the commands below the table after they have deployed the fix.
+        self.since = with_deploy_named(client, self.since)
+        self.until = with_deploy_named(client, self.until)
+        return self.act(client)
 
     def text(self, answer: list[FailureCause]) -> str:
         if not answer:

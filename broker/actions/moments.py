@@ -60,6 +60,13 @@ def moment_ms(client: Client, field: str, text: str) -> int | None:
     raise NotFound(f"{field}: no deploy is marked yet; `raftmq deploy mark NAME` marks one")
 
 
+def with_deploy_named(client: Client, text: str) -> str:
+    """Return `deploy:NAME` for `deploy`, which means another time after the next deploy."""
+    if _deploy_in(text) != "":
+        return text
+    return next((f"{DEPLOY}:{each.name}" for each in client.tasks.deploys()), text)
+
+
 def now_ms() -> int:
     return int(time.time() * 1000)
 

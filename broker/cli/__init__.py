@@ -161,16 +161,19 @@ def cli(**_: object) -> None:
     \b
     Questions:
       What fails since the deploy?       raftmq task failures --since deploy
+      How do I run those again?          raftmq task again --since deploy:NAME
       What became of order 4711?         raftmq task history 4711
       Which tasks are slow?              raftmq task numbers --sort slow
       Why does my chord not finish?      raftmq task story ID
       What runs next?                    raftmq schedule list
       Which worker died, and with what?  raftmq worker gone
+      Which workers are connected?       raftmq session list
+      Whose tasks fill the queue?        raftmq queue keys QUEUE
       Why does nothing arrive?           raftmq queue show QUEUE
       Who holds this message?            raftmq queue browse QUEUE --state checked_out
       Is it safe to stop this node?      raftmq cluster check-stop NODE
       How do I move to bigger machines?  raftmq cluster --help
-      What is wrong, what is slow?       raftmq doctor
+      What is wrong with the cluster?    raftmq doctor
 
     \b
     Exit codes: 0 done

@@ -30,6 +30,8 @@ def task_text(seen: TaskView) -> str:
 
     result, run = seen.result, Past(seen.runs).last
     state = f"{seen.state}: {loss_text(seen.lost)}" if seen.lost else seen.state
+    if state == "FAILURE" and run is not None and run.state == "revoked":
+        state = "FAILURE: it was revoked while it ran"
     known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]
     known += [("message", f"{place.id} of queue {place.queue}") for place in seen.found]
     known += [

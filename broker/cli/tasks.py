@@ -13,16 +13,17 @@ import msgspec
 from broker.actions.again import RunAgain
 from broker.actions.messages_as_text import note_of
 from broker.actions.run_filters import quoted
+from broker.actions.stories import TellStory
 from broker.actions.tasks import RESULT_KEY
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
 from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.task_as_text import loss_text, task_text
-from broker.errors import AccessRefused
+from broker.errors import AccessRefused, ConfigError, NotFound, Refused
 from broker.tables import table
 from broker.wire.queues import STATE_TEXTS
-from broker.wire.status import moment_text
+from broker.wire.status import moment_text, printable
 
 if TYPE_CHECKING:
     from broker.client import Client, MessageView
@@ -134,14 +135,40 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
 def show(id: str, url: str, as_json: bool) -> None:
     """Show a task: its state, its result, and the traceback if it failed.
 
-    Exit code 1 if nothing is known of it. Its name, arguments, runs and traceback come from the
-    history. The result is there if the Celery application has the result backend of RaftMQ.
+    Exit code 1 if it has no message, run or result. Its name, arguments, runs and traceback come
+    from the history. The result is there if the Celery application has the result backend of
+    RaftMQ.
     """
     with connected(url) as client, progress_of_actions():
         seen = _seen(client, id, client.find_tasks([id])[id])
+        hint = _of_unknown(client, id) if seen.state == "UNKNOWN" and not as_json else ""
     tell(seen, as_json, lambda: task_text(seen))
+    if hint:
+        click.echo(hint, err=True)
     if seen.state == "UNKNOWN":
         raise SystemExit(1)
+
+
+def _of_unknown(client: Client, id: str) -> str:
+    """Return what an id without a message, run or result stands for, or how to search for it."""
+    try:
+        story = TellStory(id=id, limit=1).act(client)
+    except NotFound:
+        return f"no task has this id; `raftmq task history {quoted(id)}` searches for it as a word"
+    except (Refused, ConfigError):  # the user may not see stories, or it cannot be an id
+        return ""
+    return f"{printable(story.sentence)}\n`raftmq task story {quoted(id)}` says more"
+
+
+def _worker_of(client: Client, message: MessageView | None) -> str:
+    """Return the name of the worker that has a message; "" if that is not known."""
+    if message is None or message.holder is None:
+        return ""
+    with suppress(Refused):
+        for session in client.inspect("sessions"):
+            if session["id"] == message.holder.session:
+                return str(session["info"].get("worker", ""))
+    return ""
 
 
 def _seen(client: Client, id: str, places: list[Found]) -> TaskView:
@@ -157,7 +184,7 @@ def _seen(client: Client, id: str, places: list[Found]) -> TaskView:
     result = None
     with suppress(AccessRefused):
         result = result_of(client.results.get(f"{RESULT_KEY}{id}"))
-    view = view_of(id, found, message, result)
+    view = view_of(id, found, message, result, _worker_of(client, message))
     return view if is_first_attempt(view, message) else with_past(client, view, message)
 
 

@@ -9,6 +9,8 @@ import os
 import time
 from pathlib import Path
 
+from celery.exceptions import TaskRevokedError
+
 from tests.results_app import app
 
 FOLDER = "SHOP_FOLDER"
@@ -45,3 +47,10 @@ def ask(self, order: int) -> None:
 @app.task(name="shop.reports.make")
 def make(seconds: float) -> None:
     time.sleep(seconds)
+
+
+@app.task(name="shop.stock.scan", bind=True)
+def scan(self) -> None:
+    while not self.is_cancelled():
+        time.sleep(0.05)
+    raise TaskRevokedError

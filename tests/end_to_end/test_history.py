@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shlex
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -123,7 +124,11 @@ def test_what_fails_since_the_deploy(shop: Shop) -> None:
     assert shop.json("task", "failures", "--since", "deploy:v1", "--key", "deploy")[0]["count"] == 4
     said = shop.says("task", "failures", "--since", "deploy", "--key", "deploy")
     assert f"raftmq task show {list(failed)[-1]}" in said
-    assert f"raftmq task again --since deploy --key deploy --task {PAY} --cause" in said
+    assert f"raftmq task again --since deploy:3f2a1c --key deploy --task {PAY} --cause" in said
+    shop.says("deploy", "mark", "the fix")
+    offered = shlex.split(said.splitlines()[-1].partition("raftmq ")[2])
+    assert shop.json(*offered, "--dry-run")["sent"] == 3
+    assert "means the last one" in shop.says("task", "again", "--since", "deploy", "--dry-run")
 
 
 def test_what_became_of_an_order(shop: Shop) -> None:
@@ -134,6 +139,22 @@ def test_what_became_of_an_order(shop: Shop) -> None:
     assert (run["task_id"], run["traceback"], run["worker"]) == (id, "", "w1@test")
     assert "the history has the tasks that ended since" in shop.says("task", "history", "nothing")
     assert shop.http("GET", f"/history?text={order}&vhost=other")["runs"] == []
+
+
+def test_a_search_that_finds_nothing_says_what_to_try(shop: Shop) -> None:
+    (order,) = shop.failed("hints").values()
+    assert "so try fewer" in shop.says("task", "history", "order", order)
+    assert f"did you mean --task {PAY}?" in shop.says("task", "failures", "--task", "pays")
+    assert "did you mean" not in shop.says("task", "history", "--task", "pay", "nothing")
+    assert f"`raftmq task history {order}`" in shop.says("task", "show", order, code=1)
+
+
+def test_the_body_of_a_chord_shows_what_it_waits_for(shop: Shop) -> None:
+    parts = [shop.app.signature(SHIP, (1,), queue=queue) for queue in ("celery", "nobody")]
+    body = chord(parts, app=shop.app)(shop.app.signature(SHIP))
+    shop.ended(task_id=body.parent.results[0].id)
+    said = shop.says("task", "show", body.id, code=1)
+    assert "queue nobody, which has no consumer" in said and f"task story {body.id}" in said
 
 
 def test_pages_follow_one_another(shop: Shop) -> None:
@@ -319,6 +340,17 @@ def test_a_full_queue_takes_the_rest_later(shop: Shop) -> None:
 
 
 # --- workers and limits -------------------------------------------------------------------
+
+
+def test_a_running_task_shows_its_worker_and_its_revocation(shop: Shop) -> None:
+    id = shop.app.send_task("shop.stock.scan").id
+    eventually(lambda: shop.http("GET", f"/tasks/{id}")["worker"] == "w1@test", LIMIT_S, "a start")
+    try:
+        assert shop.json("task", "show", id)["worker"] == "w1@test"
+    finally:
+        shop.says("task", "revoke", id, "--yes")
+    shop.ended(task_id=id)
+    assert "FAILURE: it was revoked while it ran" in shop.says("task", "show", id)
 
 
 def test_which_worker_died_and_with_what(shop: Shop) -> None:
