@@ -62,7 +62,7 @@ def _similar_task(client: Client, name: str) -> str:
     by_end = {".".join(each.task.split(".")[-parts:]): each.task for each in tasks}
     if name in by_end:
         return ""
-    return next((by_end[end] for end in get_close_matches(name, by_end, 1)), "")
+    return next((by_end[end] for end in get_close_matches(name, by_end, 1, cutoff=0.7)), "")
 
 
 class ListRuns(_Search, kw_only=True):
