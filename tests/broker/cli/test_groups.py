@@ -37,7 +37,7 @@ def test_a_group_without_a_command_prints_its_help_as_it_is(
 def test_the_help_answers_questions_with_commands_that_exist() -> None:
     text = CliRunner().invoke(cli, ["--help"]).output
     answers = re.findall(r"^  .*\?  +raftmq (.+)$", text, re.MULTILINE)
-    assert len(answers) == 9
+    assert len(answers) == 14
     for answer in answers:
         words = [word for word in answer.split() if not word.isupper()]
         found = CliRunner().invoke(cli, [*words[:2], "--help"])
