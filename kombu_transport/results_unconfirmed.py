@@ -33,6 +33,7 @@ from broker.client.session.waiting import Platform
 from broker.errors import Refused, Unavailable
 from broker.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.results_ahead import mark, place_of
 from kombu_transport.results_link import Link
 from kombu_transport.results_states import refused
 
@@ -78,7 +79,7 @@ def _has_handler(kind: Any) -> bool:
 class Sent(Call):
     """An operation that was sent. It is done when its caller has nothing more to do for it."""
 
-    __slots__ = ("_asked", "_owner", "act", "go_on", "key", "on_refusal", "size")
+    __slots__ = ("_asked", "_owner", "act", "go_on", "key", "on_refusal", "place", "size")
 
     def __init__(
         self,
@@ -93,6 +94,8 @@ class Sent(Call):
         self._owner, self.key, self.size, self.act = owner, key, size, act
         self.on_refusal, self.go_on = on_refusal, go_on
         self._asked: Asked[Any] | None = None
+        task = get_current_worker_task()
+        self.place = place_of(None if task is None else task.request.id)  #: of its task's mark
 
     def await_answer(self, asked: Asked[Any]) -> None:
         """Let the client's thread call `set` when the answer is there."""
@@ -302,10 +305,14 @@ class Unconfirmed:
             else:
                 del self._under_way[sent]
             self._bytes += by * sent.size
+        with _marking:
+            mark(sent.place, by)
 
 
 # --- ends ---
 
+_marking = native_lock()
+"""The threads of a pool have a backend each, and share the marks."""
 _all: weakref.WeakSet[Unconfirmed] = weakref.WeakSet()
 
 
@@ -330,6 +337,8 @@ def _at_exit() -> None:
 
 
 def _after_fork() -> None:
+    global _marking
+    _marking = native_lock()
     for unconfirmed in list(_all):
         unconfirmed._reset()
 

@@ -30,6 +30,7 @@ from broker.wire.task_ends import EndState
 from kombu_transport.failed_tasks import KeepsFailure, keep
 from kombu_transport.message import Message
 from kombu_transport.removed_tasks import stored_meta
+from kombu_transport.results_ahead import end_when_stored
 from kombu_transport.results_chord import Chords
 from kombu_transport.task_records import error_in, record_run, state_after
 from kombu_transport.task_requests import extend_requests, extended
@@ -41,6 +42,7 @@ _TEXTS = {
     Ending.LOST: "The worker went away while it ran the task.",
     Ending.UNDELIVERABLE: "The task came back more often than the queue's delivery limit allows.",
 }
+_UNSTORED = "The task has run, but its process died before the result was stored."
 _UNTOLD = "Its worker went away before it could say more: see the result."
 
 
@@ -62,7 +64,10 @@ def _then_end(on_success: Callable[..., None]) -> Callable[..., None]:
         try:
             on_success(self, failed__retval__runtime, **kwargs)
         finally:
-            self._note_end()
+            if failed or self.task.acks_late:
+                self._note_end()
+            else:
+                end_when_stored(self.id, self._note_end, self._end_unstored)
 
     return succeed_and_end
 
@@ -108,7 +113,7 @@ class FollowedRequest(Request):
             self._message.release_later()
             return
         else:
-            _fail(self)
+            _fail(self, _TEXTS[self._message.ending])
             # The broker itself keeps a task that came back too often.
             if isinstance(self, KeepsFailure) and self._message.ending == Ending.LOST:
                 keep(self.task.app, self._message)
@@ -163,6 +168,13 @@ class FollowedRequest(Request):
             self._note_failure(error)
         return retried
 
+    def _end_unstored(self) -> None:
+        """The task has succeeded, but its process died before the cluster confirmed the result."""
+        if _stored_state(self) in states.READY_STATES:
+            _count_in_chord(self)
+        else:
+            _fail(self, _UNSTORED)
+
     def _note_failure(self, error: BaseException, traceback: str = "") -> None:
         self._failure = error
         record_run(self, state_after(error), error=error, traceback=traceback)
@@ -215,9 +227,8 @@ def _stored_state(request: Any) -> str:
     return str(stored_meta(request, request.id)["status"])
 
 
-def _fail(request: Any) -> None:
+def _fail(request: Any, text: str) -> None:
     """Do what Celery does if a process of the pool dies with the task."""
-    text = _TEXTS[request._message.ending]
     logger.error("Task %s[%s] is lost: %s", request.name, request.id, text)
     try:
         raise WorkerLostError(text)

@@ -26,6 +26,7 @@ from celery import bootsteps
 from celery.worker import state
 
 from broker.errors import RaftMQError
+from kombu_transport.results_ahead import share_marks, wait_for_ends
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -180,7 +181,10 @@ class NoteWorkerState(bootsteps.StartStopStep):
             for name, value in facts.items():
                 setattr(connection, name, value)
 
-    shutdown = stop
+    def shutdown(self, consumer: Any) -> None:
+        """The worker is about to close its connection."""
+        self.stop(consumer)
+        wait_for_ends()
 
 
 def worker_info(consumer: Any) -> dict[str, Any]:
@@ -278,6 +282,7 @@ def add_worker_options(worker: click.Command) -> None:
     import_modules.connect(_import_django_tasks, weak=False)
     worker_init.connect(_on_worker_init, weak=False)
     worker_init.connect(note_start, weak=False)
+    worker_init.connect(share_marks, weak=False)
     worker_init.connect(follow_revocations, weak=False)
     celeryd_after_setup.connect(_on_worker_setup, weak=False)
     worker_shutting_down.connect(note_told, weak=False)

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
+from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, group
 
 from tests import results_app as tasks
@@ -74,6 +76,30 @@ def test_what_a_killed_process_has_done_before_is_stored(
         signatures = [*(tasks.add.si(n, n) for n in range(5)), tasks.die.si()]
         *results, _ = group(signatures)().results
         assert [one.get(timeout=10) for one in results] == [2 * n for n in range(5)]
+
+
+def test_a_task_fails_if_its_result_is_lost_with_process_and_node(
+    single: Cluster, app: Celery, tmp_path: Path
+) -> None:
+    """The pool has reported the success, and the worker's main process lives."""
+    path, gate = tmp_path / "lines", tmp_path / "gate"
+    with early(single, tmp_path, app, "unstored", pool="prefork") as worker:
+        worker.wait_ready()
+        assert tasks.add.delay(1, 1).get(timeout=30) == 2  # the process has its session
+        held = tasks.hold.delay(str(path), 1, str(gate))
+        eventually(lambda: lines_of(path), 20, "a running task")
+        single.pause("n1")
+        gate.touch()
+        eventually(lambda: f"[{held.id}] succeeded" in worker.log(), 10, "the success")
+        (child,) = psutil.Process(worker.process.pid).children()
+        eventually(lambda: child.status() == psutil.STATUS_SLEEPING, 5, "an idle process")
+        child.kill()
+        single.kill("n1")
+        single.restart("n1")
+        single.wait_ready()
+        with pytest.raises(WorkerLostError, match="before the result was stored"):
+            held.get(timeout=30)
+        eventually(lambda: single.queue("unstored").checked_out == 0, 10, "no task left")
 
 
 def test_a_large_value_is_not_sent_before_the_last_byte(single: Cluster, app: Celery) -> None:

@@ -14,8 +14,6 @@ app = Celery("chaos", broker=os.environ.get(URL), backend=os.environ.get(URL))
 app.conf.update(
     task_default_queue="chaos",
     task_reject_on_worker_lost=True,
-    # A result that is sent ahead can be lost with its process: see docs/guarantees.md.
-    result_backend_transport_options={"confirm_results": True},
     worker_prefetch_multiplier=2,
     broker_connection_retry_on_startup=True,
 )
