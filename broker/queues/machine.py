@@ -410,6 +410,7 @@ class QueueMachine(Machine):
         unended = self.unended.get((vhost, name))
         if unended is None:
             return
+        marked: list[int] = []  # those that may be given up
         match command:
             case c.EndsSort():
                 self._sort(command, unended)
@@ -417,9 +418,13 @@ class QueueMachine(Machine):
                 for id in command.ids:
                     unended.wake(id, self._context.now_ms)
             case c.EndsForget():
+                marked = [] if command.has_queue else list(unended.marked)
                 unended.forget_before(command.before_ms, has_queue=command.has_queue)
         for queue in self._state.queues.values():
             if queue.name == name and queue.vhost == vhost:
+                if isinstance(queue, KeyedQueue):
+                    for id in marked:
+                        queue.may_have_left(id)
                 queue.deliver()
 
     def _sort(self, command: c.EndsSort, unended: Unended) -> None:
@@ -485,8 +490,8 @@ class QueueMachine(Machine):
             for queue in queues:
                 text = self._refusal(queue, options)
                 if text:
-                    if queue.refusal():
-                        queue.take_refused(id, priority)
+                    if queue.refusal() and queue.keeps_refused:
+                        self._give_key(queue, options).take_refused(id, priority)
                     return Refusal(Code.RESOURCE_EXHAUSTED, text)
         merged = []
         if task_id and options.dedup_hash is not None and options.key is not None:
@@ -496,15 +501,22 @@ class QueueMachine(Machine):
         for queue in queues:
             if command.session >= 0 and options.dedup_hash is not None:
                 queue.remember(options.dedup_hash, options.dedup_ms, task_id)
-            if options.key_name and has_room_for(queue, options.key_name):
-                queue = self._state.with_keys(queue)
-                queue.turns.name(id, options.key_name, self._context.now_ms)
+            if options.key_name:
+                queue = self._give_key(queue, options)
             ttl_ms = _ttl_ms(options, queue)
             if queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)
             else:
                 queue.enter(id, priority, due_ms=options.due_ms, ttl_ms=ttl_ms, size=size)
         return None
+
+    def _give_key(self, queue: Queue, options: MessageOptions) -> Queue:
+        """Give the message that comes its key; return the queue that goes on from here."""
+        if not (options.key_name and has_room_for(queue, options.key_name)):
+            return queue
+        keyed = self._state.with_keys(queue)
+        keyed.turns.name(self._context.id, options.key_name, self._context.now_ms)
+        return keyed
 
     def _refusal(self, queue: Queue, options: MessageOptions) -> str:
         """Return why this queue refuses a message; "" if it does not."""

@@ -180,11 +180,16 @@ class Queue(WaitingMessages):
         unended.unsorted.add(context.id, cause_at(context.now_ms, Ending.MERGED))
         return True
 
+    @property
+    def keeps_refused(self) -> bool:
+        """Whether a message that the queue's own limits refuse becomes a dead letter."""
+        is_wanted = self.settings.overflow == Overflow.REJECT_PUBLISH_DLX
+        return is_wanted and self.settings.dead_exchange is not None
+
     def take_refused(self, id: int, priority: int) -> None:
-        """Make a refused message a dead letter, if the queue is set to do so."""
-        settings = self.settings
-        if settings.overflow == Overflow.REJECT_PUBLISH_DLX and settings.dead_exchange is not None:
-            self._dead_letter(id, min(priority, settings.priority_max), 0, Reason.MAXLEN)
+        """Make a refused message a dead letter."""
+        assert self.keeps_refused
+        self._dead_letter(id, min(priority, self.settings.priority_max), 0, Reason.MAXLEN)
 
     def _schedule(self, id: int, priority: int, due: int, expires: int | None) -> None:
         attributes = self.made_attributes()

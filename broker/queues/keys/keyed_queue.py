@@ -21,7 +21,7 @@ from broker.queues.waiting import SINCE_SHIFT, Withdrawn
 from broker.structures.due_times import NEVER
 from broker.wire.key_limits import NO_LIMITS
 from broker.wire.keys import KeySettings
-from broker.wire.queues import Outcome, Reason
+from broker.wire.queues import Ending, Outcome, Reason
 from broker.wire.settings import QueueSettings
 
 _FIELDS: Final = tuple(each.name for each in fields(Queue))
@@ -65,8 +65,10 @@ class KeyedQueue(Queue):
     def end_entry(self) -> Queue:
         """Forget the keys of messages that have left; return the queue that goes on from here."""
         turns, now = self.turns, self.context.now_ms
+        marked = self._marked
         for id in self._left:
-            if not self.holds(id) and self.transfers.number_of(self.id, id) is None:
+            is_here = self.holds(id) or id in marked
+            if not is_here and self.transfers.number_of(self.id, id) is None:
                 turns.forget(id, now)
         self._left.clear()
         if (unnamed := turns.by_name.get("")) is not None and not unnamed.filled:
@@ -80,6 +82,17 @@ class KeyedQueue(Queue):
         """Note that a message may be gone at the end of this entry."""
         self._left.append(id)
         self._changed[self.id] = None
+
+    @property
+    def _marked(self) -> Collection[int]:
+        """The messages that wait apart for their end. They keep their keys: one that came back too
+        often is parked afterwards, and may be woken."""
+        unended = self.unended
+        return () if unended is None else unended.marked
+
+    def _staying(self) -> tuple[int, ...]:
+        """Return all messages that may have a key."""
+        return (*self.messages(), *self._marked, *self.transfers.ids(self.id))
 
     def _key(self, id: int) -> Key:
         """Return the key as which a message takes its turn."""
@@ -129,6 +142,10 @@ class KeyedQueue(Queue):
                 self.turns.remove(id, gone.priority, self.context.now_ms)
         return gone
 
+    def _note_removed(self, id: int, ending: Ending, by: str = "") -> None:
+        super()._note_removed(id, ending, by)
+        self.may_have_left(id)
+
     def _dead_letter(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
         super()._dead_letter(id, priority, deliveries, reason)
         self.may_have_left(id)
@@ -142,8 +159,7 @@ class KeyedQueue(Queue):
 
     def clear(self, out: Collection[int]) -> int:
         count = super().clear(out)
-        staying = (*self.messages(), *self.transfers.ids(self.id))
-        self.turns.keep_only(staying, self.context.now_ms)
+        self.turns.keep_only(self._staying(), self.context.now_ms)
         self._changed[self.id] = None
         return count
 
@@ -243,7 +259,7 @@ class KeyedQueue(Queue):
         assert turns.limits == (self.settings.limits or NO_LIMITS)
         assert turns.running.keys() <= self.checked_out.keys()
         assert all(id in turns.running or self.ending_of(id) for id in self.checked_out)
-        here = {*self.messages(), *self.transfers.ids(self.id)}
+        here = set(self._staying())
         assert all(id in here for id, _ in turns.key_of)
         assert len(turns.lanes) == self.ready
         for lane, id in turns.lanes:

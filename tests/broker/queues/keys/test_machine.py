@@ -17,10 +17,11 @@ from broker.wire.commands import Outcome, command_id
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY_LOGGED, KeySettings
 from broker.wire.queues import AWAITED, ENDS_REMOVED, ENDS_TASKS_LOGGED
-from broker.wire.settings import QueueSettings
+from broker.wire.settings import Overflow, QueueSettings
 from tests.broker.queues.test_machine import machine
 
 QUEUE, PUBLISHER, WORKER = 1, 7, 8
+ABLE = {ENDS_TASKS_LOGGED: True, ENDS_REMOVED: True}
 
 
 class OneQueue:
@@ -149,15 +150,14 @@ def test_an_ending_is_neither_held_back_nor_counted() -> None:
 
 def test_purged_and_lost_tasks_get_their_ends_beside_the_limits() -> None:
     queue = OneQueue(limits=KeyLimits(running=1, rate=Rate(1, 1000)))
-    able = {ENDS_TASKS_LOGGED: True, ENDS_REMOVED: True}
-    queue.apply(c.EndsBegin(), c.Subscribe(*queue.head(9), 1, QUEUE, 1, arguments=able))
+    queue.apply(c.EndsBegin(), c.Subscribe(*queue.head(9), 1, QUEUE, 1, arguments=ABLE))
     for number, key in enumerate("aab"):
         queue.publish(key, key=number)
     lost, *purged = queue.keys
     queue.apply(c.Settle(*queue.head(9), QUEUE, Outcome.BEGUN, (queue.out.pop().id,)))
     queue.apply(c.Purge(*queue.head(), QUEUE), c.SessionDown(9))
     queue.apply(c.EndsSort("", "", tuple(purged), (b"", b""), tuple(purged)))
-    queue.apply(c.Subscribe(*queue.head(), 1, QUEUE, 5, arguments=able))
+    queue.apply(c.Subscribe(*queue.head(), 1, QUEUE, 5, arguments=ABLE))
     assert sorted(each.id for each in queue.out if each.ending) == [lost, *purged]
     assert queue.turns is not None and queue.turns.at_work == 0
     first = queue.out.pop(0)
@@ -187,6 +187,45 @@ def test_a_dead_letter_keeps_its_key_until_it_has_left(arrives: bool) -> None:
         assert queue.turns is None
     else:
         assert queue.turns is not None and queue.turns.running[id].key.name == "a"
+
+
+def _undeliverable() -> tuple[OneQueue, int]:
+    """Return a queue with a task of key "a" that came back too often, and waits for a worker."""
+    queue = OneQueue(delivery_limit=0)
+    queue.apply(c.EndsBegin(), c.Subscribe(*queue.head(9), 1, QUEUE, 1, arguments=ABLE))
+    queue.publish("a", key=5)
+    queue.apply(c.SessionDown(9))
+    return queue, queue.out.pop().id
+
+
+def test_a_task_that_came_back_too_often_keeps_its_key_while_it_is_parked() -> None:
+    queue, id = _undeliverable()
+    queue.apply(c.Purge(*queue.head(), QUEUE))
+    queue.apply(c.Subscribe(*queue.head(), 1, QUEUE, 1, arguments=ABLE))
+    queue.settle()
+    queue.apply(c.KeyChange(*queue.head(), QUEUE, "a", hold_ms=10))
+    queue.apply(c.Wake(*queue.head(), QUEUE, (id,)))
+    assert not queue.out
+    queue.wait(10)
+    assert queue.work_off() == "a" and queue.turns is None
+
+
+@pytest.mark.parametrize("is_given_up", [True, False])
+def test_a_task_that_is_removed_before_its_end_leaves_no_key(is_given_up: bool) -> None:
+    queue, id = _undeliverable()
+    given_up = c.EndsForget("", "", queue.now_ms, has_queue=False)
+    queue.apply(given_up if is_given_up else c.Remove(*queue.head(), QUEUE, (id,)))
+    assert queue.turns is None
+
+
+def test_a_refused_message_keeps_its_key_while_it_is_parked() -> None:
+    queue = OneQueue(length_max=1, overflow=Overflow.REJECT_PUBLISH_DLX, dead_exchange="nowhere")
+    queue.publish("-a")
+    queue.apply(c.Transferred((), (1,)))
+    queue.subscribe(5)
+    queue.apply(c.Wake(*queue.head(), QUEUE, tuple(queue.keys)))
+    assert queue.turns is not None
+    assert [each.key.name for each in queue.turns.running.values()] == ["", "a"]
 
 
 def test_a_message_that_cannot_wait_is_delivered_only_within_the_limits() -> None:
