@@ -7,8 +7,10 @@ the task raises `Hold` ---------------------> its message returns, and its key w
 from __future__ import annotations
 
 import logging
-from datetime import timedelta
-from typing import Any, Final
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
+from email.utils import parsedate_to_datetime
+from typing import Any, Final, NoReturn
 
 from celery._state import get_current_worker_task
 from celery.exceptions import Ignore
@@ -24,6 +26,8 @@ logger = logging.getLogger(__name__)
 
 _MAY_HOLD: Final = "may_hold"
 """A property of a running task's request: its worker and the cluster know `Hold`."""
+_OVERRIDE: Final = "override_max_retries"
+"""Where `retry` leaves its `max_retries`. `autoretry_for` would use that in all later runs."""
 
 
 class Hold(Ignore):
@@ -33,7 +37,7 @@ class Hold(Ignore):
     that a limit counts, and `autoretry_for` lets it pass. A task without a key holds all of them
     that its queue has.
 
-    seconds: up to 31 days; a number, its text as in the header `Retry-After`, or a `timedelta`.
+    seconds: up to 31 days; a number, a `timedelta`, or the header `Retry-After`: seconds or a date.
 
     If the worker cannot hold a key, for example with another broker, the task is retried after so
     many seconds instead: then this raises `Retry`.
@@ -47,10 +51,26 @@ class Hold(Ignore):
         if request is None or request.called_directly or request.is_eager:
             return
         if not (request.properties or {}).get(_MAY_HOLD):
-            raise task.retry(countdown=self.seconds, max_retries=request.retries + 1)
+            _retry(task, self.seconds)
+
+
+def _retry(task: Any, seconds: float) -> NoReturn:
+    """Retry the running task, however often it was retried before."""
+    before = vars(task).get(_OVERRIDE)
+    try:
+        raise task.retry(countdown=seconds, max_retries=task.request.retries + 1)
+    finally:
+        if before is None:
+            vars(task).pop(_OVERRIDE, None)
+        else:
+            setattr(task, _OVERRIDE, before)
 
 
 def _seconds_in(value: Any) -> float:
+    if isinstance(value, str):
+        with suppress(ValueError, OverflowError):  # it is no date
+            at = parsedate_to_datetime(value)
+            value = at.replace(tzinfo=at.tzinfo or timezone.utc) - datetime.now(timezone.utc)
     if isinstance(value, timedelta):
         value = value.total_seconds()
     try:

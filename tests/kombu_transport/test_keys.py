@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from email.utils import formatdate
 from pathlib import Path
 from typing import Any
 
@@ -267,6 +268,31 @@ def test_a_worker_that_cannot_hold_retries(tmp_path: Path) -> None:
         with pytest.raises(Retry, match="7"):
             _running(task)
     assert [headers["retries"] for headers in sent] == [4]
+
+
+def test_a_retry_in_place_of_a_hold_leaves_later_tasks_their_retries() -> None:
+    errors = [lambda: Hold(7), TimeoutError]
+    with Celery("elsewhere", broker="memory://", set_as_current=False) as app:
+
+        @app.task(name="held", max_retries=5, autoretry_for=(TimeoutError,), shared=False)
+        def task() -> None:
+            raise errors.pop(0)()
+
+        app.amqp.send_task_message = lambda *_, **__: None
+        for retries in (0, 4):
+            task.push_request(id="1", called_directly=False, retries=retries, delivery_info={})
+            with pytest.raises(Retry):
+                _running(task)
+
+
+@pytest.mark.parametrize(("ahead_s", "least", "most"), [(600, 500, 600), (-600, 0, 0)])
+@pytest.mark.parametrize("has_zone", [True, False])
+def test_a_hold_takes_the_date_of_retry_after(
+    ahead_s: int, least: int, most: int, has_zone: bool
+) -> None:
+    at = time.time() + ahead_s
+    text = formatdate(at, usegmt=True) if has_zone else time.asctime(time.gmtime(at))
+    assert least <= Hold(text).seconds <= most
 
 
 def _running(task: Any) -> None:
