@@ -14,13 +14,14 @@ from celery import Celery, chain, chord, group
 from click.testing import CliRunner
 
 from broker.actions.stories import TellStory
-from broker.actions.story import groups, queues
+from broker.actions.story import groups, key_waits, queues
 from broker.actions.story.views import Story
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import NotFound
+from broker.wire.queues import Outcome
 from tests.celery_worker import Worker
-from tests.cluster import Cluster
+from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
@@ -126,6 +127,31 @@ def test_a_chord_says_what_it_waits_for_by_each_of_its_ids(
     story = shop.story(body.id, "shop.total succeeded")
     assert story.header.sentence.startswith("20 of 20 have ended. The body shop.total succeeded")
     assert story.group is None
+
+
+def test_a_part_says_which_limit_keeps_it_back(
+    shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, limits = shop.client, {"running-per-key": 1, "rate-per-key": "1/h"}
+    client.declare_queue(slow, durable=True)
+    client.set_policy(slow, f"^{slow}$", limits)
+    client.hold_key(slow, "c", 7200)
+    body = shop.chord([shop.part(slow).set(headers={"x-key": key}) for key in "aabbccd"])
+    eventually(lambda: client.queue_keys(slow).limits == limits, 20, "the limits")
+    channel = client.channel()
+    channel.get(slow)
+    channel.settle([channel.get(slow)], Outcome.ACK)
+    place = f"in queue {slow}, which has no consumer"
+    said = (
+        f"5 wait {place} (2: key 'c' is held for another ",
+        "1: key 'a' has reached running-per-key=1",
+        "1: key 'b' has reached rate-per-key=1/h",
+    )
+    shop.story(body.id, *said)
+    monkeypatch.setattr(key_waits, "KEYS_LISTED_MAX", 1)
+    client.set_policy(slow, f"^{slow}$", {"running": 1})
+    shop.story(body.parent[6].id, f"{place}: the queue has reached running=1.")
+    channel.close()
 
 
 def test_a_body_that_is_a_chain_is_no_part_of_its_chord(shop: Shop, slow: str) -> None:

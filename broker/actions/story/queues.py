@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.actions.story.history import Limits
+from broker.actions.story.key_waits import KeyWaits
 from broker.actions.story.sentences import NO_CONSUMER
 from broker.actions.story.traces import SeenWorker, Trace, trace_of_message
 from broker.actions.story.views import DEAD, WAITING
@@ -64,6 +65,7 @@ class Present:
 
     def __init__(self, client: Client, limits: Limits) -> None:
         self._client, self._limits = client, limits
+        self._key_waits = KeyWaits(client)
 
     @cached_property
     def queues(self) -> dict[str, QueueStatus]:
@@ -89,12 +91,14 @@ class Present:
         worker = self._workers.get(message.holder.session) if message.holder else None
         trace = trace_of_message(message, worker)
         origin = message.deaths[0].get("queue") if message.deaths else message.queue
-        if trace.line.state == WAITING and origin != message.queue:
-            queue = self.queues.get(message.queue)
-            if queue is not None and not queue.consumers:
-                note = f"a dead letter of queue {origin}"
-                return trace._replace(line=replace(trace.line, state=DEAD, note=note))
-        return trace
+        line = trace.line
+        if line.state != WAITING or (queue := self.queues.get(message.queue)) is None:
+            return trace
+        if origin != message.queue and not queue.consumers:
+            line = replace(line, state=DEAD, note=f"a dead letter of queue {origin}")
+        elif queue.keys is not None and not (message.lost or message.revoked):
+            line = replace(line, note=self._key_waits.why(message))
+        return trace._replace(line=line)
 
     def whole(self, message: MessageView) -> MessageView:
         """Return a message with as much of its body as the cluster shows."""

@@ -183,16 +183,33 @@ def _queue_clauses(
     by_state: dict[str, list[TaskLine]], obstacle: Obstacle, now_ms: int
 ) -> Iterator[str]:
     for state, verbs in ((views.WAITING, ("waits", "wait")), (views.DEAD, ("is dead", "are dead"))):
-        counts = Counter(part.queue for part in by_state.get(state, ()))
-        names = sorted(counts, key=lambda name: (not obstacle(name), -counts[name]))
+        by_queue: dict[str, list[TaskLine]] = {}
+        for part in by_state.get(state, ()):
+            by_queue.setdefault(part.queue, []).append(part)
+        names = sorted(by_queue, key=lambda name: (not obstacle(name), -len(by_queue[name])))
         for name in names[:NAMED_MAX]:
-            place = _queue(name, obstacle) if state == views.WAITING else f"queue {name}"
-            yield f"{_some(counts[name], *verbs)} in {place}"
-        if others := sum(counts[name] for name in names[NAMED_MAX:]):
+            here, place = by_queue[name], f"queue {name}"
+            if state == views.WAITING:
+                place = _queue(name, obstacle) + _why(here)
+            yield f"{_some(len(here), *verbs)} in {place}"
+        if others := sum(len(by_queue[name]) for name in names[NAMED_MAX:]):
             yield f"{_some(others, *verbs)} in other queues"
     if parts := by_state.get(views.SCHEDULED):
         due = _due(max(part.due_ms or 0 for part in parts), now_ms)
         yield _some(len(parts), f"is {due}", f"are scheduled, the last {due}")
+
+
+def _why(parts: Sequence[TaskLine]) -> str:
+    """Return the notes of the parts that wait in one queue, the most frequent first."""
+    notes = Counter(part.note for part in parts if part.note).most_common()
+    if not notes:
+        return ""
+    if notes[0][1] == len(parts):
+        return f": {notes[0][0]}"
+    said = [f"{count:,}: {note}" for note, count in notes[:NAMED_MAX]]
+    if others := sum(count for _, count in notes[NAMED_MAX:]):
+        said.append(f"{others:,}: other reasons")
+    return f" ({'; '.join(said)})"
 
 
 def _worker_clauses(by_state: dict[str, list[TaskLine]], now_ms: int) -> Iterator[str]:

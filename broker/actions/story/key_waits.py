@@ -1,0 +1,61 @@
+"""Says which hold or limit of its key keeps a ready message back: see `broker/queues/keys/`."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from broker.client import Client
+from broker.errors import NotFound
+from broker.wire.keys import KEY, KEYS_LISTED_MAX, KeysView, KeyView, key_fault
+from broker.wire.queues import MessageView
+from broker.wire.status import age_text
+
+ASKED_MAX: Final = 50
+"""Keys that one answer asks for one by one, because they are not among a queue's largest."""
+
+
+class KeyWaits:
+    """The keys of queues, read once for one answer."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._queues: dict[str, KeysView] = {}
+        self._texts: dict[tuple[str, str], str] = {}  #: by queue and key
+        self._asked = 0
+
+    def why(self, message: MessageView) -> str:
+        """Return what keeps a ready message back; "" if nothing does, or if that is not known."""
+        queue, given = message.queue, message.headers.get(KEY)
+        key = "" if key_fault(given) else str(given)
+        if queue not in self._queues:
+            self._queues[queue] = self._read(queue, None)
+        seen = self._queues[queue]
+        is_unlisted = (queue, key) not in self._texts and seen.total > len(seen.keys)
+        if is_unlisted and self._asked < ASKED_MAX:
+            self._asked += 1
+            self._read(queue, key)
+        return self._texts.setdefault((queue, key), "")
+
+    def _read(self, queue: str, key: str | None) -> KeysView:
+        try:
+            seen = self._client.queue_keys(queue, KEYS_LISTED_MAX, key=key)
+        except NotFound:  # it was deleted meanwhile
+            return KeysView()
+        self._texts |= {(queue, each.key): _text(each, seen) for each in seen.keys}
+        return seen
+
+
+def _text(key: KeyView, queue: KeysView) -> str:
+    name = f"key '{key.key}'" if key.key else "the key of tasks without one"
+    match key.waits_for:
+        case "":
+            return ""
+        case "hold":
+            left_s = max(0, (key.held_until_ms or 0) / 1000 - time.time())
+            return f"{name} is held for another {age_text(left_s)}"
+        case "running-per-key":
+            return f"{name} has reached running-per-key={key.running_max}"
+        case "rate-per-key":
+            return f"{name} has reached rate-per-key={key.rate}"
+    return f"the queue has reached {key.waits_for}={queue.limits.get(key.waits_for)}"
