@@ -24,12 +24,13 @@ LISTED_MAX: Final = 10
 NAMED_MAX: Final = 100
 """Lost tasks whose messages are read, because no other worker has ended them yet."""
 
-LOST: Final[Columns] = {
-    "LOST TASK": lambda each: each.task or None,
+_PLACE: Final[Columns] = {
     "TASK ID": lambda each: each.task_id or None,
     "QUEUE": lambda each: each.queue,
     "MESSAGE": lambda each: each.message,
 }
+LOST: Final[Columns] = {"LOST TASK": lambda each: each.task or None, **_PLACE}
+BACK: Final[Columns] = {"WENT BACK": lambda each: each.task or None, **_PLACE}
 
 
 class ListGoneWorkers(ReadAction):
@@ -59,7 +60,8 @@ class ListGoneWorkers(ReadAction):
             for each in client.tasks.gone_workers()
             if each.at_ms >= since_ms and (not self.died or each.lost or not each.goodbye)
         ]
-        _name_tasks(client, [task for each in gone for task in each.tasks if not task.task_id])
+        had = [task for each in gone for task in (*each.tasks, *each.went_back)]
+        _name_tasks(client, [task for task in had if not task.task_id])
         return gone
 
     def text(self, answer: list[GoneWorker]) -> str:
@@ -70,14 +72,15 @@ class ListGoneWorkers(ReadAction):
 
 
 def _name_tasks(client: Client, unended: list[LostTask]) -> None:
-    """Take names and ids of lost tasks from their messages, if the user may see those."""
-    by_queue: dict[str, dict[int, LostTask]] = {}
+    """Take names and ids of tasks from their messages, if the user may see those."""
+    by_queue: dict[str, dict[int, list[LostTask]]] = {}
     for task in unended[:NAMED_MAX]:
-        by_queue.setdefault(task.queue, {})[task.message] = task
+        by_queue.setdefault(task.queue, {}).setdefault(task.message, []).append(task)
     for queue, tasks in by_queue.items():
         with suppress(Refused):
             for seen in client.browse(queue, ids=tasks, limit=NAMED_MAX, preview=0).messages:
-                tasks[seen.id].task_id, tasks[seen.id].task = seen.task_id, seen.task
+                for task in tasks[seen.id]:
+                    task.task_id, task.task = seen.task_id, seen.task
 
 
 def _lines(gone: GoneWorker) -> list[str]:
@@ -91,12 +94,16 @@ def _lines(gone: GoneWorker) -> list[str]:
         lost = f"{gone.lost:,}" if gone.returned else counted(gone.lost, "task")
         fates.append(f"{lost} {'was' if gone.lost == 1 else 'were'} lost")
     lines = [f"{who} {how}; {', '.join(fates) or 'it had no tasks'}"]
-    if not gone.tasks:
-        return lines
-    below = "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
-    which = f"--state lost --worker {quoted(gone.worker)}"
-    below.append(f"When another worker has ended them, run them again: raftmq task again {which}")
-    return [*lines, *(f"  {line}" for line in below), ""]
+    below = []
+    if gone.tasks:
+        below += "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
+        again = f"raftmq task again --state lost --worker {quoted(gone.worker)}"
+        below.append(f"When another worker has ended them, run them again: {again}")
+    if gone.went_back:
+        below += "\n".join(
+            listed(gone.went_back[:LISTED_MAX], BACK, gone.returned)[1:]
+        ).splitlines()
+    return [*lines, *(f"  {line}" for line in below), ""] if below else lines
 
 
 ACTIONS: Final = (ListGoneWorkers,)

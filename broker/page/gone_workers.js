@@ -7,7 +7,7 @@ import { RunAgain } from "./again.js";
 import { Vhosts, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
-const TASKS = 5; // lost tasks in the row of a worker
+const TASKS = 5; // lost and returned tasks in the row of a worker
 
 /** wanted: text in its name or host, in lower case. */
 export function GoneWorkers({ vhost, wanted }) {
@@ -27,6 +27,7 @@ export function GoneWorkers({ vhost, wanted }) {
     </span>
     ${each.tasks.slice(0, TASKS).map(lost)}
     ${each.lost > TASKS && may && html`<a href=${linkTo(["tasks"], lostOf(each))}>all lost tasks</a>`}
+    ${each.went_back.slice(0, TASKS).map((task) => html`<div><span class="faint">went back: </span>${lost(task)}</div>`)}
     <div class="narrow">${buttons(each)}</div>
   </div>`;
   const buttons = (each) => may && html`<span class="buttons">

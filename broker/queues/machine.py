@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterator, Mapping
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any
 
 from broker.errors import Code
@@ -17,7 +17,7 @@ from broker.queues.queue import ENDINGS, Queue
 from broker.queues.state import SessionHolders, ShardQueues
 from broker.queues.unended import WAITING_MAX, Unended, cause_at
 from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
-from broker.shard.contract import Answer, Apply, Context, Last, Machine, MachineState, Refusal
+from broker.shard.contract import Answer, Apply, Context, Held, Last, Machine, MachineState, Refusal
 from broker.shard.machine import MISROUTED
 from broker.shard.sessions import DoneAnswer as Remembered
 from broker.wire import commands as c
@@ -789,10 +789,11 @@ class QueueMachine(Machine):
 
     def _note_held(self, session: int, holders: tuple[Subscription, ...]) -> None:
         """Tell the ledger what becomes of the messages of a session that ends."""
-        queues = self._state.queues
-        running = [each for each in holders if each.id == WORKER_ID]
-        lost = sorted((queues[each.queue].name, id) for each in running for id in each.held)
-        returned = sum(len(each.held) for each in holders) - len(lost)
+        returned: list[Held] = []
+        lost: list[Held] = []
+        for each in holders:
+            name = self._state.queues[each.queue].name
+            (lost if each.id == WORKER_ID else returned).extend(zip(each.held, repeat(name)))
         self._context.ledger.worker_had(session, returned, lost)
 
     def _withdraw_deliveries(self, session: int, holders: tuple[Subscription, ...]) -> None:

@@ -53,6 +53,10 @@ Apply: TypeAlias = Callable[[Any], Answer]
 the answer. Nobody gets an answer to commands that no client has sent."""
 
 
+Held: TypeAlias = tuple[int, str]
+"""The id of a message, and the name of its queue."""
+
+
 class TaskLedger:
     """What the queues of a shard tell of tasks and workers. This base class notes nothing."""
 
@@ -62,8 +66,8 @@ class TaskLedger:
     def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:
         """Note that a session which consumes here is a worker of Celery."""
 
-    def worker_had(self, session: int, returned: int, lost: list[tuple[str, int]]) -> None:
-        """Note what a session held when it ended. lost: (queue, message) of its running tasks."""
+    def worker_had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
+        """Note what a session held when it ended, in any order. lost: its running tasks."""
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.shard.contract import Apply, Context, Machine, MachineState, TaskLedger
+from broker.shard.contract import Apply, Context, Held, Machine, MachineState, TaskLedger
 from broker.tasks.history import HistoryState, ShardHistory, history_from
 from broker.tasks.numbers import ShardNumbers
 from broker.tasks.workers import ShardWorkers, WorkersState
@@ -74,6 +74,8 @@ class TaskMachine(Machine, TaskLedger):
         record, now_ms = decode_end(end), self._context.now_ms
         if record is None:
             return
+        if self.workers.unnamed:
+            self.workers.name_returned(queue, message, record)
         lost_with = self.workers.ended(queue, message, record) if self.workers.unended else ""
         if lost_with and not record.worker:
             record.worker = lost_with
@@ -89,7 +91,7 @@ class TaskMachine(Machine, TaskLedger):
             )
         )
 
-    def worker_had(self, session: int, returned: int, lost: list[tuple[str, int]]) -> None:
+    def worker_had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
         self.workers.had(session, returned, lost)
 
     def end_session(self, session: int) -> None:

@@ -32,7 +32,7 @@ def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
     seen = ShardTasks(
         now_ms=now_ms,
         workers=[
-            replace(each, tasks=[])
+            replace(each, tasks=[], went_back=[])
             for each in machine.workers.since(now_ms - GONE_MS)
             if each.lost or (each.reason and not each.goodbye)
         ],

@@ -71,8 +71,9 @@ class TaskViews:
         shown, room = [], TASKS_SHOWN_MAX
         for each in reversed(gone):
             if each.vhost == question.vhost:
-                shown.append(msgspec.structs.replace(each, tasks=each.tasks[:room]))
-                room -= len(shown[-1].tasks)
+                tasks, back = each.tasks[:room], each.went_back[:room]
+                shown.append(msgspec.structs.replace(each, tasks=tasks, went_back=back))
+                room = max(0, room - len(tasks) - len(back))
         return shown
 
     def deploys(self, view: View, question: VhostQuestion) -> list[wire.Deploy]:

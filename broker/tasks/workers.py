@@ -9,10 +9,12 @@ A worker with queues in several shards is in each of them, with what it held the
 from __future__ import annotations
 
 from collections.abc import Iterable
+from heapq import nsmallest
 from typing import Final
 
 import msgspec
 
+from broker.shard.contract import Held
 from broker.wire.metadata import SAID_GOODBYE
 from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
@@ -23,6 +25,8 @@ LISTED_MAX: Final = 1000
 """Lost tasks that are listed of one worker."""
 ALL_LISTED_MAX: Final = 10_000
 """The same of all workers. Beyond it, the oldest lists are forgotten."""
+WENT_BACK_MAX: Final = 20
+"""Returned tasks that are listed of one worker."""
 NAMELESS: Final = "(no name)"
 """A lost task without a name would still count as unended after a checkpoint."""
 
@@ -42,6 +46,8 @@ class ShardWorkers:
         self.gone = list(gone)  #: the oldest first
         self.unended: dict[tuple[str, int], tuple[GoneWorker, LostTask]] = {}
         """The listed tasks that nobody has ended yet, by queue and message."""
+        self.unnamed: dict[tuple[str, int], list[LostTask]] = {}
+        """The same of returned tasks. A task that kills its workers is in several lists."""
         for each in self.gone:
             self._list(each)
 
@@ -51,15 +57,16 @@ class ShardWorkers:
     def came(self, worker: GoneWorker) -> None:
         self.present.setdefault(worker.session, worker)
 
-    def had(self, session: int, returned: int, lost: list[tuple[str, int]]) -> None:
+    def had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
         """Note what a session held when it ended."""
-        for place in lost:
+        for id, queue in lost:
             # A worker that was cut off went on with the task, and is gone again.
-            if (earlier := self.unended.pop(place, None)) is not None:
+            if (earlier := self.unended.pop((queue, id), None)) is not None:
                 _was_not_lost(*earlier)
         if (worker := self.present.get(session)) is not None:
-            worker.returned, worker.lost = returned, len(lost)
-            worker.tasks = [LostTask(queue=queue, message=id) for queue, id in lost[:LISTED_MAX]]
+            worker.returned, worker.lost = len(returned), len(lost)
+            worker.tasks = _oldest(lost, LISTED_MAX)
+            worker.went_back = _oldest(returned, WENT_BACK_MAX)
 
     def went(self, session: int, reason: str, now_ms: int) -> None:
         """Note that a session has ended."""
@@ -67,6 +74,8 @@ class ShardWorkers:
         if worker is None:
             return
         worker.at_ms, worker.reason, worker.goodbye = now_ms, reason, reason == SAID_GOODBYE
+        if worker.goodbye:
+            worker.went_back = []
         gone = self.gone
         while gone and gone[0].at_ms <= now_ms - DAY_MS:
             self._unlist(gone.pop(0))
@@ -97,17 +106,33 @@ class ShardWorkers:
             _was_not_lost(worker, task)
         return worker.worker
 
+    def name_returned(self, queue: str, message: int, end: TaskEnd) -> None:
+        """Note which task a message was that has gone back."""
+        for task in self.unnamed.pop((queue, message), ()):
+            task.task_id, task.task = end.task_id, end.task or NAMELESS
+
     def _list(self, worker: GoneWorker) -> None:
         for task in worker.tasks:
             if not task.task_id and not task.task:
                 self.unended[task.queue, task.message] = worker, task
+        for task in worker.went_back:
+            if not task.task:
+                self.unnamed.setdefault((task.queue, task.message), []).append(task)
 
     def _unlist(self, worker: GoneWorker) -> None:
-        """Forget which tasks a worker has lost."""
+        """Forget which tasks a worker had."""
         for task in worker.tasks:
             if not task.task_id and not task.task:
                 self.unended.pop((task.queue, task.message), None)
-        worker.tasks = []
+        for task in worker.went_back:
+            place = (task.queue, task.message)
+            if others := [each for each in self.unnamed.pop(place, ()) if each is not task]:
+                self.unnamed[place] = others
+        worker.tasks, worker.went_back = [], []
+
+
+def _oldest(held: list[Held], most: int) -> list[LostTask]:
+    return [LostTask(queue=queue, message=id) for id, queue in nsmallest(most, held)]
 
 
 def _was_not_lost(worker: GoneWorker, task: LostTask) -> None:

@@ -239,7 +239,7 @@ class ListGoneWorkers(ClientOperation, frozen=True, tag=105):
 
 
 class LostTask(msgspec.Struct, kw_only=True):
-    """A task that was lost with its worker."""
+    """A task that a worker had when it went away."""
 
     queue: str
     message: int  #: the id of its message there
@@ -262,6 +262,9 @@ class GoneWorker(msgspec.Struct, kw_only=True):
     returned: int = 0  #: messages that went back to their queues
     lost: int = 0  #: tasks that it ran, and that failed with it
     tasks: list[LostTask] = []  #: the first of them
+    went_back: list[LostTask] = []
+    """The oldest of the returned ones, if it said no goodbye. With late acknowledgement it has run
+    some of these, and they run again."""
 
 
 def merged_workers(parts: Iterable[GoneWorker]) -> list[GoneWorker]:
@@ -279,6 +282,7 @@ def merged_workers(parts: Iterable[GoneWorker]) -> list[GoneWorker]:
                 returned=known.returned + part.returned,
                 lost=known.lost + part.lost,
                 tasks=known.tasks + part.tasks,
+                went_back=known.went_back + part.went_back,
             )
         )
     return sorted(workers.values(), key=lambda each: (each.at_ms, each.session), reverse=True)

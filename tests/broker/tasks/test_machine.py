@@ -274,6 +274,23 @@ def test_a_killed_worker_is_listed_with_what_became_of_its_tasks() -> None:
     assert "w1@web1" not in [each.worker for each in cyd.tasks.gone_workers()]
 
 
+def test_a_task_that_went_back_is_named_at_each_worker_that_it_has_killed() -> None:
+    cluster = Working()
+    ann = cluster.worker(name="w1")
+    (poison,) = ann.get(1)
+    bob = cluster.worker(name="w2")
+    cluster.lose("n1", ann.identity)
+    cluster.run_until(bob.deliveries)
+    cyd = cluster.worker(name="w3")
+    cluster.lose("n1", bob.identity)
+    cluster.run_until(cyd.deliveries)
+    agree(cluster)
+    cyd.settle([poison], ends=[end("resize", id="a")])
+    named = [(each.worker, [t.task for t in each.went_back]) for each in cyd.tasks.gone_workers()]
+    assert named == [("w2", ["resize"]), ("w1", ["resize"])]
+    agree(cluster)
+
+
 def test_workers_that_said_goodbye_do_not_push_out_one_that_was_killed(monkeypatch) -> None:
     monkeypatch.setattr(workers, "GONE_MAX", 3)
     cluster = Working()
