@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from celery import Celery, chord
+from kombu import Queue
 
 from broker.client import Client, TaskFilter, TaskRun, run_again
 from broker.client.tasks import again
@@ -27,6 +28,7 @@ from tests.entry_points import found_in_this_process, python_path
 pytestmark = pytest.mark.slow
 
 PAY, SHIP = "shop.orders.pay", "shop.orders.ship"
+DEATH = {"x-death": [{"queue": "celery", "reason": "rejected", "count": 1}]}
 ORDERS = itertools.count(4711)
 
 
@@ -318,13 +320,37 @@ def test_the_dry_run_names_what_cannot_run(shop: Shop) -> None:
 
 def test_a_dead_letter_goes_when_its_task_runs_again(shop: Shop) -> None:
     waiting, dead = shop.failed("dead", 2)
-    death = {"x-death": [{"queue": "celery", "reason": "rejected", "count": 1}]}
-    shop.app.send_task(PAY, (0,), task_id=dead, queue=FAILED_TASKS, headers=death)
+    shop.app.send_task(PAY, (0,), task_id=dead, queue=FAILED_TASKS, headers=DEATH)
     shop.app.send_task(PAY, (0,), task_id=waiting, queue="unserved")
     answer = shop.http("POST", "/history/again", {"key": "dead"})
     assert ([each["task_id"] for each in answer["tasks"]], answer["already"]) == ([dead], 1)
     assert shop.client.find_tasks([dead]) == {dead: []}
     assert "is in a queue again" in shop.says("task", "again", waiting, code=1)
+
+
+def test_a_dead_letter_that_goes_back_after_the_choice_is_the_only_new_run(shop: Shop) -> None:
+    ((id, order),) = shop.failed("back").items()
+    shop.mend()
+    shop.app.send_task(PAY, (order,), task_id=id, queue=FAILED_TASKS, headers=DEATH)
+    chosen = again.choose(shop.client, TaskFilter(key="back"))
+    assert chosen.counts()["sent"] == 1
+    (letter,) = shop.client.find_tasks([id])[id]
+    shop.client.move_messages(FAILED_TASKS, [letter.id], "", "celery")
+    shop.ended(2, task_id=id)
+    again.send(shop.client, chosen)
+    assert (chosen.counts()["already"], shop.times("paid", order)) == (1, 1)
+
+
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_a_dead_letter_that_goes_on_by_itself_is_left_alone(shop: Shop, goes_on: bool) -> None:
+    name, arguments = f"later-{goes_on}", {"x-message-ttl": 3_600_000}
+    if goes_on:
+        arguments |= {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "celery"}
+    (id,) = shop.failed(name)
+    later = Queue(name, routing_key=name, queue_arguments=arguments)
+    shop.app.send_task(PAY, (0,), task_id=id, queue=later, headers=DEATH)
+    counts = run_again(shop.client, TaskFilter(key=name), dry_run=True)
+    assert (counts["already"], counts["sent"]) == (goes_on, not goes_on)
 
 
 def test_a_full_queue_takes_the_rest_later(shop: Shop) -> None:

@@ -201,7 +201,7 @@ def _dead_letters(
     client: Client, runs: Iterable[FailedRun], places: Mapping[str, list[Found]]
 ) -> set[Found]:
     """Return those messages of failed tasks that no worker gets by itself: parked ones, and those
-    that died into another queue without consumers. places: the messages, by task id."""
+    that died into another queue without consumers and stay there. places: by task id."""
     letters: set[Found] = set()
     elsewhere: dict[str, dict[int, Found]] = {}
     for run in runs:
@@ -215,8 +215,19 @@ def _dead_letters(
             if not client.declare_queue(queue, passive=True).consumers:
                 for ids in _batches(found):
                     seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
+                    if any(each.expires_ms for each in seen) and _passes_on(client, queue):
+                        seen = [each for each in seen if each.expires_ms is None]
                     letters.update(found[each.id] for each in seen if each.deaths)
     return letters
+
+
+def _passes_on(client: Client, queue: str) -> bool:
+    """Whether a queue sends expired messages on, as one does in which tasks wait for a retry."""
+    return any(
+        (each["vhost"], each["name"]) == (client.address.vhost, queue)
+        and "dead-letter-exchange" in each["settings"]
+        for each in client.inspect("queues")
+    )
 
 
 def has_queue(client: Client, queue: str) -> bool:
@@ -311,6 +322,9 @@ def send_once(
     results = client.results
     queues = _claimed(client, {each.run.new_id: queue or each.run.queue for each in messages})
     ttl = _note_ttl(client)
+    left = _whose_letters_left(client, chosen, [each.run for each in messages])
+    chosen.verdicts |= dict.fromkeys(left, Verdict.ALREADY)
+    messages = [each for each in messages if each.run not in left]
     pipeline = client.pipeline()
     pending = [
         pipeline.publish(
@@ -336,6 +350,17 @@ def send_once(
     _drop(client, [place for run in notes for place in chosen.letters.get(run.task_id, ())])
     if refusal is not None:
         raise refusal
+
+
+def _whose_letters_left(
+    client: Client, chosen: Selection, runs: Sequence[FailedRun]
+) -> set[FailedRun]:
+    """Return the runs whose dead letters have left since the choice: they may run by themselves."""
+    before = {
+        run: set(chosen.letters[run.task_id]) for run in runs if run.task_id in chosen.letters
+    }
+    now = client.find_tasks(run.task_id for run in before) if before else {}
+    return {run for run, places in before.items() if set(now.get(run.task_id, ())) != places}
 
 
 def _claimed(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
