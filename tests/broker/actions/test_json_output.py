@@ -143,7 +143,7 @@ KEYS = {
     "deploy list": {"name", "at_ms", "vhost", "note"},
     "worker gone": {
         *("worker", "host", "pid", "vhost", "session", "since_ms", "at_ms", "goodbye", "reason"),
-        *("returned", "lost", "tasks"),
+        *("returned", "lost", "tasks", "went_back"),
     },
     "task story t": {
         *("id", "sentence", "now_ms", "task", "runs", "events", "parents", "before", "after"),

@@ -27,7 +27,7 @@ ENDS = st.tuples(MESSAGES, st.sampled_from([EndState.LOST, EndState.SUCCESS]), s
 def goes(shard: ShardWorkers, session: int, lost, reason: str, now_ms: int) -> None:
     said = {"worker": f"w{session}", "host": "web1", "pid": "1", "vhost": "/"}
     shard.came(GoneWorker(session=session, since_ms=now_ms, **said))
-    shard.had(session, 0, [("q", id) for id in sorted(lost)])
+    shard.had(session, [], [(id, "q") for id in lost])
     shard.went(session, reason, now_ms)
 
 
