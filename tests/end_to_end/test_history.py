@@ -298,6 +298,10 @@ def test_the_chain_goes_on_and_the_chord_stays_ended(shop: Shop) -> None:
     assert (shop.times("paid", second), shop.times("shipped", "body")) == (1, 0)
 
 
+def test_a_dry_run_that_finds_nothing_allows_no_later_failure(shop: Shop) -> None:
+    assert shop.http("POST", "/history/again", {"key": "nobody", "dry_run": True})["until_ms"] > 0
+
+
 def test_the_dry_run_names_what_cannot_run(shop: Shop) -> None:
     big = shop.app.send_task(PAY, (shop.broken_order(), "x" * 70_000), headers={"x-key": "not"})
     with shop.worker("w2", "gone") as worker:

@@ -10,6 +10,7 @@ Claims and notes are in the result store. Whoever writes the note first counts t
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -138,6 +139,7 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
     wanted = replace(wanted, states=wanted.states or FAILED)
     if not set(wanted.states) <= set(FAILED):
         raise InvalidArgument("only failed tasks can run again: failure, rejected and lost")
+    began_ms = int(time.time() * 1000)
     kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs to go"))
     runs = [
         FailedRun.of(run, has_message=content_in(message) is not None)
@@ -147,7 +149,7 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
         raise InvalidArgument(
             f"more than {RUNS_MAX:,} failed runs meet this: divide them with since and until"
         )
-    until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms)
+    until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms or began_ms)
     return judged(client, Selection(replace(wanted, until_ms=until_ms)), runs, say)
 
 
