@@ -40,8 +40,9 @@ def deliver_marked(queue: EndingQueue, unended: Unended) -> None:
     workers = _with_room(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
     room = sum(worker.window - len(worker.held) for worker in workers)
     for id in list(islice(unended.marked, room)):
-        ending, priority, deliveries, _ = unended.marked.pop(id)
-        _check_out(queue, workers, id, priority, deliveries + 1, (ending, ""))
+        ending, priority, deliveries, _, released_by = unended.marked.pop(id)
+        worker = _next_after(workers, released_by) if released_by else _with_most_room(workers)
+        _check_out(queue, workers, worker, id, priority, deliveries + 1, (ending, ""))
 
 
 def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
@@ -56,7 +57,8 @@ def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
         unended.out[id] = Out(cause, queue.made_attributes().parked.pop(id, None))
         ending = unended.ending_of(id)
         assert ending is not None
-        _check_out(queue, workers, id, 0, unended.counts.get(id, 0) + 1, ending)
+        count = unended.counts.get(id, 0) + 1
+        _check_out(queue, workers, _with_most_room(workers), id, 0, count, ending)
         done += 1
     return done
 
@@ -90,16 +92,25 @@ def _with_room(queue: EndingQueue, *abilities: str) -> list[Subscription]:
     ]
 
 
+def _with_most_room(workers: list[Subscription]) -> Subscription:
+    return max(workers, key=lambda each: each.window - len(each.held))
+
+
+def _next_after(workers: list[Subscription], session: int) -> Subscription:
+    """Go round the sessions, so that a message reaches the worker that still runs its task."""
+    return min(workers, key=lambda each: (each.session <= session, each.session, each.id))
+
+
 def _check_out(
     queue: EndingQueue,
     workers: list[Subscription],
+    worker: Subscription,
     id: int,
     priority: int,
     count: int,
     ending: tuple[int, str],
 ) -> None:
-    """Deliver a message to the worker with the most room. A full one leaves the list."""
-    worker = max(workers, key=lambda each: each.window - len(each.held))
+    """Deliver a message to one of the workers. A full one leaves the list."""
     index, count = queue.context.index, min(count, COUNT_MAX)
     worker.held[id] = index << SINCE_SHIFT | count << COUNT_SHIFT | priority
     queue.checked_out[id] = worker

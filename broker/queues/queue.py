@@ -283,6 +283,8 @@ class Queue(WaitingMessages):
             packed = self._take_from(consumer, id)
             if outcome != _ACK:
                 self._put_back(id, packed, outcome)
+                if outcome == _RELEASE and (unended := self.unended) is not None:
+                    unended.note_release(id, session)
             elif attributes is not None:
                 ending = attributes.voided.get(id, 0)
                 if ending >= REMOVED:

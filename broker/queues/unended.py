@@ -67,6 +67,7 @@ class Marked(NamedTuple):
     priority: int
     deliveries: int
     at_ms: int
+    released_by: int = 0  #: the session that could not end the task; the next worker is asked
 
 
 class Out(NamedTuple):
@@ -152,6 +153,11 @@ class Unended:
         else:
             self.forget(id)
         return True
+
+    def note_release(self, id: int, session: int) -> None:
+        """Remember who has returned a message, if it is a marked one."""
+        if (marked := self.marked.get(id)) is not None:
+            self.marked[id] = marked._replace(released_by=session)
 
     def wake(self, id: int, now_ms: int) -> None:
         """Let a worker look for the result of a merged call."""

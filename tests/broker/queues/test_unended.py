@@ -187,6 +187,19 @@ def test_an_end_outlives_its_worker_and_the_leader() -> None:
     assert len(shop.history()) == 1 and shop.bodies() == 0
 
 
+def test_a_lost_task_that_a_worker_releases_goes_round_all_workers() -> None:
+    """One of them may still run it, whatever room it has."""
+    shop = Shop()
+    first = shop.consumer()
+    shop.send("a")
+    shop.got(first, Outcome.BEGUN)
+    workers = [shop.consumer(window=window) for window in (10, 1000, 1)]
+    shop.leave(first)
+    for number in (1, 2, 0, 1):
+        assert shop.got(workers[number], Outcome.RELEASE) == [("a", Ending.LOST, "")]
+    assert shop.bodies() == 1
+
+
 def test_what_nobody_can_wait_for_is_only_counted() -> None:
     shop = Shop()
     shop.send("alone", ignore_result=True)

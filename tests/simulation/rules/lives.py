@@ -49,7 +49,7 @@ def look(machine: ShardMachine) -> dict[Place, Now]:
                 count, ending = queue.counts.get(id, 0), queue.ending_of(id)
                 found[uid, id] = Now(State.READY, priority, count, ending=ending)
         unended = queue.unended or Unended()
-        for id, (ending, priority, count, _) in unended.marked.items():
+        for id, (ending, priority, count, *_) in unended.marked.items():
             found[uid, id] = Now(State.READY, priority, count, ending=ending, is_apart=True)
         for id, holder in queue.checked_out.items():
             if id in unended.out:  # it has left the queue: see ends.py
