@@ -31,6 +31,7 @@ from kombu_transport.errors import BrokerUnavailable, PublishFailed, translated
 from kombu_transport.options import Options
 from kombu_transport.results_link import DAY_S, ends_with_program
 from kombu_transport.tracing import channel_class
+from kombu_transport.worker_shutdown import is_told
 
 logger = logging.getLogger(__name__)
 
@@ -252,6 +253,8 @@ class Connection:
             loop.remove_reader(self._loop_fd)
 
     def _on_readable(self) -> None:
+        if is_told():  # a worker's first turn may have run a task before, and got the signal in it
+            return
         # The descriptor stays readable while events wait, so the next turn handles the rest.
         end = time.monotonic() + TURN_S
         for _ in range(EVENTS_PER_TURN):
