@@ -115,6 +115,7 @@ def test_commands_on_the_pages_run(cluster: Cluster, tmp_path: Path) -> None:
         client.lock("stock/17", ttl=60.0).acquire()
         client.add_user("shop", {"shop": "app"})
         client.declare_queue("celery.failed")
+        client.declare_queue("mail")
         with Celery(broker=cluster.url) as app:
             app.send_task("add", task_id="7")
         (message,) = client.browse("celery").messages
@@ -122,6 +123,7 @@ def test_commands_on_the_pages_run(cluster: Cluster, tmp_path: Path) -> None:
             line = URL.sub(cluster.url, line).replace("http://192.0.2.1:7652", address)
             line = re.sub(r"192\.0\.2\.\d+:\d+", lambda _: f"127.0.0.1:{free_port()}", line)
             line = line.replace("NUMBER", str(message.id)).replace("ID", "7")
+            line = re.sub(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "7", line)
             assert "192.0.2" not in line and "example" not in line
             words = shlex.split(line.partition(" >/")[0], comments=True)
             here = {"RAFTMQ_URL": cluster.url, "RAFTMQ_HTTP_URL": address}
@@ -156,6 +158,7 @@ def test_requests_on_the_pages_are_answered(calm_cluster: Cluster) -> None:
     with Client(calm_cluster.url) as client:
         client.declare_queue("celery")
         client.publish(b"", routing_key="celery")
+        client.tasks.mark_deploy("3f2a1c")
         client.cache("prices").put("tea", 4)
         lock = client.lock("stock/17", ttl=60.0)
         lock.acquire()

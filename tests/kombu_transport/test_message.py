@@ -178,6 +178,7 @@ class Ledger:
     """A channel that writes down what it is told to settle."""
 
     no_ack_consumers = frozenset({"silent"})
+    connection = None
 
     def __init__(self) -> None:
         self.said: list[tuple[Any, ...]] = []

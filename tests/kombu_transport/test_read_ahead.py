@@ -26,7 +26,7 @@ def test_a_worker_with_a_prefetch_multiplier_above_1_reads_ahead(
 ) -> None:
     app = Celery(broker=url, set_as_current=False)
     app.conf.broker_transport_options = own
-    _on_worker_setup(SimpleNamespace(app=app, prefetch_multiplier=multiplier))
+    _on_worker_setup(SimpleNamespace(app=app, prefetch_multiplier=multiplier, hostname="w1"))
     assert app.conf.broker_transport_options == expected
 
 

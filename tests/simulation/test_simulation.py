@@ -196,6 +196,7 @@ def test_a_sweep_that_drops_what_somebody_holds_is_caught(monkeypatch: pytest.Mo
     assert seen in (
         "every living message has its body",
         "assertion in shard/shard.py:message",
+        "assertion in shard/shard.py:_living",
     )
 
 
