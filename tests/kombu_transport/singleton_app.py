@@ -88,6 +88,7 @@ def ends(self: Any, path: str, number: int, key: str, how: str) -> None:
 @app.task(bind=True, base=SingletonTask, singleton_key="key", singleton_ttl=TTL_S)
 def loses(self: Any, path: str, key: str) -> None:
     """Runs until somebody breaks its lock."""
+    append(path, 1, "begins", self.lock_token)
     while True:
         self.check_lock()
         time.sleep(0.02)

@@ -386,10 +386,16 @@ def test_chords(app: Celery, worker: Worker) -> None:
 def test_a_chord_that_is_sent_again_runs_again(app: Celery, worker: Worker, tmp_path: Path) -> None:
     path = tmp_path / "lines"
     again = chord([tasks.add.s(1, 1), tasks.add.s(2, 2)], tasks.note.si(str(path), "body"))
-    again.freeze()
+    key = app.backend.get_key_for_chord(again.freeze().parent.id)
+
+    def has_ended() -> bool:
+        """The worker ends a chord after it has sent the body."""
+        return app.backend.ensured(lambda results: results.chord_progress(key)).ended
+
     for times in (1, 2):
         again.apply_async()
         eventually(lambda times=times: len(lines_of(path)) == times, SOON_S, "the body to run")  # type: ignore[misc]
+        eventually(has_ended, SOON_S, "the chord to end")
 
 
 def test_a_header_that_is_made_slowly_runs_meanwhile(

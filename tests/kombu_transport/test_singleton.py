@@ -269,6 +269,8 @@ def test_another_limit_is_waited_for(
 @slow
 def test_a_lock_that_was_lost_fails_the_task(app: Celery, worker: Worker, tmp_path: Path) -> None:
     result = tasks.loses.delay(str(tmp_path / "lines"), "mine")
+    # A lock that is broken before the task begins is asked for again.
+    eventually(lambda: lines(tmp_path / "lines", "begins") == [1], SOON_S, "it to run")
     locks = locks_of(app).locks
     eventually(lambda: locks.break_('(key="mine")', tasks.loses.name), SOON_S, "the lock")
     with pytest.raises(LockLost):
