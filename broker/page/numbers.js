@@ -81,7 +81,7 @@ function Spark({ steps, starts }) {
 
 export const Failed = ({ of: { failed, runs } }) =>
   failed
-    ? html`<span><b class="error"><${Count} of=${failed} /></b> <span class="faint">${share(failed, runs)}</span></span>`
+    ? html`<span><b class="error"><${Count} of=${failed} /></b> <span class="faint">(${share(failed, runs)})</span></span>`
     : html`<span class="faint">0</span>`;
 
 export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty }) {

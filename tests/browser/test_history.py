@@ -85,7 +85,7 @@ def test_two_clicks_show_the_causes_since_the_deploy(look: Open, shop: Shop) -> 
 def test_two_clicks_show_what_is_slow(look: Open, shop: Shop) -> None:
     page = look()
     names = rows(page, "Task names")
-    expect(names.first).to_contain_text(re.compile(rf"{PAY}\s*25\s*11 44 %.*{CURRENCY}"))
+    expect(names.first).to_contain_text(re.compile(rf"{PAY}\s*25\s*11 \(44 %\).*{CURRENCY}"))
     page.get_by_role("button", name="Run time").click()
     expect(names.first).to_contain_text(re.compile(rf"{REPORT}\s*2\s*0\s*[23]\d\d ms"))
     names.get_by_role("link", name=REPORT).click()
@@ -210,7 +210,7 @@ def test_bars_tell_their_values_and_keep_them_after_a_restart(
     for button, title in (("Day", "Runs per 15 minutes"), ("Week", "Runs per 2 hours")):
         page.get_by_role("button", name=button).click()
         page.get_by_text(title).wait_for()
-        expect(rows(page, "Task names").first).to_contain_text("11 44 %")
+        expect(rows(page, "Task names").first).to_contain_text("11 (44 %)")
 
 
 def test_a_bar_leads_to_its_runs(look: Open, shop: Shop) -> None:
@@ -331,7 +331,7 @@ def test_the_page_says_that_the_history_is_off(look: Open, shop: Shop) -> None:
     page = look("#/?vhost=/")
     page.get_by_text("The history is switched off").wait_for()
     page.get_by_text("The history does not have these failures.").wait_for()
-    expect(rows(page, "Task names").first).to_contain_text("11 44 %")
+    expect(rows(page, "Task names").first).to_contain_text("11 (44 %)")
     shop.client.tasks.keep(keep_ms=HISTORY_MS)
 
 

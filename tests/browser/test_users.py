@@ -78,7 +78,7 @@ def test_who_only_looks_sees_numbers_deploys_and_workers_but_no_runs(
     for place, text in (
         ("#/", "100 % of shop.orders.pay"),
         ("#/", "3f2a1c"),
-        ("#/failures", "6 100 %"),
+        ("#/failures", "6 (100 %)"),
         ("#/tasks?name=shop.orders.pay", "Runs per minute"),
         ("#/workers", "shut down"),
         ("#/tasks", "you need the role app"),
