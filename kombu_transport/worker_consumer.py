@@ -39,6 +39,7 @@ class WorkerConsumer(Consumer):
     request_part: type  #: that the requests of the worker's tasks have
     worker_name = ""
     known_worker: Any = None  #: Celery's own consumer, if `follow_tasks` has got it
+    on_connected: Callable[[Any], None] | None = None  #: see `follow_tasks`
     on_decode_error: Any
     _ends: _Ends | None = None  #: None: this consumer does not belong to the worker
 
@@ -53,6 +54,8 @@ class WorkerConsumer(Consumer):
             if not isinstance(refuse := getattr(worker, name), _EndOrRefuse):
                 setattr(worker, name, _EndOrRefuse(ends, refuse))
         self.on_decode_error = worker.on_decode_error
+        if self.on_connected is not None:
+            self.on_connected(worker)
 
     def consume(self, no_ack: bool | None = None) -> None:
         if self._ends is not None:

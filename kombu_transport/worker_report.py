@@ -187,6 +187,17 @@ class NoteWorkerState(bootsteps.StartStopStep):
         wait_for_ends()
 
 
+def _report_running(consumer: Any) -> None:
+    """Name the tasks that still run, as soon as a worker is connected again.
+
+    It may have to wait for the end of its old session before it consumes and reports. At that
+    moment another worker asks whether these tasks are lost.
+    """
+    if state.active_requests and _uses_raftmq(consumer):
+        with contextlib.suppress(RaftMQError):  # the consumer gets the same error
+            _connection_of(consumer).broker.describe_nowait(worker_info(consumer))
+
+
 def worker_info(consumer: Any) -> dict[str, Any]:
     """Return the state of a worker as plain data.
 
@@ -320,7 +331,7 @@ def _on_worker_setup(instance: Any, **_: Any) -> None:
         app.conf.broker_transport_options = {"read_ahead": True, **options}
     declare_for_worker(instance)
     retry_follow_ups(app)
-    follow_tasks(app, instance.hostname, getattr(instance, "consumer", None))
+    follow_tasks(app, instance.hostname, getattr(instance, "consumer", None), _report_running)
     follow_keys(app)
 
 
