@@ -187,6 +187,17 @@ def test_an_end_outlives_its_worker_and_the_leader() -> None:
     assert len(shop.history()) == 1 and shop.bodies() == 0
 
 
+def test_an_end_that_a_worker_releases_comes_again() -> None:
+    """As while its result backend is down."""
+    shop = Shop()
+    shop.send("a")
+    shop.ask(p.PurgeQueue, "q")
+    worker = shop.consumer()
+    for outcome in (Outcome.RELEASE, Outcome.ACK):
+        assert shop.got(worker, outcome) == [("a", Ending.PURGED, WHO)]
+    assert shop.bodies() == 0
+
+
 def test_a_lost_task_that_a_worker_releases_goes_round_all_workers() -> None:
     """One of them may still run it, whatever room it has."""
     shop = Shop()
