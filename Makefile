@@ -29,7 +29,7 @@ SLICE ?=
 JOBS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             three nodes and a Celery worker on this machine, and a node killed"
@@ -60,6 +60,7 @@ help:
 	@echo "make bench-cache      the cache: hits, writes, who hears of them; beside Redis's"
 	@echo "make bench-history    five million ended tasks: searches, memory, disk, the longest turns"
 	@echo "make bench-slow-disk  publishing while one disk of three takes 300 ms for a sync"
+	@echo "make bench-crowd      1,000 clients whose node dies; CROWD='--clients 2000 --tls' for others"
 	@echo "make bench-store      what a durable turn costs, with the journal and without"
 	@echo "make test-containers  a cluster in containers; needs a container engine"
 	@echo "make test-page        the web page in Chromium, against real nodes"
@@ -200,6 +201,9 @@ bench-history: $(STAMP)
 
 bench-slow-disk: $(STAMP)
 	$(BIN)/python -m tests.bench.slow_disk
+
+bench-crowd: $(STAMP)
+	$(BIN)/python -m tests.bench.crowd $(CROWD)
 
 bench-store: $(STAMP)
 	$(BIN)/python -m tests.bench.store

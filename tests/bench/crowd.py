@@ -1,0 +1,210 @@
+"""`make bench-crowd`: many clients at one node of three, and that node dies.
+
+    all clients connect at once --> each holds a message --> kill -9 --> all are served again
+
+The node leads shard 0, so the others must also elect a leader. The clients are real ones with the
+default times, in a few processes. With `--tls` the cluster has security on, and each client logs in
+with a user and a password.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import multiprocessing
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from broker.client import Client
+from broker.errors import ConnectFailed, DeadlineExceeded
+from broker.server.file_limit import raise_limit
+from tests.bench.meter import Meter
+from tests.bench.optimized_python import described, run_optimized
+from tests.certificates import PASSWORD, Authority, secured_by
+from tests.cluster import Cluster, ClusterError, ClusterNode, die_with_parent
+
+PROCESSES = 4
+QUEUE = "crowd"
+USER = "worker"
+STEP_S = 180.0
+"""Time limit for all clients to connect, and again for all to come over."""
+POLL_S = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class Crowd:
+    """One measurement. CPU is in ms for one client: of all running nodes, or of the client."""
+
+    clients: int
+    tls: bool
+    connect_s: float  #: until each client had a session and a message
+    connects_failed: int  #: how often a client gave up after `connect_timeout`, and began again
+    connect_node_ms: float
+    connect_client_ms: float
+    served_s: float  #: from the kill until each client was served again, or had failed
+    sessions_lost: int
+    returned: int  #: messages that went back to the queue
+    node_ms: float  #: from the kill on
+    client_ms: float
+
+    def __str__(self) -> str:
+        return (
+            f"{self.clients:,} clients{' with TLS and passwords' if self.tls else ''}\n"
+            f"  all connected after    {self.connect_s:6.1f} s   CPU for each: nodes "
+            f"{self.connect_node_ms:.2f} ms, client {self.connect_client_ms:.2f} ms; "
+            f"{self.connects_failed:,} connects timed out\n"
+            f"  all served again after {self.served_s:6.1f} s   CPU for each: nodes "
+            f"{self.node_ms:.2f} ms, client {self.client_ms:.2f} ms; "
+            f"{self.sessions_lost:,} sessions lost, {self.returned:,} messages went back"
+        )
+
+
+def measure(clients: int, tls: bool = False) -> Crowd:
+    """Start a cluster, connect so many clients to one node, and kill that node."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-crowd-")))
+        trust = Authority(folder / "ca").issue("nodes", "127.0.0.1") if tls else None
+        cluster = Cluster(folder, shards=8, settings=secured_by(trust) if trust else None)
+        stack.callback(_stop_quietly, cluster)
+        cluster.start()
+        cluster.wait_ready()
+
+        def url(user: str, node: ClusterNode) -> str:
+            if trust is None:
+                return cluster.url_of(node)
+            return f"raftmqs://{user}:{PASSWORD}@{node.address}//?ca={trust.ca}"
+
+        victim = cluster.leader_of(0)
+        with Client(url("admin", victim), connect_timeout=STEP_S) as admin:
+            if tls:
+                admin.add_user(USER, {"*": "app"}, PASSWORD)
+            admin.declare_queue(QUEUE)
+            for _ in range(clients):
+                admin.publish_nowait(b"task", routing_key=QUEUE)
+            admin.flush()
+        pids, pipes = stack.enter_context(_processes(url(USER, victim), clients))
+        with Meter(_pids(cluster)) as nodes_before, Meter(pids) as clients_before:
+            failed = _ask_all(pipes)
+        survivors = [pid for pid in _pids(cluster) if victim.process and pid != victim.process.pid]
+        with Meter(survivors) as nodes, Meter(pids) as moved:
+            cluster.kill(victim)
+            lost = _ask_all(pipes)
+        each = 1000 / clients
+        return Crowd(
+            clients=clients,
+            tls=tls,
+            connect_s=nodes_before.seconds,
+            connects_failed=failed,
+            connect_node_ms=nodes_before.server_cpu_s * each,
+            connect_client_ms=clients_before.server_cpu_s * each,
+            served_s=nodes.seconds,
+            sessions_lost=lost,
+            returned=cluster.queue(QUEUE, timeout_s=STEP_S).ready,
+            node_ms=nodes.server_cpu_s * each,
+            client_ms=moved.server_cpu_s * each,
+        )
+
+
+def _pids(cluster: Cluster) -> list[int]:
+    return [node.process.pid for node in cluster.running if node.process is not None]
+
+
+def _stop_quietly(cluster: Cluster) -> None:
+    with contextlib.redirect_stdout(io.StringIO()):
+        cluster.stop()
+
+
+@contextlib.contextmanager
+def _processes(url: str, clients: int) -> Iterator[tuple[list[int], list[Connection]]]:
+    """Start the processes of the clients. Yield their ids, and a pipe to each."""
+    context, pipes, started = multiprocessing.get_context("spawn"), [], []
+    try:
+        for number in range(min(PROCESSES, clients)):
+            near, far = context.Pipe()
+            share = len(range(number, clients, PROCESSES))
+            process = context.Process(target=_run_clients, args=(url, share, far))
+            process.start()
+            far.close()
+            started.append(process)
+            pipes.append(near)
+        _ask_all(pipes)  # so that imports do not count
+        yield [process.pid for process in started if process.pid], pipes
+    finally:
+        for process in started:
+            process.kill()
+            process.join()
+
+
+def _ask_all(pipes: list[Connection]) -> int:
+    """Let each process take its next step. Return the sum of what they have counted."""
+    for pipe in pipes:
+        pipe.send(None)
+    ends = time.monotonic() + STEP_S
+    if not all(pipe.poll(max(0.0, ends - time.monotonic())) for pipe in pipes):
+        raise ClusterError(f"the clients were not done within {STEP_S:g} s")
+    return sum(pipe.recv() for pipe in pipes)
+
+
+def _run_clients(url: str, count: int, pipe: Connection) -> None:
+    """The life of one process: a step for each word from the pipe."""
+    die_with_parent()
+    raise_limit()
+    clients = [Client(url) for _ in range(count)]
+    pipe.recv()
+    pipe.send(0)
+    pipe.recv()
+    with ThreadPoolExecutor(count) as threads:
+        failed = sum(threads.map(_take_message, clients))
+    first_nodes = [client.node for client in clients]
+    pipe.send(failed)
+    pipe.recv()
+    for client, node in zip(clients, first_nodes, strict=True):
+        while not _has_come_over(client, node):
+            time.sleep(POLL_S)
+    pipe.send(sum(client.error is not None for client in clients))
+    pipe.recv()  # the clients keep their messages until the process is killed
+
+
+def _take_message(client: Client) -> int:
+    """Connect, and wait for a message. Return how often connecting failed."""
+    failed = 0
+    while not client.is_open:
+        try:
+            client.open()
+        except (ConnectFailed, DeadlineExceeded):
+            failed += 1
+    channel = client.channel()
+    channel.set_prefetch(1)
+    channel.consume(QUEUE, timeout=STEP_S)
+    assert client.next_event(STEP_S) is not None
+    return failed
+
+
+def _has_come_over(client: Client, first_node: str) -> bool:
+    """Whether another node serves the client and its queue has answered, or the client failed."""
+    if client.error is not None:
+        return True
+    return client.node != first_node and client.is_linked and not client.io_thread().core.unanswered
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description="Many clients at one node, and that node dies.")
+    parser.add_argument("--clients", type=int, default=1000, help="how many (default: 1000)")
+    parser.add_argument("--tls", action="store_true", help="with TLS, users and passwords")
+    arguments = parser.parse_args()
+    if arguments.clients < 1:
+        parser.error(f"--clients is {arguments.clients}; it must be 1 or more")
+    run_optimized()
+    print(described())
+    print(measure(arguments.clients, arguments.tls))
+
+
+if __name__ == "__main__":
+    main()
