@@ -24,6 +24,7 @@ from raftlog.record import (
     seal,
 )
 from raftlog.storage import limited
+from raftlog.store.journal import Journal
 from raftlog.store.journal_record import LOG, STATE, Put
 from raftlog.store.records import Records, Txn, delete_record, put_record
 from raftlog.store_errors import CorruptRecord, Place
@@ -47,8 +48,9 @@ class Reader(Protocol):
     def reads(self) -> EntryCache:
         """The entries read last."""
 
-    def begin(self) -> AbstractContextManager[Txn]:
-        """Begin a read transaction, after LMDB has absorbed the journal."""
+    @property
+    def journal(self) -> Journal:
+        """Has the entries that LMDB does not have yet, and no other data that is read here."""
 
     def begin_behind(self) -> AbstractContextManager[Txn]:
         """Begin a read transaction on what LMDB has already."""
@@ -163,7 +165,9 @@ class LmdbGroup:
         if entry is not None:
             return entry
         kept = self._is_kept(index)
-        with self._begin(index) as txn:
+        if index > self.absorbed:
+            return self._from_journal(index).entry
+        with self._store.begin_behind() as txn:
             record = self._store.records.entry(txn, self.number, self.state.edition, index)
         if record is None:
             raise self._missing(index, kept=kept)
@@ -175,7 +179,9 @@ class LmdbGroup:
         if entry is not None:
             return entry.data[:bytes_max]
         kept = self._is_kept(index)
-        with self._begin(index) as txn:
+        if index > self.absorbed:
+            return self._from_journal(index).entry.data[:bytes_max]
+        with self._store.begin_behind() as txn:
             data = self._store.records.entry_data(
                 txn, self.number, self.state.edition, index, bytes_max
             )
@@ -235,13 +241,10 @@ class LmdbGroup:
 
     # --- reading from the disk -----------------------------------------------------------
 
-    def _begin(self, index: int) -> AbstractContextManager[Txn]:
-        """Begin a transaction to read an entry.
-
-        Only entries may be in the journal and not in LMDB yet. All other data that is read here was
-        written to LMDB directly.
-        """
-        return self._store.begin() if index > self.absorbed else self._store.begin_behind()
+    def _from_journal(self, index: int) -> OpenRecord:
+        key = entry_key(self.number, self.state.edition, index)
+        record = self._store.journal.entry_record(key)
+        return self._store.records.opened(key, self.number, index, record)
 
     def _from_disk(self, indices: range, bytes_max: int) -> list[OpenRecord]:
         """Return the log's records of `indices`, until `bytes_max` is exceeded.
@@ -252,18 +255,17 @@ class LmdbGroup:
         found: list[OpenRecord] = []
         size = 0
         records, edition = self._store.records, self.state.edition
-        while len(found) < len(indices) and size <= bytes_max:
-            rest = indices[len(found) :]
-            # If a record of the journal is not needed, the journal is not absorbed either.
-            here = range(rest.start, min(rest.stop, self.absorbed + 1)) or rest
-            with self._begin(here.start) as txn:
-                for index in here:
+        with self._store.begin_behind() as txn:
+            for index in indices:
+                if index > self.absorbed:
+                    record = self._from_journal(index)
+                else:
                     record = records.entry_of_log(txn, self.number, edition, index)
-                    self._follow(index, record)
-                    found.append(record)
-                    size += len(record.entry.data)
-                    if size > bytes_max:
-                        break
+                self._follow(index, record)
+                found.append(record)
+                size += len(record.entry.data)
+                if size > bytes_max:
+                    break
         return found
 
     def _follow(self, index: int, record: OpenRecord) -> None:

@@ -70,7 +70,7 @@ class Journal:
         self.written = 0  #: bytes since the journal was opened
         self._fd = fd
         self._seed = seed_of(disk_id)
-        self._log: list[tuple[bytes, bytes]] = []
+        self._log: dict[bytes, bytes] = {}
         self._states: dict[bytes, bytes] = {}
         self.begin_again(base)
 
@@ -91,26 +91,36 @@ class Journal:
         most = max(self.size // TURNS_MIN, PAGE_BYTES)
         return size <= most and self._at + size <= self.size
 
-    def append(self, puts: Sequence[Put]) -> None:
-        """Make a turn durable. After an `OSError` it is not known whether the turn is durable."""
-        turn = encode_turn(self._seed, self._base, self._number + 1, puts)
+    def encoded(self, puts: Sequence[Put]) -> bytes:
+        """Return the next turn, for `sync` and then for `appended`."""
+        return encode_turn(self._seed, self._base, self._number + 1, puts)
+
+    def sync(self, turn: bytes) -> None:
+        """Make a turn durable, in any thread. After an `OSError` it is not known whether it is."""
         written = os.pwrite(self._fd, turn, self._at)
         if written != len(turn):  # the file has its full size, so a full disk is not the reason
             raise OSError(f"only {written} of {len(turn)} bytes were written to the journal")
         sync_data(self._fd)
+
+    def appended(self, turn: bytes, puts: Sequence[Put]) -> None:
+        """Note that a turn with these puts is durable."""
         self._number += 1
         self._at += len(turn)
         self.written += len(turn)
         for database, key, record in puts:
             if database == LOG:
-                self._log.append((key, record))
+                self._log[key] = record
             else:
                 self._states[key] = record
+
+    def entry_record(self, key: bytes) -> bytes:
+        """Return the record of an entry that LMDB does not have."""
+        return self._log[key]
 
     def put(self, txn: Txn, records: Records) -> None:
         """Put into LMDB what it does not have. The journal keeps it until `begin_again`."""
         if self._log:
-            put_records(txn, records.log, self._log)
+            put_records(txn, records.log, list(self._log.items()))
         for key, record in self._states.items():
             txn.put(key, record, db=records.state)
 

@@ -156,8 +156,10 @@ class Records:
         """Return an entry, or None."""
         key = entry_key(group, edition, index)
         record = joined(txn, self.log, key)
-        if record is None:
-            return None
+        return None if record is None else self.opened(key, group, index, record)
+
+    def opened(self, key: bytes, group: int, index: int, record: bytes) -> OpenRecord:
+        """Verify and decode the record of an entry."""
         place = Place("log", group, index)
         try:
             return decode_record(key, index, record)

@@ -63,6 +63,7 @@ from raftlog.store.journal import (
 )
 from raftlog.store.journal_record import Put, whole_pages
 from raftlog.store.opening import check_owner, load_group
+from raftlog.store.pending_write import PendingWrite
 from raftlog.store.privacy import DIRECTORY_MODE, close_to_others
 from raftlog.store.records import (
     DISK_KEY,
@@ -97,15 +98,17 @@ _encode = msgspec.msgpack.encode
 
 class LmdbStore:
     """The open directory of one node: a `GroupStore`. It must not be used by two threads at
-    once."""
+    once, except as `PendingWrite` says."""
 
     __slots__ = (
+        "_before",
         "_disk_id",
         "_dropped",
         "_env",
         "_failure",
         "_format",
         "_garbage",
+        "_is_writing",
         "_journal",
         "_lock",
         "_spacious",
@@ -133,6 +136,8 @@ class LmdbStore:
         self._garbage: dict[int, GroupState] = {}  # groups that may have some, the next first
         self._failure: str | None = None
         self._journal: Journal | None = None  # only until it is open
+        self._is_writing = False  # a `PendingWrite` has not ended
+        self._before: Txn | None = None  # LMDB as it was when such a write to it began
         self._spacious = False  # whether LMDB has room for whatever the journal may hold
         self.journaled = 0  #: turns that the journal has taken
 
@@ -192,9 +197,10 @@ class LmdbStore:
         return store
 
     def close(self) -> None:
-        """Close the directory and release its lock. It may be closed twice."""
+        """Close the directory and release its lock. It may be closed twice. No thread may be in a
+        sync."""
         if self._lock is not None:
-            if self._failure is None:
+            if self._failure is None and not self._is_writing:
                 with suppress(StoreFailed):  # the data is durable without that
                     self.absorb()
             self.journal.close()
@@ -258,8 +264,12 @@ class LmdbStore:
     @contextmanager
     def begin_behind(self) -> Iterator[Txn]:
         """Do the same without entries and group states that only the journal has."""
-        with reading(self._env, self.path) as txn:
-            yield txn
+        if self._before is not None:
+            with complaining(self.path):
+                yield self._before
+        else:
+            with reading(self._env, self.path) as txn:
+                yield txn
 
     def room_bytes(self) -> int:
         """Return about how much more the store can take."""
@@ -274,20 +284,17 @@ class LmdbStore:
         the node must stop.
         """
         self._refuse_after_failure()
-        if not batch:
-            return
+        if batch:
+            self.start(batch).run()
+
+    def start(self, batch: Sequence[GroupWrite]) -> PendingWrite:
+        """Start what `write` does. The batch must not be empty."""
+        self._refuse_after_failure()
         assert len({write.group for write in batch}) == len(batch), "a group twice in one turn"
         plans = [self.storages[write.group].plan(write) for write in batch]
-        if self._append(plans):
-            for plan in plans:
-                plan.group.remember(plan)
-            return
-        self._commit(lambda txn: self._put(txn, plans))
-        for plan in plans:
-            plan.group.remember(plan)
-            plan.group.absorbed = plan.state.last_index
-            if plan.write.install is not None or plan.write.mark is not None:
-                self._garbage[plan.group.number] = plan.state
+        return self._start_append(plans) or self._start_commit(
+            lambda txn: self._put(txn, plans), lambda: self._remember(plans)
+        )
 
     def write_meta(self, name: str, value: bytes) -> None:
         """Make a small value of the broker durable. Raise `StoreFailed`."""
@@ -329,11 +336,14 @@ class LmdbStore:
         All methods that need this do it themselves. This method is for a node that has nothing else
         to do. Raise `StoreFailed`.
         """
+        return _has_run(self.start_absorbing())
+
+    def start_absorbing(self) -> PendingWrite | None:
+        """Start what `absorb` does; None if there is nothing to do."""
         if not self.journal.ahead:
-            return False
+            return None
         self._refuse_after_failure()
-        self._commit(lambda txn: None)
-        return True
+        return self._start_commit(lambda txn: None)
 
     def collect_garbage(self) -> bool:
         """Delete some of the records that nothing refers to any more; return False if there are
@@ -341,11 +351,14 @@ class LmdbStore:
 
         Writes do this too. This method is for a node that writes nothing. Raise `StoreFailed`.
         """
+        return _has_run(self.start_collecting())
+
+    def start_collecting(self) -> PendingWrite | None:
+        """Start what `collect_garbage` does; None if there is nothing to do."""
         if not self._garbage:
-            return False
+            return None
         self._refuse_after_failure()
-        self._commit(self._collect)
-        return True
+        return self._start_commit(self._collect)
 
     @property
     def journal_bytes(self) -> int:
@@ -358,21 +371,41 @@ class LmdbStore:
         assert self._journal is not None
         return self._journal
 
-    def _append(self, plans: list[Plan]) -> bool:
-        """Make a turn durable in the journal, if it belongs there; return whether it did."""
+    def _start_append(self, plans: list[Plan]) -> PendingWrite | None:
+        """Start a write to the journal; None if the turn does not belong there."""
         # If there is garbage, each turn deletes some of it, and only LMDB can do that.
         if self._garbage or not self._spacious or not all(plan.only_appends for plan in plans):
-            return False
-        puts = [put for plan in plans for put in plan.puts()]
-        if not self.journal.has_room(puts):
-            return False
-        try:
-            self.journal.append(puts)
-        except OSError as error:
-            self._failure = explained(self._env, self.path, error)
-            raise StoreFailed(self._failure) from error
-        self.journaled += 1
-        return True
+            return None
+        journal, puts = self.journal, [put for plan in plans for put in plan.puts()]
+        if not journal.has_room(puts):
+            return None
+        turn = journal.encoded(puts)
+
+        def sync(filled: Callable[[], None]) -> None:
+            try:
+                journal.sync(turn)
+            except OSError as error:
+                self._failure = explained(self._env, self.path, error)
+                raise StoreFailed(self._failure) from error
+
+        def end() -> None:
+            self._is_writing = False
+            journal.appended(turn, puts)
+            self.journaled += 1
+            for plan in plans:
+                plan.group.remember(plan)
+
+        assert not self._is_writing, "two writes at once"
+        self._is_writing = True
+        return PendingWrite(sync, end, fills=False)
+
+    def _remember(self, plans: list[Plan]) -> None:
+        """Update the data in memory, because LMDB has these plans."""
+        for plan in plans:
+            plan.group.remember(plan)
+            plan.group.absorbed = plan.state.last_index
+            if plan.write.install is not None or plan.write.mark is not None:
+                self._garbage[plan.group.number] = plan.state
 
     def _put(self, txn: Txn, plans: list[Plan]) -> None:
         for plan in plans:
@@ -402,26 +435,46 @@ class LmdbStore:
         self._garbage.pop(group, None)
 
     def _commit(self, fill: Callable[[Txn], None]) -> None:
-        """Commit one transaction of LMDB. It begins with everything that only the journal has."""
-        journal = self._journal
+        self._start_commit(fill).run()
 
-        def put(txn: Txn) -> None:
+    def _start_commit(
+        self, fill: Callable[[Txn], None], then: Callable[[], None] = lambda: None
+    ) -> PendingWrite:
+        """Start one transaction of LMDB. It begins with everything that only the journal has."""
+        assert not self._is_writing, "two writes at once"
+        journal, turn = self._journal, 0
+        with complaining(self.path):
+            before = self._before = self._env.begin()
+
+        def sync(filled: Callable[[], None]) -> None:
+            nonlocal turn
+
+            def put(txn: Txn) -> None:
+                if journal is not None:
+                    journal.put(txn, self.records)
+                fill(txn)
+                filled()
+
+            try:
+                turn = commit(self._env, put)
+            except (lmdb.Error, OSError) as error:
+                self._failure = explained(self._env, self.path, error)
+                if not isinstance(error, lmdb.MapFullError):
+                    note_failed_commit(self._env, self.path)
+                raise StoreFailed(self._failure) from error
+
+        def end() -> None:
+            self._is_writing, self._before = False, None
+            before.abort()
             if journal is not None:
-                journal.put(txn, self.records)
-            fill(txn)
+                for group in journal.groups_ahead:
+                    self.storages[group].absorbed = self.storages[group].state.last_index
+                journal.begin_again(turn)
+                self._measure()
+            then()
 
-        try:
-            turn = commit(self._env, put)
-        except (lmdb.Error, OSError) as error:
-            self._failure = explained(self._env, self.path, error)
-            if not isinstance(error, lmdb.MapFullError):
-                note_failed_commit(self._env, self.path)
-            raise StoreFailed(self._failure) from error
-        if journal is not None:
-            for group in journal.groups_ahead:
-                self.storages[group].absorbed = self.storages[group].state.last_index
-            journal.begin_again(turn)
-            self._measure()
+        self._is_writing = True
+        return PendingWrite(sync, end, fills=True)
 
     def _measure(self) -> None:
         """Check whether everything that the journal may have fits into LMDB's map.
@@ -522,3 +575,9 @@ class LmdbStore:
         self._format, self._disk_id = DIRECTORY_FORMAT, disk_id
         for group, state in new.items():
             self.storages[group] = LmdbGroup(self, group, state, ())
+
+
+def _has_run(write: PendingWrite | None) -> bool:
+    if write is not None:
+        write.run()
+    return write is not None

@@ -82,13 +82,19 @@ def turns_of_an_older_journal_come_back(patch: pytest.MonkeyPatch) -> None:
 @mutant(JOURNAL)
 def turn_acknowledged_that_was_not_written(patch: pytest.MonkeyPatch) -> None:
     """A short write to the journal is taken for a whole one."""
-    edit(patch, Journal, "append", "written != len(turn)", "False")
+    edit(patch, Journal, "sync", "written != len(turn)", "False")
 
 
 @mutant(JOURNAL)
 def entry_read_behind_the_journal(patch: pytest.MonkeyPatch) -> None:
     """An entry that the journal alone has is looked for in LMDB."""
-    edit(patch, LmdbGroup, "_begin", "index > self.absorbed", "False")
+    edit(patch, LmdbGroup, "entry", "index > self.absorbed", "False")
+
+
+@mutant(STORE)
+def write_read_before_its_end(patch: pytest.MonkeyPatch) -> None:
+    """Readers see what another thread has committed, while the state in memory is the old one."""
+    edit(patch, LmdbStore, "_start_commit", "before = self._before = ", "before = ")
 
 
 @mutant(CLUSTER)

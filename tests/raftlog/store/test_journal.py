@@ -21,7 +21,6 @@ from raftlog.store.environment import DATA_FILE
 from raftlog.store.journal import JOURNAL_BYTES, JOURNAL_FILE, NEW_FILE
 from raftlog.store.journal_record import PAGE_BYTES
 from raftlog.store.meta import META_BYTES
-from raftlog.store.records import Txn
 from raftlog.store.repair import open_repair
 from raftlog.store.store import LmdbStore
 from raftlog.store.verify import verify_directory
@@ -164,9 +163,10 @@ def test_an_entry_is_read_although_lmdb_does_not_have_it(directory: Path) -> Non
         assert store.group(7).entries(1, 3, 1 << 20) == entries[:2]
         assert store.group(7).entries(1, 5, 0) == entries[:1]
         assert store.entry(7, 2) == entries[1]
-        assert store._env.info()["last_txnid"] == base, "absorbed for what LMDB has already"
         assert store.group(7).entries(1, 5, 1 << 20) == entries
-        assert store._env.info()["last_txnid"] == base + 1
+        assert store.entry(7, 4) == entries[3]
+        assert store.group(7).entry_bytes(4, 2) == entries[3].data[:2]
+        assert store._env.info()["last_txnid"] == base, "a read has made the node wait for a sync"
 
 
 # --- a process that was killed ------------------------------------------------------------
@@ -442,9 +442,7 @@ def next_write(chance: random.Random, twin: MemoryStore, group: int) -> GroupWri
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_what_was_acknowledged_survives_a_loss_of_power(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_what_was_acknowledged_survives_a_loss_of_power(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     directory, dead = tmp_path / "data", tmp_path / "dead"
     journal_bytes = chance.choice([SMALL, 12 * PAGE_BYTES, JOURNAL_BYTES])
@@ -453,24 +451,16 @@ def test_what_was_acknowledged_survives_a_loss_of_power(
     shown = [[view(storage, 60) for storage in twin.storages.values()]]  # after each write
     images: list[tuple[int, Images]] = []  # and how many writes are acknowledged
     with open_store(directory, journal_bytes) as store:
-        commit = LmdbStore._commit
-
-        def noted(self: LmdbStore, fill: Callable[[Txn], None]) -> None:
-            commit(self, fill)
-            images.append((len(shown) - 1, Images.of(directory)))
-
         images.append((0, Images.of(directory)))
-        with monkeypatch.context() as patch:
-            patch.setattr(LmdbStore, "_commit", noted)  # one write may be two transactions
-            for _ in range(25):
-                chosen = chance.sample(sorted(GROUPS), chance.randint(1, 2))
-                writes = [next_write(chance, twin, group) for group in chosen]
-                store.write(writes)
-                twin.write(writes)
-                shown.append([view(storage, 60) for storage in twin.storages.values()])
+        for _ in range(25):
+            chosen = chance.sample(sorted(GROUPS), chance.randint(1, 2))
+            writes = [next_write(chance, twin, group) for group in chosen]
+            store.write(writes)
+            twin.write(writes)
+            shown.append([view(storage, 60) for storage in twin.storages.values()])
+            images.append((len(shown) - 1, Images.of(directory)))
+            if chance.random() < 0.1 and store.absorb():
                 images.append((len(shown) - 1, Images.of(directory)))
-                if chance.random() < 0.1:
-                    store.absorb()
     assert store.journaled > 2
     for (acknowledged, old), (_, new) in pairwise(images):
         lost = power_failed(chance, old, new)

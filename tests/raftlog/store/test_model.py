@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from hypothesis import settings
@@ -68,7 +69,11 @@ class TwinMachine(RuleBasedStateMachine):
             return
         groups = data.draw(st.lists(st.sampled_from(there), unique=True, min_size=1, max_size=3))
         batch = [self._draw_write(data, group) for group in groups]
-        self.store.write(batch)
+        pending = self.store.start(batch)
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(pending.sync, lambda: None).result()
+        self._compare()  # the disk has it, and readers see none of it yet
+        pending.end()
         self.twin.write(batch)
 
     def _draw_write(self, data: st.DataObject, group: int) -> GroupWrite:
@@ -189,10 +194,15 @@ class TwinMachine(RuleBasedStateMachine):
     def answers_agree(self) -> None:
         if self.store is None:
             return
+        self._compare()
+        for group in self.store.groups:
+            self.store.verify(group)
+
+    def _compare(self) -> None:
+        assert self.store is not None
         assert self.store.groups == sorted(self.twin.storages)
         for group, twin in self.twin.storages.items():
             assert view(self.store.group(group), self.highest) == view(twin, self.highest)
-            self.store.verify(group)
 
     def teardown(self) -> None:
         if self.store is None:
