@@ -190,15 +190,16 @@ class Log:
 
     # --- what the driver has done --------------------------------------------------------
 
-    def stable_to(self, index: int, term: int) -> None:
+    def stable_to(self, index: int, term: int) -> bool:
         """Note that the entry (index, term) and all entries before it are durable.
 
-        If other entries have replaced them meanwhile, nothing changes.
+        If other entries have replaced them meanwhile, nothing changes, and False is returned.
         """
         if not self.stable < index <= self.last or index < self.tail_first:
-            return
+            return False
         if self.tail[index - self.tail_first].term == term:
             self.stable = index
+        return self.stable == index
 
     def snapshot_stable(self, snapshot: Snapshot) -> None:
         """Note that the snapshot is durable, and that the state machine was restored from it."""

@@ -11,6 +11,7 @@ See `ready.Ready` for what the driver does in a turn.
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Final
 
 from raftlog.config import Config
@@ -52,7 +53,7 @@ class RawNode:
     """One node of one Raft group. It must not be used by several threads at once.
 
     Between `ready()` and `advance()`, the node takes other events too. Their results are in the
-    next Ready.
+    next Ready, or in that of `ready_without_write`.
     """
 
     __slots__ = (
@@ -124,6 +125,11 @@ class RawNode:
     def stable(self) -> int:
         """The index up to which the log is on this node's disk."""
         return self._raft.log.stable
+
+    @property
+    def is_term_durable(self) -> bool:
+        """Whether the present term is on this node's disk. Until then no vote of it leaves."""
+        return self._raft.durable_term == self._raft.term
 
     @property
     def last_index(self) -> int:
@@ -399,7 +405,7 @@ class RawNode:
             leading.send()
         entries = log.unstable() if log.stable != log.last else []
         snapshot = log.snapshot
-        committed = [] if applies_later else self._committed()
+        committed = [] if applies_later else self._committed(log.committed)
         durable = self._durable
         must_sync = (
             bool(entries)
@@ -427,6 +433,30 @@ class RawNode:
         raft.messages, raft.messages_after, raft.read_states = [], [], []
         return ready
 
+    def has_messages(self) -> bool:
+        """Whether `ready_without_write` may have messages or reads."""
+        raft = self._raft
+        wanted = raft.leading is not None and raft.leading.send_wanted
+        return not self.quiet and (wanted or bool(raft.messages or raft.read_states))
+
+    def ready_without_write(self) -> Ready:
+        """Return the work that need not wait while the disk is busy. No `advance` follows.
+
+        That is `messages`, `read_states`, and the `committed` entries that are on this disk, up to
+        a membership change. The driver does it at once. A Ready that has not advanced may have
+        these entries too.
+        """
+        raft = self._raft
+        leading, log = raft.leading, raft.log
+        if leading is not None and leading.send_wanted:
+            leading.send()
+        committed = list(takewhile(_is_normal, self._committed(min(log.committed, log.stable))))
+        if committed:
+            log.applied_to(committed[-1].index)
+        ready = Ready(None, [], None, committed, raft.messages, [], raft.read_states, None, False)
+        raft.messages, raft.read_states = [], []
+        return ready
+
     def _hard_state(self, must_sync: bool) -> HardState | None:
         """Return the hard state if it has changed. With a write, also return an unwritten commit
         index.
@@ -449,19 +479,19 @@ class RawNode:
         self._leader, self._role = raft.leader, raft.role
         return SoftState(raft.leader, raft.role)
 
-    def _committed(self) -> list[Entry]:
+    def _committed(self, last: int) -> list[Entry]:
         raft, log = self._raft, self._raft.log
-        if log.applied == log.committed or log.snapshot is not None:
+        if log.applied >= last or log.snapshot is not None:
             return []
         limit = raft.config.max_committed_bytes_per_ready
-        return log.entries(log.applied + 1, log.committed + 1, limit)
+        return log.entries(log.applied + 1, last + 1, limit)
 
     def advance(self, ready: Ready) -> None:
         """Note that everything in `ready` is done: written, sent and applied."""
         assert ready is self._outstanding, "this Ready is not the last one"
         self._outstanding, self.quiet = None, False
         raft, log = self._raft, self._raft.log
-        if ready.committed:
+        if ready.committed and ready.committed[-1].index > log.applied:
             log.applied_to(ready.committed[-1].index)
         if ready.must_sync:
             self._written(ready)
@@ -474,12 +504,16 @@ class RawNode:
         log = self._raft.log
         if ready.snapshot is not None:
             self._raft.snapshot_applied(ready.snapshot)
-        if ready.entries:
-            last = ready.entries[-1]
-            log.stable_to(last.index, last.term)
+        for entry in reversed(ready.entries):  # a new leader may have replaced the last ones
+            if log.stable_to(entry.index, entry.term):
+                break
         if ready.hard_state is not None:
             self._durable = ready.hard_state
         self._raft.durable(self._durable.term)
+
+
+def _is_normal(entry: Entry) -> bool:
+    return entry.kind == EntryKind.NORMAL
 
 
 def _progress_status(leading: Leader) -> dict[int, ProgressStatus]:

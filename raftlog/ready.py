@@ -49,6 +49,7 @@ class Ready(msgspec.Struct, frozen=True):
 
     Committed entries that were durable here before this Ready (`RawNode.stable`) may be applied
     before the write. This is not allowed for membership changes and the entries after them.
+    While it waits in step 2, the driver may go on with `RawNode.ready_without_write`.
     """
 
     hard_state: HardState | None

@@ -24,7 +24,7 @@ CALLS = 4000
 CHAOS_MS = 12_000.0
 
 
-STEP_TESTS = ("scripts", "steps", "floor")
+STEP_TESTS = ("scripts", "steps", "floor", "during_writes")
 
 
 class _First:

@@ -7,6 +7,7 @@ import pytest
 from raftlog import quorum
 from raftlog.leader import Leader, Uncommitted
 from raftlog.log import Log
+from raftlog.node import RawNode
 from raftlog.progress import Inflights, Progress
 from raftlog.raft import Raft
 from tests.mutants.edit import edit
@@ -37,6 +38,20 @@ def no_entry_at_the_start_of_a_term(patch: pytest.MonkeyPatch) -> None:
 def append_reply_before_fsync(patch: pytest.MonkeyPatch) -> None:
     """A follower acknowledges entries before they are on its disk."""
     edit(patch, Raft, "_acknowledge", "self.messages_after.append", "self.messages.append")
+
+
+@mutant(STEPS)
+def promises_leave_during_a_write(patch: pytest.MonkeyPatch) -> None:
+    """While the disk is busy, votes and acknowledgements leave with the other messages."""
+    old = "committed, raft.messages, [], raft.read_states, None, False)"
+    new = old.replace("raft.messages", "raft.messages + raft.messages_after")
+    edit(patch, RawNode, "ready_without_write", old, new)
+
+
+@mutant(STEPS)
+def applied_before_it_is_written(patch: pytest.MonkeyPatch) -> None:
+    """While the disk is busy, entries are applied that cannot be read from it yet."""
+    edit(patch, RawNode, "ready_without_write", "min(log.committed, log.stable)", "log.committed")
 
 
 @mutant(GROUP)

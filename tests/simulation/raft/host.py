@@ -87,6 +87,8 @@ class Host:
         self.on_read: Callable[[Host, ReadState], None] = lambda host, read: None
         self._world, self._config, self._observer, self._send = world, config, observer, send
         self._chance = world.chance(f"host {id}")
+        self._manner = world.chance(f"manner of host {id}")
+        self._goes_on = False  #: see `_meanwhile`
         self._write_ms, self._slow_until, self._stalled_until = WRITE_MS, 0.0, 0.0
         self._apply_ms, self._lazy_until = 0.0, 0.0
         self._waiting: list[Callable[[RawNode], None]] = []  #: while it is paused
@@ -103,6 +105,7 @@ class Host:
         if self.node is not None:
             return
         self.lives += 1
+        self._goes_on = self._manner.random() < 0.5
         self.paused = False
         mark = self.disk.checkpoint
         applied = mark.index if mark is not None else 0
@@ -267,11 +270,24 @@ class Host:
             else:
                 self._promise(ready)
                 self._apply(node, ready)
+        if self._ready is not None and not self._is_written and self._ready.must_sync:
+            self._meanwhile(node)
         if node.low_priority and not self._flush_waits:
             self._flush_waits = True
             self._world.after(BATCH_DELAY_MS, partial(self._flush, self.lives))
         self._observer.stepped(self)
         self._set_timer(node)
+
+    def _meanwhile(self, node: RawNode) -> None:
+        """In some lives a node goes on with all that need not wait for its disk."""
+        if not self._goes_on:
+            return
+        self._observer.stepped(self)  # what it applies is known as committed
+        ready = node.ready_without_write()
+        for message in ready.messages:
+            self._leave(message)
+        self._learn(node, ready)
+        self._serve_reads()
 
     def _flush(self, life: int) -> None:
         if self.lives == life:
@@ -328,16 +344,24 @@ class Host:
             self._leave(message)
 
     def _finish(self, node: RawNode, ready: Ready) -> None:
+        self._learn(node, ready)
+        self._ready = None
+        node.advance(ready)
+        self._serve_reads()
+
+    def _learn(self, node: RawNode, ready: Ready) -> None:
         if ready.snapshot is not None and ready.snapshot.index:
             self.machine = Machine.load(ready.snapshot.data)
         for entry in ready.committed:
+            if self._goes_on and entry.index <= self.machine.index:
+                continue  # during the write
             self.machine.apply(entry)
             if entry.kind == EntryKind.CHANGE:
                 node.apply_conf_change(decode_change(entry.data))
         self._observer.applied(self, ready)
         self.reads += ready.read_states
-        self._ready = None
-        node.advance(ready)
+
+    def _serve_reads(self) -> None:
         while self.reads and self.reads[0].index <= self.machine.index:
             self.on_read(self, self.reads.pop(0))
 
