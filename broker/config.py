@@ -30,6 +30,7 @@ MAY_BE_ZERO = (
     "scrub_bytes_per_s",
     "lock_delay_ms_max",
     "journal_bytes",
+    "write_thread_us",
     "spare_bytes",
     "batch_delay_ms",
 )
@@ -270,6 +271,11 @@ class Config:
     )
     journal_bytes: int = setting(
         1 << 20, "Size of the journal, which makes small writes fast; 0 turns it off."
+    )
+    write_thread_us: int = setting(
+        5000,
+        "If writes to the disk take so long, a thread waits for them and the node goes on; 0: "
+        "always.",
     )
     scrub_bytes_per_s: int = setting(
         4 << 20, "Old records that are checked for damage in a second; 0 turns the checks off."

@@ -95,6 +95,8 @@ class AwakeClock:
         """Count the time since the last tick."""
         cluster = self._cluster
         gap, self._ticked_ms = cluster.now_ms - self._ticked_ms, cluster.now_ms
+        if cluster.disk_speed.writing_ms > PAUSE_MS:
+            return  # renewals may wait for this write
         # If every gap is long, the node is slow and not paused. Then time must still pass, slowly.
         self.awake_ms += gap if gap <= PAUSE_MS else min(gap, cluster.config.tick_ms)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from broker.cluster.counters import Counters, MalformedFrames
@@ -99,7 +101,9 @@ class Cluster:
         self.leaving = False  #: this node is about to stop, and hands over the shards that it leads
         self.isolated = False
         """This node hears no leader of shard 0, and hands over the shards that it leads."""
-        self.disk_speed = DiskSpeed()
+        self.disk_speed = DiskSpeed(config.write_thread_us)
+        self.after_write: list[Callable[[], None]] = []
+        """What must not be done while a thread waits for a write, and waits for its end."""
         self.no_room = ""  #: why this node, the only one, refuses new messages; "": it does not
         self.dismissed: tuple[int, str] | None = None
         """If this node is to stop: (exit code, reason)."""
@@ -139,6 +143,13 @@ class Cluster:
         deferred, self.deferred = self.deferred, {}
         for work in deferred:
             work()
+
+    def between_writes(self, work: Callable[..., None], *args: object) -> None:
+        """Do what writes, or builds on all writes: now, or after the write under way."""
+        if self.disk_speed.is_writing:
+            self.after_write.append(partial(work, *args))
+        else:
+            work(*args)
 
     def dropped(self, text: str) -> None:
         """Count a malformed frame, or part of one. Log it too, unless many were logged lately."""
@@ -251,6 +262,13 @@ class Cluster:
         """Return whether others should do a node's work: it is drained, or its disk is slow."""
         judged = self.disk_speed if name == self.node else self.peers.get(name)
         return (judged is not None and judged.is_slow) or self.is_drained(name)
+
+    def majority_write_us(self) -> float:
+        """Return how long a write takes until a majority of the nodes has it."""
+        peers = [self.peers.get(node.name) for node in self.listed() if node.name != self.node]
+        times = [peer.write_us if peer and self.is_heard(peer) else math.inf for peer in peers]
+        times.append(self.disk_speed.write_us)
+        return sorted(times)[len(times) // 2]
 
     def live(self) -> set[int]:
         """Return the Raft ids of this node and of all nodes that it has heard lately."""
@@ -371,7 +389,10 @@ class Cluster:
 
     def why_not_serving(self) -> str:
         """Return the reason why clients must wait, for people to read."""
-        if self.unreached:
+        if self.disk_speed.is_stalled:
+            seconds = self.disk_speed.writing_ms // 1000
+            text = f"the disk of node {self.node} has not finished a write for {seconds} s"
+        elif self.unreached:
             text = f"the other nodes get no messages from node {self.node}"
         elif self.shard_zero.receiving:
             text = f"node {self.node} is still catching up with the other nodes"
@@ -385,4 +406,4 @@ class Cluster:
         """Return whether this node and a leader of shard 0 hear each other, to serve clients."""
         zero = self.shard_zero
         known = zero.raft.leader != 0 and TOPOLOGY in self.leaders
-        return known and not zero.receiving and not self.unreached
+        return known and not (zero.receiving or self.unreached or self.disk_speed.is_stalled)

@@ -1,4 +1,4 @@
-"""Notices that this node's disk is much slower than another node's, so that others should lead.
+"""Judges this node's disk by how long its writes take.
 
     quick --its writes take far longer than another node's, for 1.5 s--> slow: it hands its shards
       ^                                                                  and its clients over
@@ -6,6 +6,9 @@
 
 A node compares itself only with nodes that could lead in its place. So if all disks are slow,
 nothing moves, and no shard goes to a node that says that it is slow.
+
+The loop of a node waits for a quick disk itself. Otherwise a thread waits, and the node goes on:
+then the write under way counts too, and a node whose write does not end is *stalled*.
 """
 
 from __future__ import annotations
@@ -26,15 +29,28 @@ QUICK_FOR_MS_MAX: Final = 32 * 60_000
 RELAPSE_MS: Final = 60 * 60_000
 """A disk that is slow again within this time after its recovery has relapsed."""
 
+HICCUP_US: Final = 200_000
+WARY_MS: Final = 60_000
+"""After one write that took so long, a thread waits for the writes of this time."""
+STALLED_MS_MIN: Final = 3000
+STALLED_MS_MAX: Final = 30_000
+"""A write has stalled after `SLOWER` times as long as a majority needs, within these limits."""
+
 
 class DiskSpeed:
     """How long this node's last writes took, and what follows from that."""
 
-    def __init__(self) -> None:
+    def __init__(self, thread_us: int) -> None:
+        """thread_us: see `Config.write_thread_us`."""
         self.is_slow = False
+        self.is_stalled = False
+        self.wants_thread = not thread_us  #: a thread should wait for the next write
+        self.is_writing = False  #: a thread waits for a write
+        self.writing_ms = 0  #: for how long, by the ticks: a pause of the node is no slow disk
+        self._thread_us = thread_us
         self._writes_us: deque[int] = deque(maxlen=WRITES)
-        self.wrote = self._writes_us.append
-        """Note how many microseconds a durable write has taken."""
+        self._wary_ms = 0  #: what is left of `WARY_MS`
+        self._ticked = False  #: a tick has come during the present write
         self._since_ms: int | None = None  #: since when the writes contradict `is_slow`
         self._quick_for_ms = QUICK_FOR_MS
         self._recovered_ms: int | None = None
@@ -42,7 +58,37 @@ class DiskSpeed:
     @property
     def write_us(self) -> int:
         """How long a write takes; 0 before that is known."""
-        return max(1, median_low(self._writes_us)) if len(self._writes_us) == WRITES else 0
+        usual = max(1, median_low(self._writes_us)) if len(self._writes_us) == WRITES else 0
+        return max(usual, 1000 * self.writing_ms)
+
+    def wrote(self, taken_us: int) -> None:
+        """Note how many microseconds a durable write has taken."""
+        self._writes_us.append(taken_us)
+        if taken_us >= HICCUP_US:
+            self._wary_ms = WARY_MS
+        if self.wants_thread or self._wary_ms or taken_us >= self._thread_us:
+            self.wants_thread = bool(self._wary_ms) or self.write_us >= self._thread_us
+
+    def end_wait(self) -> None:
+        """Note that the write for which a thread has waited is on the disk."""
+        self.is_writing = self.is_stalled = self._ticked = False
+        self.writing_ms = 0
+
+    def tick(self, passed_ms: int) -> None:
+        """Count time."""
+        self._wary_ms = max(0, self._wary_ms - passed_ms)
+        if self._ticked:
+            self.writing_ms += passed_ms
+        self._ticked = self.is_writing
+
+    def judge_stall(self, majority_us: float) -> bool:
+        """Compare the write under way with what a majority needs. Return whether it has stalled
+        now."""
+        limit_ms = min(max(STALLED_MS_MIN, SLOWER * majority_us / 1000), STALLED_MS_MAX)
+        if self.is_stalled or self.writing_ms < limit_ms:
+            return False
+        self.is_stalled = True
+        return True
 
     def judge(self, now_ms: int, others_us: list[int]) -> bool:
         """Compare with the nodes that could lead. Return whether `is_slow` has changed."""

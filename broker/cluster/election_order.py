@@ -1,11 +1,14 @@
-"""Decides which node stands for election first if the process of a leader seems dead, and when."""
+"""Decides when nodes stand for election: who is first if the process of a leader seems dead, and
+how long a candidate waits for slow disks."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 
 from broker.cluster.cluster import Cluster
 from broker.wire.placement import succession
+from raftlog.node import RawNode, Role
 
 SHARDS_PER_TICK = 2
 """Elections that one node begins together. They share fsyncs; the limit bounds a turn's work."""
@@ -33,3 +36,19 @@ def waits(cluster: Cluster, dead: str) -> dict[int, int]:
         waits[number] = 1 + before[rank] // SHARDS_PER_TICK + rank * RANK_TICKS
         before[rank] += 1
     return waits
+
+
+def waits_for_disks(cluster: Cluster, raft: RawNode) -> bool:
+    """Return whether this tick does not count for an election, because disks write its votes.
+
+    Otherwise no election would end where a write takes longer than the election timeout.
+    """
+    if not raft.is_term_durable:
+        return cluster.disk_speed.is_writing
+    if raft.role is not Role.CANDIDATE:
+        return False
+    # A voter ends the write that it has begun, and then writes its vote.
+    writes_ms = 2 * cluster.majority_write_us() / 1000
+    timeout_ms = cluster.config.election_ticks * cluster.config.tick_ms
+    timeouts = int(writes_ms // timeout_ms) if writes_ms < math.inf else 0
+    return not cluster.is_turn_of(1 + timeouts)

@@ -61,6 +61,8 @@ class Leaving:
             takes = f"takes {disk.write_us / 1000:.0f} ms for a write"
             cluster.log(f"the disk of node {cluster.node} {takes}, so {then}")
             self._leadership.announce()
+        if disk.writing_ms and disk.judge_stall(cluster.majority_write_us()):
+            cluster.log(f"{cluster.why_not_serving()}, so the node waits and serves nobody")
 
     def begin(self) -> None:
         """Begin to leave: from now on this node must not lead any shard."""

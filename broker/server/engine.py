@@ -7,7 +7,9 @@ The engine takes frames and ticks, and returns frames to send and data to write:
       peer_frames(), part_frames()                           -> may leave before the write
       apply_durable()  when there is something to write
       peer_frames(), client_frames()                         -> need not wait for the write
-      (the shell writes all of it in one transaction)
+      (the shell writes all of it in one transaction; if a thread waits for that:
+        wait_for_disk()
+        peer_frame, client_frame, tick, meanwhile()          -> frames that need no write leave)
       promise()    messages that promise durability
       peer_frames()                                          -> leave at once: others wait for them
       end()        apply, effects
@@ -59,6 +61,7 @@ from broker.wire.plans import TOPOLOGY
 from broker.wire.status import ClusterStatus, NodeStatus
 from raftlog.chance import Chance
 from raftlog.messages import Entry, EntryKind, Membership, Snapshot, SnapshotRequest, encode_message
+from raftlog.node import RawNode
 from raftlog.ready import Ready, Role
 from raftlog.storage import GroupStore
 from raftlog.write import GroupWrite, Mark
@@ -67,6 +70,9 @@ IDLE_HEARTBEAT_TICKS = 16
 """How often, in ticks, leaders send a heartbeat for shards in which nothing happens."""
 TICKS_AT_ONCE = 4
 """How many ticks an idle node may pass at once."""
+
+AHEAD_ENTRIES = 32
+"""During a write, a leader proposes nothing more while its own disk lacks so many entries."""
 
 STOPPED_CHARACTERS_MAX = 300
 LARGE_BYTES = 1 << 20
@@ -130,7 +136,8 @@ class Engine:
             disk=store.disk_id,
         )
         self.counters = cluster.counters
-        self.wrote = cluster.disk_speed.wrote
+        self.disk = cluster.disk_speed
+        self.wrote = self.disk.wrote
         """Call this after each write, with the microseconds that it has taken."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
         self._services, self._questions = clients.services, clients.questions
@@ -149,6 +156,7 @@ class Engine:
         self._readies: list[tuple[Shard, Ready]] = []
         self._short_turns = ShortTurns(cluster)
         self.is_short = False  #: the present turn has nothing to send before its write, or to apply
+        self._keeps_house_later = False  #: a tick came during the write
         self._promised = False  #: the data of `_readies` is on disk; entries are applied only then
         self._metadata.restored()
 
@@ -248,21 +256,28 @@ class Engine:
         self._cluster.now_ms = now_ms
         self.flush()
         self._clock.look(unix_ms)
-        self._drop_groups()
+        self.disk.tick(ticks * self._config.tick_ms)
+        is_writing = self._keeps_house_later = self.disk.is_writing
+        if not is_writing:
+            self._drop_groups()
         self._leadership.excuse_busy_peers()
         may_be_idle = self._pass_ticks(ticks)
         for shard in self.shards.values():
-            shard.raft.allow_idle(may_be_idle)
-            for _ in range(ticks):
-                shard.raft.tick()
+            raft = shard.raft
+            raft.allow_idle(may_be_idle)
+            if raft.leader or not election_order.waits_for_disks(self._cluster, raft):
+                for _ in range(ticks):
+                    raft.tick()
             shard.full = False
-        self._housekeeping.tick(now_ms)
+        if not is_writing:
+            self._housekeeping.tick(now_ms)
         if self._peers.detours.tick():
             self._leadership.announce()
         self._upkeep.tick()
         self._leaving.tick()
         self._sender.tick()
-        self._receiver.tick()
+        if not is_writing:
+            self._receiver.tick()
 
     def due_in_ms(self) -> int | None:
         """Return after how long to call `pass_time`; None if nothing is due before the next tick.
@@ -289,7 +304,9 @@ class Engine:
     def idle_ticks(self) -> int:
         """Return how many ticks the node may pass at once now, if no frame comes."""
         cluster = self._cluster
-        if cluster.low_priority or cluster.leaving or cluster.isolated or self.has_work():
+        if cluster.low_priority or cluster.leaving or cluster.isolated:
+            return 1
+        if self.disk.is_writing or self.has_work():
             return 1
         shards = [shard.machine for shard in self.shards.values() if shard.in_service]
         due_ms = [due for machine in (*shards, cluster.memory.machine) if (due := machine.due_ms())]
@@ -357,7 +374,7 @@ class Engine:
     # --- a turn ---------------------------------------------------------------------------
 
     def has_work(self) -> bool:
-        """Return whether a turn would do anything."""
+        """Return whether a turn would do anything. Do not ask during a write."""
         if self._housekeeping.due or self._receiver.has_work() or self._questions.has_work():
             return True
         cluster = self._cluster
@@ -387,19 +404,7 @@ class Engine:
             self._readies, self.is_short = readies, True
             self.counters.turns += 1
             return [write for shard, ready in readies if (write := self._appends(shard, ready))]
-        unix_ms, memory = self._clock.look(unix_ms), self._cluster.memory
-        self._questions.begin()
-        if memory.waiting:
-            self._apply_in_memory()
-        if self._cluster.leaders.resynced:
-            resynced = self._cluster.leaders.take_resynced()
-            for repeat in self._services.resynced:
-                for number in resynced:
-                    repeat(number)
-        if self._cluster.deferred:
-            self._cluster.run_deferred()
-        if memory.waiting:
-            self._apply_in_memory()
+        unix_ms = self._prepare(unix_ms)
         housekeeping, writes, lazy = self._housekeeping, [], []
         due = housekeeping.due
         for number, shard in self.shards.items():
@@ -415,10 +420,7 @@ class Engine:
                 if raft.low_priority:
                     self._cluster.low_priority = True
                 self._readies.append((shard, ready))
-                for message in ready.messages:
-                    if type(message) is SnapshotRequest:
-                        self._sender.offered(shard, message)
-                    self._post(number, message.target, encode_message(message))
+                self._post_first(shard, ready)
                 write, needed = GroupWrite(number, ready.hard_state, ready.entries), ready.must_sync
                 if ready.snapshot is not None:
                     write = self._install(shard, ready.snapshot, write)
@@ -437,10 +439,33 @@ class Engine:
             self.counters.turns += 1
         return writes + lazy if writes else writes
 
+    def _prepare(self, unix_ms: int) -> int:
+        """Do what comes before the proposals of a turn. Return the time for its entries."""
+        unix_ms, memory = self._clock.look(unix_ms), self._cluster.memory
+        self._questions.begin()
+        if memory.waiting:
+            self._apply_in_memory()
+        if self._cluster.leaders.resynced:
+            resynced = self._cluster.leaders.take_resynced()
+            for repeat in self._services.resynced:
+                for number in resynced:
+                    repeat(number)
+        if self._cluster.deferred:
+            self._cluster.run_deferred()
+        if memory.waiting:
+            self._apply_in_memory()
+        return unix_ms
+
+    def _post_first(self, shard: Shard, ready: Ready) -> None:
+        """Send the messages that promise nothing."""
+        for message in ready.messages:
+            if type(message) is SnapshotRequest:
+                self._sender.offered(shard, message)
+            self._post(shard.number, message.target, encode_message(message))
+
     def _appends(self, shard: Shard, ready: Ready) -> GroupWrite | None:
         """Return what a short turn writes for a shard."""
-        for message in ready.messages:
-            self._post(shard.number, message.target, encode_message(message))
+        self._post_first(shard, ready)
         if not ready.must_sync:
             return None
         return GroupWrite(shard.number, ready.hard_state, ready.entries)
@@ -464,6 +489,58 @@ class Engine:
                 applied = True
         return applied
 
+    def wait_for_disk(self) -> None:
+        """Note that a thread waits for a write. Until `promise`, call `meanwhile` for each turn.
+
+        It may be a write of the store itself, without `begin`.
+        """
+        assert not self.disk.is_writing, "two writes at once"
+        self.disk.is_writing = True
+        for _, ready in self._readies:
+            self._grant(ready)
+            ready.read_states.clear()
+
+    def meanwhile(self, unix_ms: int) -> bool:
+        """Do a turn during a write: all that promises nothing, and needs no entry that this disk
+        lacks. Return whether another such turn should follow at once.
+
+        Leaders propose and send the entries of the next write.
+        """
+        cluster = self._cluster
+        if cluster.idle and cluster.appended:
+            return False  # only entries have come, and they wait for the next write
+        cluster.appended.clear()
+        self._short_turns.flush()
+        unix_ms, applied = self._prepare(unix_ms), False
+        for shard in self.shards.values():
+            raft = shard.raft
+            if not (shard.in_service and _is_far_ahead(raft)):
+                self._propose(shard, unix_ms)
+            if raft.quiet:
+                continue
+            ready = raft.ready_without_write()
+            if raft.low_priority:
+                cluster.low_priority = True
+            self._post_first(shard, ready)
+            self._grant(ready)
+            for entry in ready.committed:
+                applied = True
+                if entry.index > shard.applied:
+                    self._apply(shard, entry)
+        self._answer()
+        return applied or self._has_work_meanwhile()
+
+    def _has_work_meanwhile(self) -> bool:
+        cluster = self._cluster
+        if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
+            return True
+        topology = cluster.shard_zero.applied
+        return self._questions.has_work() or any(
+            shard.raft.has_messages()
+            or (shard.inbox.size and shard.can_propose(topology) and not _is_far_ahead(shard.raft))
+            for shard in self.shards.values()
+        )
+
     def promise(self) -> bool:
         """Acknowledge the writes of `begin()`, which are on disk now.
 
@@ -472,6 +549,10 @@ class Engine:
         """
         assert not self._promised
         self._promised, promised = True, False
+        if self.disk.is_writing:
+            if self.disk.is_stalled:
+                self._cluster.log(f"the disk of node {self.node} has finished its write")
+            self.disk.end_wait()
         for shard, ready in self._readies:
             for message in ready.messages_after:
                 self._post(shard.number, message.target, encode_message(message))
@@ -486,14 +567,15 @@ class Engine:
         if self.is_short:
             self.is_short = False
             self._short_turns.end(readies)
-            return
-        reads, memory = self._clients.reads, self._cluster.memory
+        else:
+            self._end(readies)
+        if self._keeps_house_later or self._cluster.after_write:
+            self._catch_up()
+
+    def _end(self, readies: list[tuple[Shard, Ready]]) -> None:
         for shard, ready in readies:
-            for read in ready.read_states:
-                if isinstance(read.context, bytes):
-                    self._questions.grant(read.context, read.index)
-                else:
-                    reads.grant(read.context, read.index)
+            if ready.read_states:
+                self._grant(ready)
             if ready.snapshot is not None:
                 self._restore(shard, ready.snapshot)
             for entry in ready.committed:
@@ -503,14 +585,39 @@ class Engine:
             if ready.snapshot is not None:
                 self._receiver.installed(shard)
         self._receiver.written()
+        self._answer()
+
+    def _grant(self, ready: Ready) -> None:
+        for read in ready.read_states:
+            if isinstance(read.context, bytes):
+                self._questions.grant(read.context, read.index)
+            else:
+                self._clients.reads.grant(read.context, read.index)
+
+    def _answer(self) -> None:
+        """Do what has waited for entries to be applied."""
+        cluster = self._cluster
         self._clients.answers.release()
-        if memory.waiting:
+        if cluster.memory.waiting:
             self._apply_in_memory()
         self._questions.serve()
-        if self._cluster.deferred:
-            self._cluster.run_deferred()
-        if reads:
+        if cluster.deferred:
+            cluster.run_deferred()
+        if self._clients.reads:
             self._clients.operations.read_topology()
+
+    def _catch_up(self) -> None:
+        """Do what could not be done during the write, because it builds on the data on disk."""
+        cluster = self._cluster
+        cluster.idle = False
+        waited, cluster.after_write = cluster.after_write, []
+        for work in waited:
+            work()
+        if self._keeps_house_later:
+            self._keeps_house_later = False
+            self._drop_groups()
+            self._housekeeping.tick(cluster.now_ms)
+            self._receiver.tick()
 
     def peer_frames(self) -> list[tuple[str, bytes]]:
         """Return one frame for each peer that has records waiting."""
@@ -689,3 +796,7 @@ class Engine:
         """Return a function that makes the same status as `status`, in any thread."""
         make, open_to = self._clients.status.look(), self._open_to_everybody()
         return lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)
+
+
+def _is_far_ahead(raft: RawNode) -> bool:
+    return raft.last_index - raft.stable >= AHEAD_ENTRIES

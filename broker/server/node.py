@@ -2,7 +2,10 @@
 
     readable -> drain -> begin -> send -> write (one transaction) -> promise -> send -> end -> send
 
-During a write, new frames wait in the kernel, and the next turn handles them as a larger batch.
+During a quick write, new frames wait in the kernel, and the next turn handles them as a larger
+batch. For a slow one a thread waits, and the loop goes on:
+
+    ... send -> hand over -> (readable -> drain -> meanwhile -> send)* -> written -> promise ...
 """
 
 from __future__ import annotations
@@ -54,13 +57,14 @@ from broker.server.password_checks import PasswordChecks
 from broker.server.resident_memory import ResidentMemory
 from broker.server.sighup import TERMINAL, take_hangups
 from broker.server.web_users import WebUsers
+from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
 from broker.wire.access import AuditRecord
 from raftlog.store.environment import DATA_FILE
+from raftlog.store.pending_write import PendingWrite
 from raftlog.store.scrub import Scrubber
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store_errors import StoreError
-from raftlog.write import GroupWrite
 
 if TYPE_CHECKING:
     from aiohttp.web import AppRunner
@@ -156,6 +160,7 @@ class Node:
         data_file = Path(config.data_dir) / DATA_FILE
         self._resident_memory = ResidentMemory(data_file, config.mapped_bytes_max)
         self._disk_room = DiskRoom(config, self.engine, self._store)
+        self._is_of_turn = False  #: the write in the thread is the engine's, not the store's own
         self._scheduled = False
         self._flush_waits = False  #: `_flush` will be called soon
         self._ticks = self._commits = self._quiet_ticks = 0
@@ -170,6 +175,7 @@ class Node:
         """Serve until SIGTERM or SIGINT (0), or until the disk or an assertion fails (1)."""
         self._loop = loop = asyncio.get_running_loop()
         self._exit = loop.create_future()
+        self._thread = WriteThread(loop, self._end_wait, self._end_on)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._leave)
         loop.add_signal_handler(signal.SIGHUP, self._hear_hangup)
@@ -201,6 +207,7 @@ class Node:
             if web is not None:
                 await web.cleanup()
             self._transport.close()
+            self._thread.close()
             self._store.close()
             self._audit.close()
 
@@ -314,9 +321,8 @@ class Node:
         self._turn()
         with self._guard:
             self._passwords.run(self._loop)
-            self._collect_garbage()
             self._scrub()
-            self._exposure.look()
+            self._keep_store()
             self._audit.look()
             if self._quiet_ticks > ABSORB_TICKS:
                 self._idle_ticks = self.engine.idle_ticks()
@@ -330,19 +336,25 @@ class Node:
                 self.engine.pass_time(_unix_ms())
             self._wake()
 
-    def _collect_garbage(self) -> None:
-        """Collect the store's garbage if there was no write since the last tick.
-
-        Each write also collects garbage.
-        """
+    def _keep_store(self) -> None:
+        """Collect the store's garbage, or absorb its journal, if there was no write since the last
+        tick. Each write also collects garbage."""
         if self._exit is None or self._exit.done():
             return
-        commits = self.engine.counters.commits
+        if self.engine.disk.is_writing:
+            self._quiet_ticks = 0
+            return
+        self._exposure.look()
+        commits, store = self.engine.counters.commits, self._store
         self._quiet_ticks = self._quiet_ticks + 1 if commits == self._commits else 0
-        rests = self._quiet_ticks > 0 and not self._store.collect_garbage()
-        if rests and self._quiet_ticks == ABSORB_TICKS:
-            self._store.absorb()
         self._commits = commits
+        write = store.start_collecting() if self._quiet_ticks else None
+        if write is None and self._quiet_ticks == ABSORB_TICKS:
+            write = store.start_absorbing()
+        if write is not None and self.engine.disk.wants_thread:
+            self._wait_for(write, is_of_turn=False)
+        elif write is not None:
+            write.run()
 
     def _scrub(self) -> None:
         """Look for damage in records that are not needed now. Log it, and do not stop the node."""
@@ -391,8 +403,7 @@ class Node:
                 return
             has_work = True
             for _ in range(ROUNDS_PER_TURN):
-                self._round()
-                has_work = not self.engine.is_idle and self.engine.has_work()
+                has_work = self._meanwhile() if self.engine.disk.is_writing else self._round()
                 if not has_work:
                     break
             if self._leave_by is not None and (
@@ -415,6 +426,7 @@ class Node:
         if isinstance(error, StateDiffers):
             self._say_last(error)
             with contextlib.suppress(StoreError):
+                self._thread.close()
                 self._store.write_meta(DIFFERED, str(error).encode())
         elif isinstance(error, StoreError | FormatTooNew):
             self._say_last(error)  # the disk failed, or a record is damaged or too new
@@ -471,7 +483,8 @@ class Node:
         if self.engine.expect(len(frame)):
             self._send()
 
-    def _round(self) -> None:
+    def _round(self) -> bool:
+        """Do a turn of the engine, or begin it. Return whether another one is needed."""
         engine = self.engine
         writes = engine.begin(_unix_ms())
         self._send()
@@ -479,12 +492,42 @@ class Node:
             if engine.apply_durable():
                 self._send()
             self._answer()
-            self._write(writes)
-        if engine.promise():
+            if engine.disk.wants_thread:
+                self._wait_for(self._store.start(writes), is_of_turn=True)
+                return True
+            start = time.perf_counter()
+            self._store.write(writes)
+            self._count_write(time.perf_counter() - start)
+        self._end_round()
+        return not engine.is_idle and engine.has_work()
+
+    def _end_round(self) -> None:
+        if self.engine.promise():
             self._send()
-        engine.end()
+        self.engine.end()
         self._send()
         self._answer()
+
+    def _wait_for(self, write: PendingWrite, *, is_of_turn: bool) -> None:
+        self._is_of_turn = is_of_turn
+        self.engine.wait_for_disk()
+        self._thread.hand_over(write)
+
+    def _meanwhile(self) -> bool:
+        has_work = self.engine.meanwhile(_unix_ms())
+        self._send()
+        self._answer()
+        return has_work
+
+    def _end_wait(self, taken_s: float) -> None:
+        if self._exit is None or self._exit.done():
+            return
+        with self._guard:
+            self._end_round()
+            if self._is_of_turn:
+                self._count_write(taken_s)
+            self._exposure.look()  # under load, each tick may find the disk busy
+        self._turn()
 
     def _answer(self) -> None:
         for identity, frame in self.engine.client_frames():
@@ -497,10 +540,8 @@ class Node:
         for node, frame in self.engine.part_frames():
             self._transport.send_part(node, frame)
 
-    def _write(self, writes: list[GroupWrite]) -> None:
-        start = time.perf_counter()
-        self._store.write(writes)
-        taken_s, counters = time.perf_counter() - start, self.engine.counters
+    def _count_write(self, taken_s: float) -> None:
+        counters = self.engine.counters
         self.engine.wrote(int(taken_s * 1_000_000))
         counters.commits += 1
         counters.commit_seconds += taken_s

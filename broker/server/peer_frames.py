@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, get_args
 
 from broker.cluster.backup import QUESTION, BackupRequest, BackupSource
@@ -85,8 +86,8 @@ class PeerRecords:
             wire.Change: self.changes.asked,
             wire.PullBodies: self.sender.pull_bodies,
             wire.PullState: self.sender.pull_state,
-            wire.Bodies: self.receiver.bodies,
-            wire.State: self.receiver.state,
+            wire.Bodies: partial(cluster.between_writes, self.receiver.bodies),
+            wire.State: partial(cluster.between_writes, self.receiver.state),
             wire.StateHash: self.auditor.told,
             wire.EntryPull: RepairSource(cluster).lend,
             wire.Question: self._questions.asked,
@@ -213,6 +214,8 @@ class PeerRecords:
         self, peer: RemoteNode, group: int, incarnation: int, message: bytes | memoryview
     ) -> None:
         cluster = self._cluster
+        if cluster.disk_speed.is_stalled:
+            return  # leaders must take this node for lost: they keep their logs for who answers
         try:
             opened = decode_message(message)
         except MessageInvalid as error:
@@ -223,7 +226,11 @@ class PeerRecords:
         if not peer.trusted and not isinstance(opened, ASKS):
             return
         shard = cluster.shards.get(group)
-        if shard is None and isinstance(opened, LEADS) and self.mover.keeps(group):
+        opens = shard is None and isinstance(opened, LEADS) and self.mover.keeps(group)
+        if cluster.disk_speed.is_writing and (opens or isinstance(opened, SnapshotRequest)):
+            cluster.between_writes(self._step, peer, group, incarnation, bytes(message))
+            return
+        if opens:
             shard = self._open_group(group)
         if shard is None:
             return

@@ -50,7 +50,7 @@ class StatusReporter:
         cluster = self._cluster
         if cluster.leaving:
             return False, "this node is stopping"
-        if cluster.unreached:
+        if cluster.unreached or cluster.disk_speed.is_stalled:
             return False, cluster.why_not_serving()
         for number, shard in cluster.shards.items():
             if number != TOPOLOGY and not is_voter(shard.raft.membership, shard.raft.id):

@@ -5,7 +5,7 @@
     three_nodes.run(ticks)              time passes
 
 Frames arrive at once and in order. A node whose engine raises what stops a node is taken out,
-and the error stays in `ended`.
+and the error stays in `ended`. Writes take no time, except at the nodes in `write_ms`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from broker.shard.opening import voters
 from broker.shard.shard import Shard
 from broker.wire.peers import AnyRecord, decode_peer_frame, encode_peer_frame
 from raftlog.memory_store import MemoryStore
+from raftlog.write import GroupWrite
 
 S = TypeVar("S", bound=Service)
 
@@ -84,6 +85,8 @@ class ThreeNodes:
         self.engines: dict[str, Engine] = {}
         self.boots = 0
         self.flushes_at_once = True  #: and not only at the next tick
+        self.write_ms: dict[str, float] = {}  #: a thread waits so long for each write of these
+        self.writing: dict[str, tuple[int, list[GroupWrite]]] = {}  #: since when, and what
         self._sent = False
         for name in nodes:
             if name not in without:
@@ -93,6 +96,7 @@ class ThreeNodes:
     def start(self, name: str) -> Engine:
         """A new process on the node's disk."""
         self.boots += 1
+        self.writing.pop(name, None)
         engine = self.engines[name] = Engine(
             self.configs[name],
             boot=self.boots,
@@ -156,7 +160,7 @@ class ThreeNodes:
             busy = [self._turn(name) for name in tuple(self.engines) if name in self.engines]
             # One that had its turn may have been given work, or an answer to pass on, since.
             sent, self._sent = self._sent, False
-            if sent or any(busy) or any(e.has_work() for e in self.engines.values()):
+            if sent or any(busy) or any(map(self._has_work, self.engines)):
                 continue
             low_priority = [e for e in self.engines.values() if e.low_priority]
             if not low_priority or not self.flushes_at_once:
@@ -165,7 +169,22 @@ class ThreeNodes:
                 engine.flush()
         raise AssertionError("work without an end")
 
+    def _has_work(self, name: str) -> bool:
+        return name not in self.writing and self.engines[name].has_work()
+
+    def _meanwhile(self, name: str) -> bool:
+        engine, (began_ms, writes) = self.engines[name], self.writing[name]
+        if self.now_ms - began_ms < self.write_ms.get(name, 0):
+            has_work = engine.meanwhile(self._unix_ms(name))
+            return self._send(name) or has_work
+        del self.writing[name]
+        self._end_round(name, engine, writes)
+        engine.wrote(1000 * (self.now_ms - began_ms))
+        return True
+
     def _turn(self, name: str) -> bool:
+        if name in self.writing:
+            return self._meanwhile(name)
         if self.engines[name].has_work() and not self._do(name, self._round(name)):
             return False
         return name in self.engines and self._send(name)
@@ -176,12 +195,19 @@ class ThreeNodes:
             self._send(name)
             if writes and name in self.engines and engine.apply_durable():
                 self._send(name)
-            self.disks[name].write(writes)
-            if engine.promise() and name in self.engines:  # it may have died in what it sent
-                self._send(name)
-            engine.end()
+            if writes and name in self.write_ms:
+                self.writing[name] = self.now_ms, writes
+                engine.wait_for_disk()
+            else:
+                self._end_round(name, engine, writes)
 
         return act
+
+    def _end_round(self, name: str, engine: Engine, writes: list[GroupWrite]) -> None:
+        self.disks[name].write(writes)
+        if engine.promise() and name in self.engines:  # it may have died in what it sent
+            self._send(name)
+        engine.end()
 
     def _send(self, name: str) -> bool:
         """Whether anything was sent, or anything is left to do."""
@@ -197,7 +223,7 @@ class ThreeNodes:
                 self.told += p.decode_answers(frame)
             elif self.on_client is not None:
                 self.on_client(name, identity, p.decode_answers(frame))
-        return bool(frames) or engine.has_work()
+        return bool(frames) or (name not in self.writing and engine.has_work())
 
     def _do(self, name: str, act: Callable[[Engine], None]) -> bool:
         try:

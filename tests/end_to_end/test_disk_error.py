@@ -74,12 +74,21 @@ def assert_ended_by(disk: FailingDisk, node: ClusterNode, call: str) -> None:
     assert disk.calls[1:] in ([], ["meta"]), "it has tried again"
 
 
-@pytest.mark.parametrize("call", ["sync", "data", "meta", "append", "journal"])
+IN_THREAD = {"RAFTMQ_WRITE_THREAD_US": "0"}
+
+
+@pytest.mark.parametrize(
+    ("call", "settings"),
+    [
+        *((call, {}) for call in ("sync", "data", "meta", "append", "journal")),
+        *((call, IN_THREAD) for call in ("sync", "journal")),
+    ],
+)
 def test_a_failed_call_ends_the_process_and_nothing_was_confirmed_by_it(
-    tmp_path: Path, library: Path, call: str
+    tmp_path: Path, library: Path, call: str, settings: dict[str, str]
 ) -> None:
     """A node alone: each confirm hangs on this disk, so a wrong one is a lost message."""
-    cluster = Cluster(tmp_path, nodes=1)
+    cluster = Cluster(tmp_path, nodes=1, settings=settings)
     (node,) = cluster.nodes
     disk = FailingDisk(tmp_path, library, call)
     start_with(cluster, node, disk)

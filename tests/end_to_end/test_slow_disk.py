@@ -8,9 +8,9 @@ import pytest
 
 from broker.client import Client
 from tests.cluster import eventually
-from tests.end_to_end.stalls import slow_down, stalling_cluster
+from tests.end_to_end.stalls import slow_down, stall, stalling_cluster, unstall
 from tests.end_to_end.test_cli import raftmq
-from tests.end_to_end.traffic import Publisher
+from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 
 SYNC_MS = 400
 
@@ -46,3 +46,32 @@ def test_a_client_of_the_slow_node_stops_waiting_for_its_disk(tmp_path: Path) ->
             assert cluster.leader_of_queue("work") is not slow
             traffic.wait_more(200, timeout_s=200 * SYNC_MS / 4000)
         assert "so other nodes take over its shards" in slow.log()
+
+
+@pytest.mark.slow
+def test_a_node_answers_while_its_disk_hangs_and_ends_cleanly_afterwards(tmp_path: Path) -> None:
+    with stalling_cluster(tmp_path) as cluster:
+        cluster.wait_ready()
+        with Publisher(cluster.url, "work") as traffic:
+            traffic.wait_more(20)
+            hanging = cluster.leader_of_queue("work")
+            slow_down(hanging, SYNC_MS)
+            traffic.wait_more(3)  # after a long write a thread waits for the next ones
+            stall(hanging)
+            eventually(
+                lambda: "has not finished a write" in cluster.status(hanging).reason,
+                20.0,
+                "the node to name its disk",
+            )
+            traffic.wait_more(50)
+            assert hanging.process is not None
+            hanging.process.terminate()
+            eventually(lambda: "is stopping" in hanging.log(), 10.0, "the signal to be heard")
+            slow_down(hanging, 0)
+            unstall(hanging)
+            assert hanging.process.wait(20) == 0
+            cluster.restart(hanging)
+            cluster.wait_ready()
+            traffic.wait_more(50)
+        cluster.wait_level()
+        assert_each_once(receive(cluster.url, "work", traffic.confirmed), traffic.confirmed)

@@ -1,7 +1,8 @@
 """A node in the simulation: the real engine, driven as the real loop drives it.
 
-frames pile up while a write is on its way to the disk; a crash in between loses it,
-or, as the process may die after the disk was done, keeps it unseen.
+While a write is on its way to the disk, frames pile up; or the node goes on, if a thread waits for
+the write. A crash in between loses the write, or, as the process may die after the disk was done,
+keeps it unseen.
 """
 
 from __future__ import annotations
@@ -79,7 +80,8 @@ class SimNode:
         self._cluster_id = (founding or config).cluster_id
         self.disk = MemoryStore({} if founding else voters(config), self._disk_id(0))
         self._inbox: list[Callable[[Engine], None]] = []
-        self._busy = False
+        self._busy = False  #: its loop waits for the disk
+        self._writing_ms = 0.0
         self._writing: list[GroupWrite] = []  #: on their way to the disk
         self._tick_waits = False
         self._awake = False
@@ -245,7 +247,7 @@ class SimNode:
         return True
 
     def _begin(self) -> None:
-        """Turns, until nothing is left to do or a write is on its way."""
+        """Turns, until nothing is left to do or the loop waits for a write."""
         while (engine := self.engine) is not None and not self._busy and not self.paused:
             inbox, self._inbox = self._inbox, []
             for act in inbox:
@@ -253,9 +255,15 @@ class SimNode:
             if engine.dismissed is not None:
                 self._leave(engine)
                 return
-            if engine.low_priority and not self._flush_waits:
-                self._flush_waits = True
-                self._world.after(self.config.batch_delay_ms, partial(self._flush, self.boots))
+            self._flush_soon(engine)
+            if self._writing:
+                has_work = engine.meanwhile(self._unix_ms())
+                self.on_turn(self, list(engine.shards.values()))
+                self._send(engine)
+                if has_work or self._inbox:
+                    continue
+                self._flush_soon(engine)
+                return
             if not engine.has_work():
                 self._send(engine)
                 return
@@ -269,12 +277,18 @@ class SimNode:
             engine.apply_durable()
             self.on_turn(self, self._touched)  # the checkers know of it before anybody is told
             self._send(engine)
-            self._busy, self._writing = True, writes
+            self._busy, self._writing = not engine.disk.wants_thread, writes
             if self._dies_by(writes):
                 return
-            delay_ms = self._disk_delay()
-            engine.wrote(int(1000 * delay_ms))
-            self._world.after(delay_ms, partial(self._end, self.boots))
+            if not self._busy:
+                engine.wait_for_disk()
+            self._writing_ms = self._disk_delay()
+            self._world.after(self._writing_ms, partial(self._end, self.boots))
+
+    def _flush_soon(self, engine: Engine) -> None:
+        if engine.low_priority and not self._flush_waits:
+            self._flush_waits = True
+            self._world.after(self.config.batch_delay_ms, partial(self._flush, self.boots))
 
     def _flush(self, boot: int) -> None:
         if self.boots == boot:
@@ -307,6 +321,7 @@ class SimNode:
         self._write(self._writing)
         self._busy, self._writing = False, []
         self._finish_turn(engine)
+        engine.wrote(int(1000 * self._writing_ms))
         self._begin()
 
     def _finish_turn(self, engine: Engine) -> None:

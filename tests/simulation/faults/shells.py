@@ -17,9 +17,16 @@ def slow_disk(scene: Scenario, node: str, write_ms: float, for_ms: float) -> Non
     scene.nodes[node].slow_disk(write_ms, for_ms)
 
 
+@CLUSTER.kind(30_000, write_ms=one_of(20.0, 300.0, 3000.0), for_ms=between(2_000, 10_000))
+def slow_disks(scene: Scenario, write_ms: float, for_ms: float) -> None:
+    """The same at all nodes, as if they shared their storage."""
+    for node in scene.nodes.values():
+        node.slow_disk(write_ms, for_ms)
+
+
 @CLUSTER.kind(15_000, node=a_node, for_ms=between(1_000, 8_000))
 def stalled_disk(scene: Scenario, node: str, for_ms: float) -> None:
-    """One write hangs, and with it the node; its clock and its links go on."""
+    """One write hangs, and with it the node, unless a thread waits for it."""
     scene.nodes[node].stall_disk(for_ms)
 
 

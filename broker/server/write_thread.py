@@ -1,0 +1,92 @@
+"""The thread that waits for a slow disk, so that the node's loop need not.
+
+    loop      hand_over ..waits..| frames, ticks, HTTP                     done(seconds)
+    thread              fill LMDB| write and sync ------------------------^
+
+The loop waits while the thread fills a transaction. So the store needs no lock, and the thread need
+not compete for Python's lock at every record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from queue import SimpleQueue
+
+from raftlog.store.pending_write import PendingWrite
+
+
+class WriteThread:
+    """Syncs one write at a time."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        done: Callable[[float], None],
+        failed: Callable[[Exception], None],
+    ) -> None:
+        """The loop calls one of these for each write. done: gets the seconds that it took."""
+        self._loop, self._done, self._failed = loop, done, failed
+        self._writes: SimpleQueue[PendingWrite | None] = SimpleQueue()
+        self._filled: SimpleQueue[None] = SimpleQueue()
+        self._pending: PendingWrite | None = None
+        self._error: Exception | None = None
+        self._thread: threading.Thread | None = None
+
+    def hand_over(self, write: PendingWrite) -> None:
+        """Let the thread sync a write. Until `done`, the store may be read, and not written."""
+        assert self._pending is None, "two writes at once"
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="raftmq-write", daemon=True)
+            self._thread.start()
+        self._pending = write
+        self._writes.put(write)
+        if write.fills:
+            self._filled.get()
+
+    def close(self) -> None:
+        """Wait for the write under way and end it, without a call of `done`. Then the store may be
+        written or closed."""
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self._writes.put(None)
+            thread.join()
+        write, self._pending = self._pending, None
+        if write is not None and self._error is None:
+            write.end()
+
+    def _run(self) -> None:
+        while (write := self._writes.get()) is not None:
+            began = time.perf_counter()
+            self._sync(write)
+            self._loop.call_soon_threadsafe(self._end, time.perf_counter() - began)
+
+    def _sync(self, write: PendingWrite) -> None:
+        is_awaited = write.fills
+
+        def filled() -> None:
+            nonlocal is_awaited
+            if is_awaited:
+                is_awaited = False
+                self._filled.put(None)
+
+        try:
+            write.sync(filled)
+        except Exception as error:  # noqa: BLE001  the loop decides what follows from it
+            self._error = error
+        filled()
+
+    def _end(self, taken_s: float) -> None:
+        write, self._pending = self._pending, None
+        if write is None:
+            return  # closed meanwhile
+        try:
+            if self._error is not None:
+                raise self._error
+            write.end()
+        except Exception as error:  # noqa: BLE001  the node ends on it
+            self._failed(error)
+        else:
+            self._done(taken_s)

@@ -1,0 +1,67 @@
+"""What it costs and gives that a thread waits for the disk: `python -m tests.bench.write_thread`.
+
+Two clusters take turns: in one the loop waits for each write, in the other a thread. All their
+disks are slowed down alike. Needs a C compiler, for the slow disks.
+"""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from broker.client import Client
+from tests.bench.optimized_python import run_optimized
+from tests.end_to_end.stalls import slow_down, stalling_cluster
+
+THREAD_US = {"loop": "1000000000", "thread": "0"}
+SLOWER_MS = (0, 1, 2, 5, 20)
+CLIENTS = 8
+TURNS = 7
+TURN_S = 0.2
+
+
+def publish(client: Client, queue: str) -> float:
+    """Confirmed publishes a second, one after the other."""
+    count, began = 0, time.monotonic()
+    while (taken_s := time.monotonic() - began) < TURN_S:
+        client.publish(bytes(1024), routing_key=queue)
+        count += 1
+    return count / taken_s
+
+
+def main() -> None:
+    """Measure and print."""
+    run_optimized()
+    queues = [f"queue{number}" for number in range(CLIENTS)]
+    with ExitStack() as stack:
+        threads, nodes, clients = stack.enter_context(ThreadPoolExecutor(CLIENTS)), [], {}
+        for name, thread_us in THREAD_US.items():
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-")))
+            cluster = stalling_cluster(folder, RAFTMQ_WRITE_THREAD_US=thread_us)
+            stack.enter_context(cluster).wait_ready()
+            with Client(cluster.url) as client:
+                for queue in queues:
+                    client.declare_queue(queue)
+            urls = [cluster.url_of(cluster.leader_of_queue(queue)) for queue in queues]
+            clients[name] = [stack.enter_context(Client(url)) for url in urls]
+            nodes += cluster.nodes
+
+        def ratio(count: int) -> float:
+            rate = {n: sum(threads.map(publish, clients[n][:count], queues)) for n in THREAD_US}
+            return rate["thread"] / rate["loop"]
+
+        lines = [f"publishes a second with the thread, as a multiple; 1 and {CLIENTS} clients"]
+        for ms in SLOWER_MS:
+            for node in nodes:
+                slow_down(node, ms)
+            ratios = [statistics.median(map(ratio, [count] * TURNS)) for count in (1, CLIENTS)]
+            lines.append(f"a sync takes {ms:2} ms more {ratios[0]:6.2f} {ratios[1]:6.2f}")
+    print("\n".join(lines))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,151 @@
+"""A node goes on while a thread waits for its disk, and promises nothing meanwhile."""
+
+from __future__ import annotations
+
+import math
+
+from broker import protocol as p
+from broker.cluster.disk_speed import HICCUP_US, WARY_MS, WRITES, DiskSpeed
+from broker.findings import findings
+from broker.server.engine import AHEAD_ENTRIES
+from tests.broker.cluster.test_drain import spread
+from tests.broker.cluster.test_slow_disk import TICKS_PER_S, cluster, elections
+from tests.broker.three_nodes import NODES, ThreeNodes, hello
+
+
+class Publisher:
+    """A client of n1, with a queue at each node."""
+
+    def __init__(self, three_nodes: ThreeNodes) -> None:
+        self._three_nodes, self._seq = three_nodes, 0
+        self.queues: dict[str, str] = {}  #: by the node that leads it
+        self.shards: dict[str, int] = {}
+        self._told = three_nodes.say(hello())
+        while len(self.queues) < len(NODES):
+            self._seq += 1
+            name = f"q{self._seq}"
+            three_nodes.say(p.DeclareQueue(self._seq, name))
+            shard = three_nodes.engines["n1"]._cluster.topology.queue_named("/", name).shard
+            leader = three_nodes.leader_of(shard)
+            self.queues[leader], self.shards[leader] = name, shard
+        for node in NODES:
+            assert self.is_confirmed(self.publish(node))
+        three_nodes.run(TICKS_PER_S)
+
+    def publish(self, leader: str) -> int:
+        self._seq += 1
+        self._told = self._told + self._three_nodes.told
+        self._three_nodes.say(p.Publish(self._seq, "", self.queues[leader], False, 0, None, b""))
+        return self._seq
+
+    def is_confirmed(self, seq: int) -> bool:
+        told = self._told + self._three_nodes.told
+        return any(isinstance(each, p.Confirmed) and seq in each.seqs for each in told)
+
+
+def beats(three_nodes: ThreeNodes) -> list[p.Beat]:
+    return [each for each in three_nodes.told if isinstance(each, p.Beat)]
+
+
+def test_other_shards_and_heartbeats_go_on_and_the_own_confirm_waits_for_the_disk() -> None:
+    three_nodes = cluster()
+    client, before = Publisher(three_nodes), elections(three_nodes)
+    three_nodes.write_ms["n1"] = 1400
+    own = client.publish("n1")
+    assert client.is_confirmed(client.publish("n2"))
+    three_nodes.run(27)
+    assert beats(three_nodes)[-1].serving and not client.is_confirmed(own)
+    three_nodes.run(1)
+    assert client.is_confirmed(own) and elections(three_nodes) == before
+
+
+def test_nothing_is_confirmed_that_only_the_leaders_disk_has() -> None:
+    three_nodes = cluster()
+    client = Publisher(three_nodes)
+    three_nodes.write_ms = {"n2": 1000, "n3": 1000}
+    first, second = client.publish("n1"), client.publish("n1")
+    three_nodes.run(19)
+    assert not client.is_confirmed(first)
+    three_nodes.run(20)
+    assert client.is_confirmed(first) and not client.is_confirmed(second)
+    three_nodes.run(1)
+    assert client.is_confirmed(second)
+
+
+def test_the_next_entries_are_sent_during_a_write_but_not_without_end() -> None:
+    three_nodes = cluster()
+    client = Publisher(three_nodes)
+    number = client.shards["n1"]
+    began = three_nodes.disks["n2"].storages[number].last_index()
+    three_nodes.write_ms["n1"] = 500
+    seqs = [client.publish("n1") for _ in range(2 * AHEAD_ENTRIES)]
+    assert three_nodes.disks["n1"].storages[number].last_index() == began
+    assert three_nodes.disks["n2"].storages[number].last_index() == began + AHEAD_ENTRIES
+    three_nodes.run(TICKS_PER_S)
+    assert all(map(client.is_confirmed, seqs)), "two writes take all of them"
+
+
+def test_a_write_that_does_not_end_drives_shards_and_clients_away() -> None:
+    three_nodes = cluster()
+    client, stalled = Publisher(three_nodes), three_nodes.engines["n1"]
+    three_nodes.write_ms["n1"] = math.inf
+    client.publish("n1")
+    client.publish("n2")
+    three_nodes.run(2 * TICKS_PER_S)
+    assert spread(three_nodes)[0] == 0 and sum(spread(three_nodes)) == 6
+    (finding,) = findings(stalled.status())
+    assert finding.text.startswith("The disk of node n1 takes 19")
+    three_nodes.run(3 * TICKS_PER_S)
+    assert stalled.readiness() == (False, "the disk of node n1 has not finished a write for 4 s")
+    assert not beats(three_nodes)[-1].serving and "the disk" in beats(three_nodes)[-1].why
+    three_nodes.run(3 * TICKS_PER_S)
+    led = three_nodes.led(client.shards["n2"])
+    assert led.raft.compactable_to() == led.applied, "n1 must not hold the log back"
+    del three_nodes.write_ms["n1"]
+    three_nodes.run_until(lambda: stalled.readiness()[0], ticks=3 * TICKS_PER_S)
+    assert "n1: the disk of node n1 has finished its write" in three_nodes.logs
+
+
+def test_leaders_stay_and_confirm_if_all_disks_take_seconds() -> None:
+    three_nodes = cluster()
+    client, before = Publisher(three_nodes), elections(three_nodes)
+    three_nodes.write_ms = dict.fromkeys(NODES, 4000)
+    for _ in range(3):
+        seq = client.publish("n2")
+        three_nodes.run_until(lambda seq=seq: client.is_confirmed(seq), ticks=161)
+        assert all(engine.readiness()[0] for engine in three_nodes.engines.values())
+    assert elections(three_nodes) == before
+
+
+def test_an_election_ends_although_each_vote_takes_longer_than_its_timeout() -> None:
+    three_nodes = cluster()
+    client = Publisher(three_nodes)
+    three_nodes.write_ms = dict.fromkeys(NODES, 4000)
+    for _ in range(WRITES):
+        client.publish("n3")
+        three_nodes.run(4 * TICKS_PER_S)
+    del three_nodes.engines["n3"]
+    three_nodes.run_until(
+        lambda: (
+            all(engine.readiness()[0] for engine in three_nodes.engines.values())
+            and any(e.shards[client.shards["n3"]].in_service for e in three_nodes.engines.values())
+        ),
+        ticks=60 * TICKS_PER_S,
+    )
+
+
+def test_a_thread_waits_while_writes_are_slow_and_for_a_minute_after_one_long_write() -> None:
+    disk = DiskSpeed(thread_us=2000)
+
+    def after(*writes_us: int) -> bool:
+        for taken_us in writes_us:
+            disk.wrote(taken_us)
+        return disk.wants_thread
+
+    assert not after(300, 300, 300, 300, 300, 9000, 9000)
+    assert after(2000) and after(300, 300) and not after(300)
+    assert after(HICCUP_US) and after(*[300] * WRITES)
+    disk.tick(WARY_MS)
+    assert not after(300)
+    disk = DiskSpeed(thread_us=0)
+    assert after() and after(*[1] * WRITES)
