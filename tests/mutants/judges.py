@@ -115,6 +115,9 @@ that is deposed for longer than a lease and does not hear of it, which chance se
 STORE = Judge("store", lambda seed: _run_tests("tests/raftlog/store/test_store.py"), seeds=1)
 """The store's own tests, in which what is on disk gets damaged."""
 
+TWINS = Judge("twins", lambda seed: _run_tests("tests/raftlog/store/test_model.py"), seeds=1)
+"""The store on disk beside the one in memory."""
+
 JOURNAL = Judge(
     "journal",
     lambda seed: _run_tests(

@@ -16,7 +16,7 @@ from raftlog.store.group import LmdbGroup
 from raftlog.store.journal import Journal
 from raftlog.store.store import LmdbStore
 from tests.mutants.edit import edit, edit_everywhere
-from tests.mutants.judges import CLUSTER, JOURNAL, STORE
+from tests.mutants.judges import CLUSTER, JOURNAL, STORE, TWINS
 from tests.mutants.mutant import mutant
 
 
@@ -91,7 +91,7 @@ def entry_read_behind_the_journal(patch: pytest.MonkeyPatch) -> None:
     edit(patch, LmdbGroup, "entry", "index > self.absorbed", "False")
 
 
-@mutant(STORE)
+@mutant(TWINS)
 def write_read_before_its_end(patch: pytest.MonkeyPatch) -> None:
     """Readers see what another thread has committed, while the state in memory is the old one."""
     edit(patch, LmdbStore, "_start_commit", "before = self._before = ", "before = ")
