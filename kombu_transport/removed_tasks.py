@@ -16,13 +16,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from celery import signals, signature, states
-from celery.backends.rpc import RPCBackend
 from celery.exceptions import TaskRevokedError
 from celery.worker import state as worker_state
 
 from broker.wire.queues import DEAD_LETTER, Ending, why_ended
 from kombu_transport.follow_ups import send_follow_up
 from kombu_transport.message import Message
+from kombu_transport.stored_ends import store_failure, stored_meta
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ def _end(request: Any) -> None:
 
 def _revoke(request: Any, why: str, *, calls_errbacks: bool = True) -> None:
     logger.info("Task %s[%s] does not run: %s", request.name, request.id, why)
-    _fail(request, TaskRevokedError(why), None, states.REVOKED, calls_errbacks=calls_errbacks)
+    store_failure(request, TaskRevokedError(why), states.REVOKED, calls_errbacks=calls_errbacks)
     how = {
         "terminated": False,
         "signum": None,
@@ -79,29 +79,6 @@ def _revoke(request: Any, why: str, *, calls_errbacks: bool = True) -> None:
     }
     request.send_event("task-revoked", **how)
     signals.task_revoked.send(sender=request.task, request=request._context, **how)
-
-
-def _fail(request: Any, error: Any, traceback: Any, state: str, *, calls_errbacks: bool) -> None:
-    request.task.backend.mark_as_failure(
-        request.id,
-        error,
-        traceback,
-        request=request._context,
-        store_result=request.store_errors,
-        call_errbacks=calls_errbacks,
-        state=state,
-    )
-
-
-def stored_meta(request: Any, task_id: str) -> dict[str, Any]:
-    """Return what the result backend of a request knows of a task; PENDING if nobody can tell."""
-    # With `rpc://` only the caller can read a result.
-    if not isinstance(request.task.backend, RPCBackend):
-        try:
-            return dict(request.task.backend.get_task_meta(task_id))
-        except (NotImplementedError, AttributeError):  # there is no backend
-            pass
-    return {"status": states.PENDING}
 
 
 # --- merged calls -------------------------------------------------------------------------
@@ -118,7 +95,7 @@ def _follow(request: Any) -> bool:
     if meta["status"] == states.SUCCESS:
         _succeed(request, meta["result"])
     elif meta["status"] in states.READY_STATES:
-        _fail(request, meta["result"], meta.get("traceback"), meta["status"], calls_errbacks=True)
+        store_failure(request, meta["result"], meta["status"], meta.get("traceback"))
     elif looks < LOOKS_MIN or (looks < LOOKS_MAX and message.channel.is_under_way(first)):
         return False
     else:

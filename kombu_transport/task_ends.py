@@ -29,9 +29,9 @@ from broker.wire.queues import DEATHS, Ending
 from broker.wire.task_ends import EndState
 from kombu_transport.failed_tasks import KeepsFailure, keep
 from kombu_transport.message import Message
-from kombu_transport.removed_tasks import stored_meta
 from kombu_transport.results_ahead import end_when_stored
 from kombu_transport.results_chord import Chords
+from kombu_transport.stored_ends import store_failure, stored_meta
 from kombu_transport.task_records import error_in, record_run, state_after
 from kombu_transport.task_requests import extend_requests, extended
 from kombu_transport.worker_consumer import WorkerConsumer
@@ -243,9 +243,7 @@ def _fail(request: Any, text: str) -> None:
     except WorkerLostError as error:
         info = ExceptionInfo()
         record_run(request, EndState.LOST, error=error)
-        request.task.backend.mark_as_failure(
-            request.id, error, request=request._context, store_result=request.store_errors
-        )
+        store_failure(request, error)
         signals.task_failure.send(
             sender=request.task,
             task_id=request.id,

@@ -25,6 +25,7 @@ from kombu.utils.imports import symbol_by_name
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, REMOVED, WORKER
 from kombu_transport.message import Message
 from kombu_transport.removed_tasks import end_removed
+from kombu_transport.stored_ends import store_failure
 from kombu_transport.task_records import record_refusal
 from kombu_transport.task_requests import extended
 
@@ -88,9 +89,7 @@ class _Ends(NamedTuple):
         error = NotRegistered(name) if is_unknown else InvalidTaskError(f"cannot read it: {error}")
         backend, context = request.task.backend, request._context
         # Celery stores the result of an unknown task too, but the errbacks may want to read it.
-        backend.mark_as_failure(
-            request.id, error, request=context, store_result=request.store_errors
-        )
+        store_failure(request, error)
         if context.group and _body_of(message) is _NO_BODY:
             # It may be part of a chord, whose body only the other parts can send.
             with contextlib.suppress(Exception):
