@@ -8,7 +8,7 @@
     purge       remove the waiting messages of one task
 
 Celery loads this module when its command line starts, and reports an error in it as a broken
-command. `worker_report` then adds options to `celery worker`. Celery does this for every broker, so
+command. `worker_setup` then adds options to `celery worker`. Celery does this for every broker, so
 the commands import the client, and ZeroMQ with it, only when they run.
 """
 
@@ -36,7 +36,7 @@ from kombu.exceptions import KombuError
 
 from broker.errors import NotFound, RaftMQError
 from kombu_transport.masked_urls import mask_urls
-from kombu_transport.worker_report import add_worker_options
+from kombu_transport.worker_setup import add_worker_options
 
 if TYPE_CHECKING:
     from broker.client import Client, MessageView

@@ -46,20 +46,12 @@ _UNSTORED = "The task has run, but its process died before the result was stored
 _UNTOLD = "Its worker went away before it could say more: see the result."
 
 
-def follow_tasks(
-    app: Any,
-    worker: str = "",
-    consumer: Any = None,
-    on_connected: Callable[[Any], None] | None = None,
-) -> None:
+def follow_tasks(app: Any, worker: str = "", consumer: Any = None) -> None:
     """Let the requests of all tasks of a worker's application tell the broker what they do, and its
-    consumers that they can end tasks. worker: its name. consumer: Celery's, of this worker.
-    on_connected: gets Celery's consumer for each connection, before it consumes."""
+    consumers that they can end tasks. worker: its name. consumer: Celery's, of this worker."""
     extend_requests(app, FollowedRequest)
     kind = extended(app.amqp.Consumer, WorkerConsumer)
     said = {"request_part": FollowedRequest, "worker_name": worker, "known_worker": consumer}
-    if on_connected is not None:
-        said["on_connected"] = staticmethod(on_connected)
     app.amqp.Consumer = type(kind.__name__, (kind,), said)
 
 

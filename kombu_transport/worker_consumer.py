@@ -28,6 +28,7 @@ from kombu_transport.removed_tasks import end_removed
 from kombu_transport.stored_ends import store_failure
 from kombu_transport.task_records import record_refusal
 from kombu_transport.task_requests import extended
+from kombu_transport.worker_report import report_running
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +41,6 @@ class WorkerConsumer(Consumer):
     request_part: type  #: that the requests of the worker's tasks have
     worker_name = ""
     known_worker: Any = None  #: Celery's own consumer, if `follow_tasks` has got it
-    on_connected: Callable[[Any], None] | None = None  #: see `follow_tasks`
     on_decode_error: Any
     _ends: _Ends | None = None  #: None: this consumer does not belong to the worker
 
@@ -55,8 +55,7 @@ class WorkerConsumer(Consumer):
             if not isinstance(refuse := getattr(worker, name), _EndOrRefuse):
                 setattr(worker, name, _EndOrRefuse(ends, refuse))
         self.on_decode_error = worker.on_decode_error
-        if self.on_connected is not None:
-            self.on_connected(worker)
+        report_running(worker)
 
     def consume(self, no_ack: bool | None = None) -> None:
         if self._ends is not None:

@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 from kombu import Connection, Consumer, Producer, Queue
 
-from kombu_transport.worker_report import _on_worker_setup
+from kombu_transport.worker_setup import _on_worker_setup
 from tests.cluster import Cluster, eventually
 
 

@@ -17,7 +17,7 @@ from broker.errors import ConfigError
 from kombu_transport import results_link, url
 from kombu_transport.app_client import address_of_app
 from kombu_transport.errors import BrokerUnavailable
-from kombu_transport.worker_report import _on_worker_setup
+from kombu_transport.worker_setup import _on_worker_setup
 from tests.ports import free_port
 
 ADAPTER = "kombu_transport.results:RaftMQBackend+"
