@@ -380,6 +380,8 @@ class Engine:
         cluster = self._cluster
         if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
             return True
+        if self._keeps_house_later or cluster.after_write:
+            return True
         topology = cluster.shard_zero.applied
         for shard in self.shards.values():
             raft = shard.raft
@@ -400,6 +402,8 @@ class Engine:
 
         unix_ms: the time of day for the new entries.
         """
+        if self._keeps_house_later or self._cluster.after_write:
+            self._catch_up()
         if readies := self._short_turns.begin():
             self._readies, self.is_short = readies, True
             self.counters.turns += 1
@@ -569,8 +573,6 @@ class Engine:
             self._short_turns.end(readies)
         else:
             self._end(readies)
-        if self._keeps_house_later or self._cluster.after_write:
-            self._catch_up()
 
     def _end(self, readies: list[tuple[Shard, Ready]]) -> None:
         for shard, ready in readies:
@@ -607,7 +609,7 @@ class Engine:
             self._clients.operations.read_topology()
 
     def _catch_up(self) -> None:
-        """Do what could not be done during the write, because it builds on the data on disk."""
+        """Do what could not be done during the last write: it builds on the data on disk."""
         cluster = self._cluster
         cluster.idle = False
         waited, cluster.after_write = cluster.after_write, []
