@@ -40,6 +40,7 @@ from broker.protocol import (
     join_answers,
 )
 from broker.wire.commands import Outcome
+from tests.ports import free_port
 
 
 class Loopback:
@@ -65,11 +66,8 @@ class Loopback:
         self._context = zmq.Context()
         self._socket: Any = self._context.socket(zmq.ROUTER)
         self._socket.linger = 0
-        if port is None:
-            self.port = self._socket.bind_to_random_port("tcp://127.0.0.1", 15000, 30000)
-        else:
-            self.port = port
-            self._socket.bind(f"tcp://127.0.0.1:{port}")
+        self.port = port or free_port()
+        self._socket.bind(f"tcp://127.0.0.1:{self.port}")
         self.url = f"raftmq://127.0.0.1:{self.port}//"
         self._queues: dict[str, deque[bytes]] = {}
         self._consumers: list[list[Any]] = []  # queue, id, window, held, identity
