@@ -6,8 +6,9 @@ from collections import deque
 
 from raftlog.messages import Entry
 
-ENTRY_OVERHEAD_BYTES = 200
-"""About how many bytes an entry takes beside its data, for its structs and references."""
+ENTRY_OVERHEAD_BYTES = 240
+"""Bytes that an entry takes beside its data: its objects, its places here, and the allocator's
+rounding. Measured on 64-bit CPython."""
 
 
 class EntryCache:
@@ -17,14 +18,16 @@ class EntryCache:
     memory until then.
     """
 
-    __slots__ = ("_bytes", "_groups", "_order", "bytes_max")
+    __slots__ = ("_bytes", "_groups", "_order", "_order_groups", "bytes_max")
 
     def __init__(self, bytes_max: int) -> None:
         assert bytes_max >= 0
         self.bytes_max = bytes_max
         self._bytes = 0
         self._groups: dict[int, dict[int, Entry]] = {}
-        self._order: deque[tuple[int, Entry]] = deque()
+        # No pairs: each would be one more object, and one for the garbage collector to look at.
+        self._order: deque[Entry] = deque()
+        self._order_groups: deque[int] = deque()  #: the group of each entry in `_order`
 
     @property
     def bytes(self) -> int:
@@ -44,12 +47,13 @@ class EntryCache:
             entries.pop(entry.index, None)
             return
         entries[entry.index] = entry
-        self._order.append((group, entry))
+        self._order.append(entry)
+        self._order_groups.append(group)
         self._bytes += size
         while self._bytes > self.bytes_max:
-            old_group, old = self._order.popleft()
+            old = self._order.popleft()
             self._bytes -= len(old.data) + ENTRY_OVERHEAD_BYTES
-            held = self._groups[old_group]
+            held = self._groups[self._order_groups.popleft()]
             if held.get(old.index) is old:
                 del held[old.index]
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from broker.credentials import matches
+from broker.server.allocator import return_large_blocks
 from broker.server.engine import Engine
 from broker.sessions.logins import Check
 from broker.wire.access import PasswordHash
@@ -24,6 +25,7 @@ class PasswordChecks:
             loop.create_task(self._check(check))
 
     async def _check(self, check: Check) -> None:
+        return_large_blocks()
         right = await asyncio.to_thread(_matching, check)
         self._engine.checked(check.number, right)
         self._wake()

@@ -19,6 +19,10 @@ from broker.wire.access import AuditRecord
 ANSWER_S: Final = 45.0
 """How long an HTTP request may wait for its login, if the cluster does not answer."""
 
+_Refusal = tuple[type[Exception], str]
+"""The class and the text of an error. An error in a future would make a cycle with its traceback,
+and the password in that would stay until a garbage collection."""
+
 
 class WebUsers:
     """What the HTTP server has to know of the users; see `broker.http.access.Users`."""
@@ -60,7 +64,7 @@ class WebUsers:
 
     async def refresh(self) -> None:
         """Wait until this node knows all changes of users that there have been."""
-        known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        known: asyncio.Future[_Refusal | None] = asyncio.get_running_loop().create_future()
         self._engine.logins.refresh(partial(_settle, known))
         await self._answer(known)
 
@@ -69,29 +73,28 @@ class WebUsers:
 
         `ResourceExhausted` says that it is not checked now, because too many were wrong.
         """
-        told: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        told: asyncio.Future[_Refusal | None] = asyncio.get_running_loop().create_future()
 
         def deny(code: int, text: str) -> None:
             kind = AccessRefused if code == Code.ACCESS_REFUSED else ResourceExhausted
-            _settle(told, kind(text))
+            _settle(told, (kind, text))
 
         self._engine.logins.ask(user, password, origin, lambda _: _settle(told), deny)
         await self._answer(told)
 
-    async def _answer(self, told: asyncio.Future[None]) -> None:
+    async def _answer(self, told: asyncio.Future[_Refusal | None]) -> None:
         self._wake()
         try:
-            await asyncio.wait_for(told, ANSWER_S)
+            refusal = await asyncio.wait_for(told, ANSWER_S)
         except asyncio.TimeoutError:
             text = f"this node could not ask the cluster for the user within {ANSWER_S:g} s"
             raise Unavailable(text) from None
+        if refusal is not None:
+            kind, text = refusal
+            raise kind(text)
 
 
-def _settle(told: asyncio.Future[None], fault: Exception | None = None) -> None:
+def _settle(told: asyncio.Future[_Refusal | None], refusal: _Refusal | None = None) -> None:
     """Give a request its answer, unless it has gone."""
-    if told.done():
-        return
-    if fault is None:
-        told.set_result(None)
-    else:
-        told.set_exception(fault)
+    if not told.done():
+        told.set_result(refusal)

@@ -154,10 +154,11 @@ class Logins:
         # What is kept while the client waits is small.
         short = {} if own_key is None else {OWN_KEY: b""}
         kept = msgspec.structs.replace(hello, credentials=short)
+        origin = self.auth.origin(identity)  # `let_in` must not refer to `attempt`: that is a cycle
 
         def let_in(logged_in: bool) -> None:
             del self._undecided[identity]
-            self._let_in(identity, kept, attempt.origin, logged_in)
+            self._let_in(identity, kept, origin, logged_in)
 
         def deny(code: int, text: str) -> None:
             del self._undecided[identity]
@@ -167,7 +168,7 @@ class Logins:
             hello.user,
             hello.credentials.get("password", b""),
             hello.vhost,
-            self.auth.origin(identity),
+            origin,
             self._cluster.now_ms,
             let_in,
             deny,

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 
 from broker.tasks.blocks import Kind, Summary, kind_of, print_of, text_of, words_of
 from broker.tasks.causes import cause_of
 from broker.wire.tasks import EndedTask, TaskFilter, is_named
+
+
+def _takes_kind(searched_vhost: str, wanted: TaskFilter, kind: Kind) -> bool:
+    vhost, queue, task, state, error = kind
+    return (
+        vhost == searched_vhost
+        and wanted.queue in ("", queue)
+        and (not wanted.states or state in wanted.states)
+        and wanted.error.rpartition(".")[2].lower() in ("", error.lower())
+        and (not wanted.task or is_named(task, wanted.task))
+    )
 
 
 class Sieve:
@@ -14,7 +25,7 @@ class Sieve:
 
     def __init__(self, vhost: str, wanted: TaskFilter, oldest_ms: int) -> None:
         """oldest_ms: the history is not to show earlier tasks, though a block may have them."""
-        self._vhost, self._wanted = vhost, wanted
+        self._wanted = wanted
         self.since_ms = max(wanted.since_ms, oldest_ms)
         self.until_ms = wanted.until_ms or 1 << 63
         self._text = wanted.text.strip()
@@ -26,18 +37,7 @@ class Sieve:
         self._prints = [print_of(name.encode()) for name in (*names, wanted.cause) if name]
         self._id_print = print_of(self._text.encode())
         self._word_prints = [print_of(word) for word in self._words]
-        self.takes_kind = cache(self._takes_kind)
-
-    def _takes_kind(self, kind: Kind) -> bool:
-        vhost, queue, task, state, error = kind
-        wanted = self._wanted
-        return (
-            vhost == self._vhost
-            and wanted.queue in ("", queue)
-            and (not wanted.states or state in wanted.states)
-            and wanted.error.rpartition(".")[2].lower() in ("", error.lower())
-            and (not wanted.task or is_named(task, wanted.task))
-        )
+        self.takes_kind = cache(partial(_takes_kind, vhost, wanted))
 
     def may_be_in(self, summary: Summary) -> bool:
         """Whether a block can have a row that meets the filter, at whatever time."""

@@ -146,6 +146,10 @@ class Wire:
         self._knows = knows
         self._unasked_bytes_max = min(STRANGER_BYTES_MAX, self._message_bytes_max)
 
+    def end(self) -> None:
+        """Forget `knows`, because no more bytes come. It refers to the owner of this wire."""
+        self._knows = None
+
     def receive(self, data: bytes) -> list[bytes]:
         """Return the messages that these bytes complete; b"" for a message of several parts.
 

@@ -361,6 +361,7 @@ class Port:
     def _ended(self, connection: Connection) -> None:
         if connection.fault is not None:
             self._on_fault(connection.address, connection.fault)
+        connection.wire.end()  # in a cycle it would stay until a garbage collection, which is rare
         self._connections.discard(connection)
         self._silent.discard(connection)
         self._by_identity.pop(connection.identity, None)
