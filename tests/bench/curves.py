@@ -25,7 +25,7 @@ PUBLISHERS = (1, 2, 4, 8, 16, 32)
 DEPTHS = (100, 1_000, 10_000, 100_000)
 QUEUES = (1, 10, 100)
 TAKEN = 2_000
-"""Messages whose cost is measured: the kernel counts CPU in steps of 10 ms."""
+"""Messages whose cost is measured."""
 
 Curve = Callable[[Target], Iterator[tuple[int, float]]]
 

@@ -15,12 +15,11 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 def process_cpu_s(pid: int) -> float:
     """CPU seconds a process has used, user and system; 0 when it is gone."""
     try:
-        text = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+        # Linux's id of the process's CPU clock. /proc counts in steps of 10 ms, which are much of
+        # what an idle node uses in some seconds.
+        return time.clock_gettime((~pid << 3) | 2)
+    except OSError:
         return 0.0
-    # The name, in parentheses, may hold anything; utime and stime are fields 14 and 15.
-    user, system = text.rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / TICKS_PER_S
 
 
 def resident_mb(pid: int) -> float:

@@ -36,8 +36,7 @@ def test_a_meter_sees_the_cpu_of_a_process_from_outside_as_from_inside() -> None
         while time.process_time() < ends:
             pass
     assert meter.client_cpu_s >= 0.2
-    # From outside it is counted in whole ticks, mostly of 10 ms.
-    assert meter.server_cpu_s == pytest.approx(meter.client_cpu_s, abs=0.05)
+    assert meter.server_cpu_s == pytest.approx(meter.client_cpu_s, abs=0.005)
 
 
 def test_the_table_has_medians_and_extremes_in_the_order_measured() -> None:
