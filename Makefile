@@ -29,7 +29,7 @@ SLICE ?=
 JOBS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             three nodes and a Celery worker on this machine, and a node killed"
@@ -49,7 +49,9 @@ help:
 	@echo "make peer-slice       the same, of Celery's the most telling five minutes"
 	@echo "make application-suites  pretalx and Airflow: their own tests, with Redis and with one node"
 	@echo "make bench            throughput and latency on this machine"
-	@echo "make bench-report     RaftMQ beside Redis and RabbitMQ, into docs/performance.md"
+	@echo "make bench-report     beside Redis and RabbitMQ, under faults, memory: into docs/performance.md"
+	@echo "                      (SKIP=memory saves an hour)"
+	@echo "make bench-memory     the memory of three nodes in an hour of steady load"
 	@echo "make bench-failover   how long publishing stands still when leaders are killed"
 	@echo "make bench-depth      a million messages in one queue: memory, disk, restart, drain"
 	@echo "make bench-catch-up   a node that lacks 300,000 messages catches up under traffic"
@@ -174,9 +176,14 @@ bench: $(STAMP)
 	$(BIN)/python -m tests.bench
 
 # Redis needs redis-server and the package redis, RabbitMQ rabbitmq-server. BESIDE=NAME=URL adds one
-# that runs already.
+# that runs already. ONLY=PART,... and SKIP=PART,... choose among comparison, curves, slow-disk, crowd
+# and memory, which takes an hour.
 bench-report: $(STAMP)
-	$(BIN)/python -m tests.bench.comparison $(if $(BESIDE),--beside "$(BESIDE)")
+	$(BIN)/python -m tests.bench.comparison $(if $(BESIDE),--beside "$(BESIDE)") \
+		$(if $(ONLY),--only "$(ONLY)") $(if $(SKIP),--skip "$(SKIP)")
+
+bench-memory: $(STAMP)
+	$(BIN)/python -m tests.bench.memory
 
 bench-failover: $(STAMP)
 	$(BIN)/python -m tests.bench --only failover,rolling --rounds 0 --shards 9 --kills $(KILLS)

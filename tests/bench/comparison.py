@@ -1,21 +1,26 @@
-"""`make bench-report`: RaftMQ beside Redis and RabbitMQ, as the page on performance shows it.
+"""`make bench-report`: measures, and writes the marked blocks of the page on performance.
 
-    python -m tests.bench.comparison                            the brokers that are installed
-    python -m tests.bench.comparison --beside NAME=URL          and one that runs already
-    python -m tests.bench.comparison --again                    the page anew, from the last figures
+    python -m tests.bench.comparison                      all parts
+    python -m tests.bench.comparison --skip memory        without the hour
+    python -m tests.bench.comparison --only slow-disk     the other blocks stay as they are
+    python -m tests.bench.comparison --beside NAME=URL    with a broker that runs already
+    python -m tests.bench.comparison --again              comparison and curves of the last run
 
-Starts RaftMQ with three nodes and with one, Redis, and three nodes of RabbitMQ on this machine, and
-measures them in turns: in each round every broker does the same work. Writes a table and pictures
-into the page. Redis needs `redis-server` on the path and the package `redis`, RabbitMQ
-`rabbitmq-server` and `epmd`. What is not there is left out.
+    comparison   RaftMQ beside Redis and RabbitMQ, the goals, and the table in the README
+    curves       the same brokers with more and more publishers, messages and queues
+    slow-disk    one disk of three takes 300 ms for a sync
+    crowd        1,000 clients whose node dies
+    memory       an hour of steady load
+
+The first two start RaftMQ with three nodes and with one, Redis, and three nodes of RabbitMQ on this
+machine, and measure them in turns: in each round every broker does the same work. Redis needs
+`redis-server` on the path and the package `redis`, RabbitMQ `rabbitmq-server` and `epmd`. What is
+not there is left out.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import platform
-import re
 import shlex
 import shutil
 import statistics
@@ -23,26 +28,28 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
 from broker.client import Client
-from tests.bench import page, peers
+from tests.bench import blocks, crowd, crowd_report, goals, memory, page, peers, slow_disk
 from tests.bench.contest import redis_client, timed
 from tests.bench.curves import CURVES, LATENCY
+from tests.bench.figures import Comparison
 from tests.bench.locks import raftmq_pair, redis_pair
 from tests.bench.meter import machine_cpu_s, process_cpu_s
-from tests.bench.optimized_python import described, run_optimized
-from tests.bench.page import Comparison
+from tests.bench.optimized_python import run_optimized
 from tests.bench.peers import Peer
 from tests.bench.results_app import application
 from tests.bench.workers import APPLICATION, worker
 from tests.bench.workloads import WORKLOADS
 from tests.cluster import ROOT
 
+PROGRAM = "python -m tests.bench.comparison"
+README = ROOT / "README.md"
 SETTLE_S = 1.0
 IDLE_S = 5.0
 LOCK = "acquire and release a lock, ms"
@@ -50,56 +57,143 @@ LOCK = "acquire and release a lock, ms"
 
 def main() -> None:
     """Measure, print, and write the page."""
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.comparison", description=__doc__)
+    given, parts = arguments(sys.argv[1:])
+    if given.again:
+        _write(msgspec.json.decode(given.figures.read_bytes(), type=Comparison), parts, given.page)
+        return
+    run_optimized()
+    command, machine = command_of(sys.argv[1:]), blocks.machine()
+    print(f"{', '.join(parts)}: on {machine}; nodes and workers run the same Python", flush=True)
+    if beside_peers := [part for part in parts if part not in ALONE]:
+        with _clocked(" and ".join(beside_peers)):
+            _write(_compare(Comparison(command, machine), parts, given), parts, given.page)
+    for part in (part for part in parts if part in ALONE):
+        with _clocked(part):
+            if text := ALONE[part](given, command, machine):
+                blocks.write(given.page, part, text)
+                print(text)
+    print(f"See {given.page}.")
+
+
+def arguments(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """The options, and the parts to measure. Exits if they are wrong, before any time is spent."""
+    parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", type=_parts, default=PARTS, metavar="PART,...")
+    parser.add_argument("--skip", type=_parts, default=(), metavar="PART,...")
+    parser.add_argument("--rounds", type=_count, default=3)
     parser.add_argument("--seconds", type=float, default=1.0, help="for each workload")
-    parser.add_argument("--messages", type=int, default=1500, help="scale of each workload")
-    parser.add_argument("--tasks", type=int, default=1000, help="of Celery, in a round")
+    parser.add_argument("--messages", type=_count, default=1500, help="scale of each workload")
+    parser.add_argument("--tasks", type=_count, default=1000, help="of Celery, in a round")
+    parser.add_argument("--clients", type=_count, default=crowd_report.CLIENTS, help="of the crowd")
+    parser.add_argument("--minutes", type=_count, default=memory.MINUTES, help="of the memory")
     parser.add_argument("--beside", action="append", default=[], metavar="NAME=URL")
     parser.add_argument("--again", action="store_true", help="do not measure")
     parser.add_argument("--figures", type=Path, default=Path("build/comparison.json"))
-    parser.add_argument("--page", type=Path, default=ROOT / "docs" / "performance.md")
-    given = parser.parse_args()
+    parser.add_argument("--page", type=Path, default=blocks.PAGE, help="the README stays then")
+    given = parser.parse_args(words)
     if not all("=" in beside for beside in given.beside):
         parser.error("--beside: say NAME=URL")
-    if not given.again:
-        run_optimized()
-    if given.again:
-        seen = msgspec.json.decode(given.figures.read_bytes(), type=Comparison)
-    else:
-        seen = Comparison(_command(), _machine())
-        with tempfile.TemporaryDirectory(prefix="raftmq-comparison-") as name:
-            beside = dict(each.split("=", 1) for each in given.beside)
-            with peers.running(Path(name), beside, given.seconds, given.messages) as brokers:
-                given.figures.parent.mkdir(parents=True, exist_ok=True)
-                for _ in _measure(seen, brokers, given, Path(name)):
-                    # What was measured before something failed is still worth its minutes.
-                    given.figures.write_bytes(msgspec.json.encode(seen))
-    page.write(seen, given.page)
-    print(page.table(seen, ratios=False))
-    print("\nHow many times as good as the first:\n" + page.table(seen, ratios=True))
-    print(f"\nOther programs used {statistics.median(seen.others):.1f} cores. See {given.page}.")
+    if given.again and not given.figures.exists():
+        parser.error(f"--again: there are no figures in {given.figures}")
+    parts = [part for part in PARTS if part in given.only and part not in given.skip]
+    if not parts:
+        parser.error("--only and --skip leave no part to measure")
+    try:
+        for part in parts:
+            blocks.around(given.page, part)
+    except (blocks.NoBlock, OSError) as error:
+        parser.error(f"--page: {error}")
+    return given, parts
 
 
-def _command() -> str:
-    asked = shlex.join(sys.argv[1:])
-    return f"python -m tests.bench.comparison {asked}" if asked else "make bench-report"
+def _parts(text: str) -> list[str]:
+    named = text.lower().replace("_", "-").replace(",", " ").split()
+    if unknown := [name for name in named if name not in PARTS]:
+        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(PARTS)}")
+    return named
 
 
-def _machine() -> str:
-    found = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    processor = found[1] if found else platform.machine()
-    return f"{os.cpu_count()} cores of {processor}, {described()}"
+def _count(text: str) -> int:
+    if not text.isdecimal() or not int(text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of 1 or more")
+    return int(text)
+
+
+def command_of(words: list[str]) -> str:
+    """The command that repeats a measurement. Which other parts ran does not matter for that."""
+    parser = argparse.ArgumentParser()
+    for option in ("--only", "--skip", "--figures", "--page"):
+        parser.add_argument(option)
+    _, others = parser.parse_known_args(words)
+    return f"{PROGRAM} {shlex.join(others)}" if others else "make bench-report"
+
+
+@contextmanager
+def _clocked(what: str) -> Iterator[None]:
+    began = time.monotonic()
+    print(f"\n--- {what} ---", flush=True)
+    yield
+    print(f"--- {what} took {time.monotonic() - began:.0f} s ---", flush=True)
+
+
+def _slow_disk(given: argparse.Namespace, command: str, machine: str) -> str:
+    if not slow_disk.can_run():
+        print("left out: the slow disk. It needs a C compiler.")
+        return ""
+    return slow_disk.block(slow_disk.measure(), command, machine)
+
+
+def _crowd(given: argparse.Namespace, command: str, machine: str) -> str:
+    crowds = [crowd.measure(given.clients, tls) for tls in (False, True)]
+    return crowd_report.block(crowds, command, machine)
+
+
+def _memory(given: argparse.Namespace, command: str, machine: str) -> str:
+    return memory.block(memory.measure(given.minutes), command, machine)
+
+
+ALONE = {"slow-disk": _slow_disk, "crowd": _crowd, "memory": _memory}
+"""The parts that need no other broker. Each returns its block; "": the block stays as it is."""
+PARTS = (page.BLOCK, page.CURVES_BLOCK, *ALONE)
+
+
+def _compare(seen: Comparison, parts: list[str], given: argparse.Namespace) -> Comparison:
+    with tempfile.TemporaryDirectory(prefix="raftmq-comparison-") as name:
+        beside = dict(each.split("=", 1) for each in given.beside)
+        with peers.running(Path(name), beside, given.seconds, given.messages) as brokers:
+            given.figures.parent.mkdir(parents=True, exist_ok=True)
+            for _ in _measure(seen, parts, brokers, given, Path(name)):
+                # What was measured before something failed is still worth its minutes.
+                given.figures.write_bytes(msgspec.json.encode(seen))
+    return seen
+
+
+def _write(seen: Comparison, parts: list[str], to: Path) -> None:
+    if page.CURVES_BLOCK in parts and seen.curves:
+        page.write_curves(seen, to)
+    if page.BLOCK in parts and seen.rows:
+        page.write(seen, to)
+        print(page.table(seen, ratios=False))
+        print("\nHow many times as good as the first:\n" + page.table(seen, ratios=True))
+        print("\nGoals:\n" + goals.table(seen))
+        if to == blocks.PAGE:
+            why = page.write_readme(seen, README)
+            print(f"\nThe README's table stays as it is: {why}." if why else f"\nSee {README}.")
+    print(f"\nOther programs used {statistics.median(seen.others):.1f} cores.")
 
 
 def _measure(
-    seen: Comparison, brokers: list[Peer], given: argparse.Namespace, folder: Path
+    seen: Comparison, parts: list[str], brokers: list[Peer], given: argparse.Namespace, folder: Path
 ) -> Iterator[None]:
     """Note all figures; a step whenever a round is complete."""
-    yield from _rounds(seen, brokers, given.rounds)
-    yield from _celery(seen, brokers, given.rounds, given.tasks, folder)
-    yield from _curves(seen, brokers)
+    if page.BLOCK in parts:
+        yield from _rounds(seen, brokers, given.rounds)
+        yield from _celery(seen, brokers, given.rounds, given.tasks, folder)
+    else:
+        _idle(seen, brokers)
+    if page.CURVES_BLOCK in parts:
+        yield from _curves(seen, brokers)
 
 
 def _rounds(seen: Comparison, brokers: list[Peer], rounds: int) -> Iterator[None]:
@@ -113,7 +207,9 @@ def _rounds(seen: Comparison, brokers: list[Peer], rounds: int) -> Iterator[None
             for seconds in _lock(broker):
                 _note(seen, LOCK, broker, 1e3 * seconds)
         time.sleep(SETTLE_S)
-        _idle(seen, brokers)
+        for broker, share in zip(brokers, _idle(seen, brokers), strict=True):
+            if broker.target.pids:
+                _note(seen, "idle CPU, % of a core", broker, 100 * share)
         yield
 
 
@@ -122,8 +218,8 @@ def _note(seen: Comparison, row: str, broker: Peer, figure: float) -> None:
     print(f"  {row}: {broker.name} {figure:,.1f}", flush=True)
 
 
-def _idle(seen: Comparison, brokers: list[Peer]) -> None:
-    """All at once: they do nothing."""
+def _idle(seen: Comparison, brokers: list[Peer]) -> list[float]:
+    """The share of a core that each uses while all do nothing. Notes what other programs use."""
 
     def spent() -> list[float]:
         return [sum(map(process_cpu_s, broker.target.pids)) for broker in brokers]
@@ -132,9 +228,7 @@ def _idle(seen: Comparison, brokers: list[Peer]) -> None:
     time.sleep(IDLE_S)
     used = [now - then for now, then in zip(spent(), before, strict=True)]
     seen.others.append((machine_cpu_s() - machine - sum(used)) / IDLE_S)
-    for broker, cpu_s in zip(brokers, used, strict=True):
-        if broker.target.pids:
-            _note(seen, "idle CPU, % of a core", broker, 100 * cpu_s / IDLE_S)
+    return [cpu_s / IDLE_S for cpu_s in used]
 
 
 def _lock(broker: Peer) -> Iterator[float]:

@@ -1,6 +1,8 @@
 """Measures with an optimized Python, though the environment was made with another one.
 
 this process --exec--> the same command, by a Python of the same version with the same packages
+
+Nodes and workers are started with `sys.executable`, so they run that Python too.
 """
 
 from __future__ import annotations
@@ -9,12 +11,19 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterable
+from importlib import metadata
 from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from broker.cli import python_build
 from tests.cluster import ROOT
 
 FOLDER = ROOT / "build" / "optimized-python"
+ADDED = ROOT / "build" / "optimized-python-packages"
+"""What only that Python needs. It is kept, so pip runs once."""
 PLACES = os.pathsep.join(("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin"))
 _IS_SLOW = f"""
 import sysconfig
@@ -31,14 +40,42 @@ def find_optimized() -> str | None:
     return found
 
 
+def lacking(version: str, places: list[str]) -> list[str]:
+    """What the packages in these places need with another patch release of Python, and lack.
+
+    For example, `redis` needs `async-timeout` up to Python 3.11.2, which Debian 12 has.
+    """
+    packages = list(metadata.distributions(path=places))
+    there = {canonicalize_name(package.name) for package in packages}
+    texts = {text for package in packages for text in package.requires or ()}
+    return sorted(
+        f"{needed.name}{needed.specifier}"
+        for needed in (Requirement(text) for text in texts if "python_full_version" in text)
+        if canonicalize_name(needed.name) not in there
+        and needed.marker is not None
+        and needed.marker.evaluate({"python_full_version": version, "extra": ""})
+    )
+
+
+def _add_lacking(python: str) -> None:
+    asked = [python, "-c", "import platform; print(platform.python_version())"]
+    if needed := lacking(subprocess.check_output(asked, text=True).strip(), _borrowed()):
+        print(f"{python} also needs {' '.join(needed)}: pip installs it into {ADDED}", flush=True)
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*pip, "--target", str(ADDED), *needed], check=False)
+
+
+def _borrowed() -> list[str]:
+    return [*(each for each in sys.path if Path(each).name == "site-packages"), str(ADDED)]
+
+
 def environment_of(python: str, folder: Path) -> str:
     """The Python of a new environment there, which borrows the packages of this process."""
     shutil.rmtree(folder, ignore_errors=True)
     subprocess.run([python, "-m", "venv", "--without-pip", str(folder)], check=True)
     (packages,) = folder.glob("lib/python*/site-packages")
-    borrowed = [each for each in sys.path if Path(each).name == "site-packages"]
     (packages / "borrowed.pth").write_text(
-        "".join(f"import site; site.addsitedir({each!r})\n" for each in borrowed)
+        "".join(f"import site; site.addsitedir({each!r})\n" for each in _borrowed())
     )
     return str(folder / "bin" / "python")
 
@@ -51,11 +88,20 @@ def run_optimized() -> None:
     if python is None:
         print(python_build.SLOW, file=sys.stderr)
         return
+    _add_lacking(python)
     python = environment_of(python, FOLDER)
     os.execv(python, [python, *sys.orig_argv[1:]])
+
+
+def check_same_python(pids: Iterable[int]) -> None:
+    """Fail unless these processes run the Python of this one, which `described` names."""
+    own = Path("/proc/self/exe").resolve()
+    for pid in pids:
+        other = Path(f"/proc/{pid}/exe").resolve()
+        assert other == own, f"process {pid} runs {other}, and this one {own}"
 
 
 def described() -> str:
     """The version, and what else makes it faster or slower."""
     version = ".".join(map(str, sys.version_info[:3]))
-    return f"Python {version}{' without optimization' if python_build.is_slow_here() else ''}"
+    return f"Python {version} {'without' if python_build.is_slow_here() else 'with'} optimization"

@@ -1,46 +1,28 @@
-"""The comparison as the manual shows it: a table between two markers, and pictures beside it."""
+"""The comparison as the manual shows it: tables and pictures, and a short table in the README."""
 
 from __future__ import annotations
 
-import re
 import statistics
-from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.bench import plots
+from tests.bench import blocks, goals, plots
 from tests.bench.curves import DEPTH, LATENCY, SPREAD
+from tests.bench.figures import Comparison, Rounds, less_is_better, times_as_good
 
-BEGIN = "<!-- written by `make bench-report` -->"
-END = "<!-- end of what `make bench-report` wrote -->"
-BUSY_CORES = 0.3
-"""When other programs used more than that, only ratios say something."""
-
-Rounds = list[float]
-
-
-@dataclass(slots=True)
-class Comparison:
-    """All that was measured: of each broker one figure a round."""
-
-    command: str
-    machine: str
-    others: Rounds = field(default_factory=list)  #: cores that other programs used
-    rows: dict[str, dict[str, Rounds]] = field(default_factory=dict)
-    curves: dict[str, dict[str, dict[int, Rounds]]] = field(default_factory=dict)
-
-    @property
-    def busy(self) -> bool:
-        return statistics.median(self.others) > BUSY_CORES
-
-    @property
-    def brokers(self) -> list[str]:
-        """The first is the one that others are compared with."""
-        return list(dict.fromkeys(name for seen in self.rows.values() for name in seen))
-
-
-def less_is_better(row: str) -> bool:
-    """Rates have no unit in their names."""
-    return ", ms" in row or ", %" in row
+BLOCK = "comparison"
+CURVES_BLOCK = "curves"
+BUSY = " (busy machine)"
+README_COLUMNS = {
+    goals.OURS: "{}",
+    goals.RABBITMQ: "{}, quorum queue",
+    goals.SYNCING_REDIS: "{}, 1 node",
+}
+README_ROWS = {
+    "Celery: tasks a second": "Celery tasks with results",
+    "Celery: tasks a second, results ignored": "Celery tasks without results",
+    "publish in batches of 100": "confirmed publish, batches of 100",
+    "confirmed publish, 1 thread": "confirmed publish, one by one",
+}
 
 
 def table(comparison: Comparison, *, ratios: bool) -> str:
@@ -58,35 +40,55 @@ def table(comparison: Comparison, *, ratios: bool) -> str:
             else:
                 cells.append(plots.number(statistics.median(theirs)))
         lines.append(cells)
-    drawn = [f"| {' | '.join(cells)} |".replace("|  |", "| |") for cells in lines]
-    return "\n".join([drawn[0], "|---" * len(lines[0]) + "|", *drawn[1:]])
+    return blocks.markdown(lines)
 
 
 def _times_as_good(row: str, theirs: Rounds, ours: Rounds) -> float:
-    """The median of the rounds' ratios: what slowed a round down slowed both."""
-    if less_is_better(row):
-        theirs, ours = ours, theirs
-    return statistics.median(a / b for a, b in zip(theirs, ours, strict=False))
+    return statistics.median(times_as_good(row, theirs, ours))
 
 
 def write(comparison: Comparison, page: Path) -> None:
-    """Put the table between the markers of the page, and the pictures into its folder."""
-    text = page.read_text()
-    assert BEGIN in text and END in text, f"{page} lacks the markers {BEGIN} and {END}"
-    pictures = []
-    for name, (says, picture) in _pictures(comparison).items():
-        file = page.with_name(f"{page.stem}-{name}.svg")
-        file.write_text(picture)
-        pictures.append(f"![{says}]({file.name})")
+    """Put the tables into their block of the page, and the picture into its folder."""
     first = comparison.brokers[0]
     said = f"`{comparison.command}` on {comparison.machine}; medians of {_rounds(comparison)}."
     if comparison.busy:
         said += f" **The machine was busy**, so these are ratios: 2x is twice as good as {first}."
     else:
         said += " Rows without a unit are per second."
-    made = "\n\n".join([said, table(comparison, ratios=comparison.busy), *pictures])
-    between = re.compile(f"{re.escape(BEGIN)}.*?{re.escape(END)}", re.DOTALL)
-    page.write_text(between.sub(lambda _: f"{BEGIN}\n{made}\n{END}", text))
+    reached = "The goals of three nodes. A ratio is the median of the rounds' ratios.\n\n"
+    parts = [said, table(comparison, ratios=comparison.busy), reached + goals.table(comparison)]
+    picture = _saved(page, "throughput", "Throughput", _throughput(comparison))
+    blocks.write(page, BLOCK, "\n\n".join([*parts, picture]))
+
+
+def write_curves(comparison: Comparison, page: Path) -> None:
+    """The same for the pictures of what happens as something grows."""
+    pictures = [_saved(page, name, *made) for name, made in _curves(comparison).items()]
+    said = f"`{comparison.command}` on {comparison.machine}; each point is measured once."
+    blocks.write(page, CURVES_BLOCK, "\n\n".join([said, *pictures]))
+
+
+def _saved(page: Path, name: str, says: str, picture: str) -> str:
+    """Write a picture beside the page. Return the Markdown that shows it."""
+    file = page.with_name(f"{page.stem}-{name}.svg")
+    file.write_text(picture)
+    return f"![{says}]({file.name})"
+
+
+def write_readme(comparison: Comparison, readme: Path) -> str:
+    """Put the short table into its block. Return why it is left as it is, or ""."""
+    if comparison.busy:
+        return "the machine was busy"
+    lines = [[""], *([said] for said in README_ROWS.values())]
+    for kind, head in README_COLUMNS.items():
+        broker = goals.named(comparison, kind) or kind
+        lines[0].append(head.format(broker))
+        for line, row in zip(lines[1:], README_ROWS, strict=True):
+            if not (rounds := comparison.rows.get(row, {}).get(broker)):
+                return f"{row!r} of {broker} was not measured"
+            line.append(plots.number(statistics.median(rounds)))
+    blocks.write(readme, BLOCK, blocks.markdown(lines))
+    return ""
 
 
 def _rounds(comparison: Comparison) -> str:
@@ -94,14 +96,11 @@ def _rounds(comparison: Comparison) -> str:
     return f"{count} alternating rounds" if count > 1 else "one round"
 
 
-def _pictures(comparison: Comparison) -> dict[str, tuple[str, str]]:
-    """(what it shows, SVG) by name, of all that was measured."""
+def _throughput(comparison: Comparison) -> str:
     brokers = comparison.brokers
     title, unit = "Per second: longer is better", ""
-    machine = ""
     if comparison.busy:
-        machine = " (busy machine)"
-        title, unit = f"Rates beside {brokers[0]}: longer is better{machine}", "x"
+        title, unit = f"Rates beside {brokers[0]}: longer is better{BUSY}", "x"
     rates = {}
     for row, seen in comparison.rows.items():
         if not less_is_better(row) and not row.startswith("declare"):
@@ -111,7 +110,13 @@ def _pictures(comparison: Comparison) -> dict[str, tuple[str, str]]:
                 else statistics.median(theirs)
                 for broker, theirs in seen.items()
             }
-    made = {"throughput": ("Throughput", plots.bars(title, rates, brokers, unit))}
+    return plots.bars(title, rates, brokers, unit)
+
+
+def _curves(comparison: Comparison) -> dict[str, tuple[str, str]]:
+    """(what it shows, SVG) by name, of all that was measured."""
+    brokers, machine = comparison.brokers, BUSY if comparison.busy else ""
+    made = {}
     lines = {
         curve: {
             broker: {size: statistics.median(rounds) for size, rounds in sizes.items()}

@@ -15,15 +15,19 @@ LATE = "RAFTMQ_BENCH_ACKS_LATE"
 """Whether tasks are acknowledged late; empty: no."""
 CONFIRM = "RAFTMQ_BENCH_CONFIRM_RESULTS"
 """Whether a worker waits until each result is stored; empty: no."""
+KEPT = "RAFTMQ_BENCH_RESULTS_KEPT_S"
+"""After how many seconds a result expires."""
+DAY_S = 86_400
 
 
-def application(url: str, results: str = "") -> Celery:
+def application(url: str, results: str = "", kept_s: int = DAY_S) -> Celery:
     """One with this URL as broker, and as result backend if there is no other."""
     app = Celery("results", broker=url, backend=results or url, set_as_current=False)
     if url.startswith("amqp"):
         app.conf.update(task_default_queue_type="quorum", task_create_missing_queue_type="quorum")
     app.conf.update(
         task_acks_late=bool(os.environ.get(LATE, "yes")),
+        result_expires=kept_s,
         worker_prefetch_multiplier=4,
         broker_connection_retry_on_startup=True,
         result_backend_transport_options={"confirm_results": bool(os.environ.get(CONFIRM))},
@@ -46,4 +50,6 @@ def application(url: str, results: str = "") -> Celery:
     return app
 
 
-app = application(os.environ.get(URL, "memory://"), os.environ.get(RESULTS, ""))
+app = application(
+    os.environ.get(URL, "memory://"), os.environ.get(RESULTS, ""), int(os.environ.get(KEPT, DAY_S))
+)

@@ -2,63 +2,162 @@
 
     all disks are quick --> one is slow: the first 5 s --> the next 10 s
 
-Each queue has a client of its own, which begins at the node that leads the queue. Needs a C
-compiler, for the slow disk.
+Each queue has a client of its own, which begins at the node that leads the queue. One more client
+stays at the slow node, and publishes to a queue that another node leads. Needs a C compiler, for
+the slow disk.
 """
 
 from __future__ import annotations
 
+import shutil
 import statistics
 import tempfile
 import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from broker.client import Client
-from tests.bench.optimized_python import run_optimized
+from tests.bench import blocks, plots
+from tests.bench.optimized_python import check_same_python, run_optimized
+from tests.bench.quiet_cluster import pids_of, quietly_running
+from tests.cluster import ClusterNode, eventually
 from tests.end_to_end.stalls import slow_down, stalling_cluster
 
 SYNC_MS = 300
 PACE_S = 0.02
+QUEUES = 6
+HEALTHY_S, FIRST_S, LATER_S = 10.0, 5.0, 10.0
+WAIT_S = 30.0
+GOAL = 3.0
+"""After `FIRST_S`, no queue's median is to be more than so many times that of a healthy cluster."""
 
 
-def publish(seconds: float, client: Client, queue: str) -> list[float]:
-    """How many ms each publish took."""
+class Times(NamedTuple):
+    """How many ms each call took."""
+
+    healthy: list[float]
+    first: list[float]
+    later: list[float]
+
+    @property
+    def ratio(self) -> float:
+        return statistics.median(self.later) / statistics.median(self.healthy)
+
+
+@dataclass(frozen=True, slots=True)
+class SlowDisk:
+    """One measurement."""
+
+    led_there: list[Times]  #: of each queue that the slow node has led
+    led_elsewhere: list[Times]
+    through: Times  #: of the client that stays at the slow node
+    health: Times
+
+
+def can_run() -> bool:
+    """Whether there is a C compiler."""
+    return bool(shutil.which("cc") or shutil.which("gcc"))
+
+
+def measure() -> SlowDisk:
+    """Start a cluster, and slow down the disk of the node that leads the first queue."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-slow-")))
+        cluster = stack.enter_context(quietly_running(stalling_cluster(folder)))
+        check_same_python(pids_of(cluster))
+        queues = [f"queue{number}" for number in range(QUEUES)]
+        with Client(cluster.url) as client:
+            for queue in queues:
+                client.declare_queue(queue)
+
+        def spread() -> list[ClusterNode]:
+            found = [cluster.leader_of_queue(queue) for queue in queues]
+            return found if len(set(found)) > 1 else []
+
+        leaders = eventually(spread, WAIT_S, "queues at several nodes")
+        slow = leaders[0]
+        *clients, staying = (
+            stack.enter_context(Client(cluster.url_of(node), timeout=WAIT_S))
+            for node in (*leaders, slow)
+        )
+        # A client does not move while its exclusive queue has a message.
+        staying.publish(b"stay", routing_key=staying.declare_queue(exclusive=True).name)
+        far = next(queue for queue, node in zip(queues, leaders, strict=True) if node is not slow)
+        calls = [partial(_publish, *each) for each in zip(clients, queues, strict=True)]
+        calls += [partial(_publish_through, staying, far, slow), partial(_ask_health, slow)]
+        threads = stack.enter_context(ThreadPoolExecutor(len(calls)))
+        phases = [list(threads.map(partial(_repeat, HEALTHY_S), calls))]
+        slow_down(slow, SYNC_MS)
+        stack.callback(slow_down, slow, 0)
+        phases += [list(threads.map(partial(_repeat, s), calls)) for s in (FIRST_S, LATER_S)]
+    *each, through, health = (Times(*times) for times in zip(*phases, strict=True))
+    there = [times for times, node in zip(each, leaders, strict=True) if node is slow]
+    elsewhere = [times for times, node in zip(each, leaders, strict=True) if node is not slow]
+    return SlowDisk(there, elsewhere, through, health)
+
+
+def _repeat(seconds: float, call: Callable[[], None]) -> list[float]:
     taken, ends = [], time.monotonic() + seconds
     while (began := time.monotonic()) < ends:
-        client.publish(bytes(1024), routing_key=queue)
+        call()
         taken.append(1000 * (time.monotonic() - began))
         time.sleep(PACE_S)
     return taken
 
 
+def _publish(client: Client, queue: str) -> None:
+    client.publish(bytes(1024), routing_key=queue)
+
+
+def _publish_through(client: Client, queue: str, node: ClusterNode) -> None:
+    _publish(client, queue)
+    assert client.node == node.id, f"the client has moved from {node.id} to {client.node}"
+
+
+def _ask_health(node: ClusterNode) -> None:
+    status, body = node.http("/health", WAIT_S)
+    assert status == 200, f"/health of {node.id}: {status} {body!r}"
+
+
+def block(seen: SlowDisk, command: str, machine: str) -> str:
+    """The method and the figures, in Markdown."""
+    lines = [
+        ["ms: median, longest", "healthy", f"first {FIRST_S:g} s", f"next {LATER_S:g} s"],
+        _line("publish to a queue that the slow node led", seen.led_there),
+        _line("publish to another queue", seen.led_elsewhere),
+        _line("the same by a client that stays at the slow node", [seen.through]),
+        _line("`/health` of the slow node", [seen.health]),
+    ]
+    worst = max(times.ratio for times in (*seen.led_there, *seen.led_elsewhere))
+    return (
+        f"`{command}` on {machine}. Each of {QUEUES} queues has a client, which begins at the "
+        f"queue's leader and pauses for {1000 * PACE_S:g} ms after each confirm. After "
+        f"{HEALTHY_S:g} s, each sync of one node of three takes {SYNC_MS} ms longer.\n\n"
+        f"{blocks.markdown(lines)}\n\n"
+        f"After {FIRST_S:g} s the median of each queue was at most {worst:.2f} times that of the "
+        f"healthy cluster. The goal of {GOAL:g} times is {'' if worst <= GOAL else 'not '}reached."
+    )
+
+
+def _line(what: str, several: Sequence[Times]) -> list[str]:
+    """Of several queues the worst counts: all together, the quick ones would outnumber it."""
+    return [what] + [
+        f"{plots.number(max(map(statistics.median, phase)))}, {plots.number(max(map(max, phase)))}"
+        for phase in zip(*several, strict=True)
+    ]
+
+
 def main() -> None:
     """Measure and print."""
+    if not can_run():
+        raise SystemExit("the slow disk needs a C compiler: install cc or gcc")
     run_optimized()
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-slow-")))
-        cluster = stack.enter_context(stalling_cluster(folder))
-        cluster.wait_ready()
-        queues, threads = (
-            [f"queue{n}" for n in range(6)],
-            stack.enter_context(ThreadPoolExecutor(6)),
-        )
-        with Client(cluster.url) as client:
-            for queue in queues:
-                client.declare_queue(queue)
-        leaders = [cluster.leader_of_queue(queue) for queue in queues]
-        clients = [stack.enter_context(Client(cluster.url_of(node))) for node in leaders]
-        phases = [list(threads.map(partial(publish, 10.0), clients, queues))]
-        slow_down(leaders[0], SYNC_MS)
-        phases += [list(threads.map(partial(publish, s), clients, queues)) for s in (5.0, 10.0)]
-        slow_down(leaders[0], 0)
-    print(f"{leaders[0].id} is slow. ms of a publish: median before, longest at first, median then")
-    for queue, node, before, first, then in zip(queues, leaders, *phases, strict=True):
-        quick, later = statistics.median(before), statistics.median(then)
-        figures = f"{quick:8.1f} {max(first):8.0f} {later:8.1f} {later / quick:6.1f} x"
-        print(f"{queue} at {node.id} {figures}")
+    print(block(measure(), "make bench-slow-disk", blocks.machine()))
 
 
 if __name__ == "__main__":

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
-from tests.bench.optimized_python import environment_of
+import pytest
+
+from tests.bench.optimized_python import check_same_python, environment_of, lacking
 from tests.cluster import ROOT
 
 
@@ -17,3 +20,23 @@ def test_it_borrows_the_packages(tmp_path: Path) -> None:
         [python, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert done.stdout.strip() == str(tmp_path / "other"), done.stderr
+
+
+def test_what_only_an_earlier_patch_release_needs_is_found(tmp_path: Path) -> None:
+    def install(name: str, *needs: str) -> None:
+        (folder := tmp_path / f"{name}-1.dist-info").mkdir()
+        lines = [f"Name: {name}", "Version: 1", *(f"Requires-Dist: {each}" for each in needs)]
+        (folder / "METADATA").write_text("\n".join(lines))
+
+    early = "python_full_version < '3.11.3'"
+    install("redis", f"async-timeout>=4; {early}", f"other; {early} and extra == 'more'")
+    assert lacking("3.11.2", [str(tmp_path)]) == ["async-timeout>=4"]
+    assert lacking("3.11.7", [str(tmp_path)]) == []
+    install("async_timeout")
+    assert lacking("3.11.2", [str(tmp_path)]) == []
+
+
+def test_a_process_that_runs_another_program_is_noticed() -> None:
+    check_same_python([os.getpid()])
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other, pytest.raises(AssertionError):
+        check_same_python([other.pid])

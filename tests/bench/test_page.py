@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from xml.etree import ElementTree
 
+import pytest
+
+from tests.bench import blocks, goals, memory, slow_disk
+from tests.bench.comparison import LOCK, PARTS, README, arguments, command_of
 from tests.bench.curves import CURVES
-from tests.bench.page import BEGIN, END, Comparison, write
+from tests.bench.figures import Comparison
+from tests.bench.page import BLOCK, CURVES_BLOCK, README_ROWS, write, write_curves, write_readme
+from tests.bench.probed_node import Reading
 
 SVG = "{http://www.w3.org/2000/svg}"
+OURS, RABBITMQ = "RaftMQ, 3 nodes", "RabbitMQ 3.10.8, 3 nodes"
+REDIS, QUICK_REDIS = "Redis 7.0.15, fsync always", "Redis 7.0.15, no fsync"
+
+
+def page_with(folder: Path, *names: str) -> Path:
+    page = folder / "speed.md"
+    marked = (f"{begin}\nan older table\n{end}\n" for begin, end in map(blocks.markers, names))
+    page.write_text(f"before\n{''.join(marked)}after\n")
+    return page
 
 
 def test_the_page_gets_a_table_and_pictures_between_its_markers(tmp_path: Path) -> None:
-    ours, theirs = "RaftMQ, 3 nodes", "Redis <7>"
+    ours, theirs = OURS, "Redis <7>"
     seen = Comparison(
         "make bench-report",
         "a machine",
@@ -26,13 +42,13 @@ def test_the_page_gets_a_table_and_pictures_between_its_markers(tmp_path: Path) 
             name: {ours: {1: [1.0], 10: [2.0]}, theirs: {1: [3.0], 10: [90.0]}} for name in CURVES
         },
     )
-    page = tmp_path / "speed.md"
-    page.write_text(f"before\n{BEGIN}\nan older table\n{END}\nafter\n")
+    page = page_with(tmp_path, BLOCK, CURVES_BLOCK)
     write(seen, page)
+    write_curves(seen, page)
     text = page.read_text()
-    assert text.startswith(f"before\n{BEGIN}\n") and text.endswith(f"{END}\nafter\n")
+    assert text.startswith("before\n<!--") and text.endswith("-->\nafter\n")
     assert "| publish | 200 | 50 |\n| get, ms | 4 | 2 |\n| lock, ms | 1 | |\n" in text
-    assert "older" not in text and "busy" not in text
+    assert "older" not in text and "busy" not in text and goals.table(seen) in text
 
     # A slow round slows both down. Of times, half of ours is twice as good.
     seen.others = [1.5, 1.5, 1.5]
@@ -45,3 +61,103 @@ def test_the_page_gets_a_table_and_pictures_between_its_markers(tmp_path: Path) 
         words = [text.text for text in ElementTree.parse(file).iter(f"{SVG}text")]
         assert {ours, theirs} <= set(words) and "better" in str(words[0])
         assert file.name in text and file.stat().st_size < 30_000
+
+
+def test_a_block_is_written_and_the_others_stay(tmp_path: Path) -> None:
+    page = page_with(tmp_path, "one", "two", "three")
+    before = page.read_text()
+    blocks.write(page, "two", r"new \1")
+    assert page.read_text().count("an older table") == 2 and "\nnew \\1\n" in page.read_text()
+    blocks.write(page, "two", "an older table")
+    assert page.read_text() == before
+
+
+def test_each_goal_is_judged_by_its_own_peer_and_in_its_own_direction() -> None:
+    rows = {
+        "confirmed publish, 1 thread": {OURS: [140.0, 10.0, 300.0], RABBITMQ: [100.0, 10.0, 200.0]},
+        "confirmed publish, 8 threads": {OURS: [150.0], REDIS: [1.0]},
+        "Celery: delay().get(), ms": {OURS: [5.0], RABBITMQ: [4.0]},
+        LOCK: {OURS: [1.0], QUICK_REDIS: [0.1], REDIS: [0.8]},
+        "declare queue, exchange, binding": {OURS: [150.0]},
+        "idle CPU, % of a core": {OURS: [1.0, 1.5, 3.0]},
+    }
+    lines = goals.table(Comparison("", "", rows=rows)).splitlines()[2:]
+    assert [line.split("| ", 3)[3] for line in lines] == [
+        "1.40x | 1.00x, 1.50x | yes |",
+        "not measured | | |",
+        "0.80x | 0.80x, 0.80x | no |",
+        "0.80x | 0.80x, 0.80x | yes |",
+        "150, 0.50x the goal | 150, 150 | no |",
+        "1.50, 0.75x the limit | 3.00, 1.00 | yes |",
+    ]
+
+
+def test_the_readme_gets_only_whole_figures_of_a_quiet_machine(tmp_path: Path) -> None:
+    readme = Path(shutil.copy(README, tmp_path))
+    figures = {OURS: [1000.0], QUICK_REDIS: [4.0], REDIS: [3.0], RABBITMQ: [2.0]}
+    seen = Comparison("", "", [1.5], {row: dict(figures) for row in README_ROWS})
+    assert "busy" in write_readme(seen, readme)
+    seen.others = [0.0]
+    del seen.rows["confirmed publish, 1 thread"][RABBITMQ]
+    assert "not measured" in write_readme(seen, readme)
+    assert readme.read_text() == README.read_text()
+    seen.rows["confirmed publish, 1 thread"] = figures
+    assert write_readme(seen, readme) == ""
+    assert "| confirmed publish, one by one | 1,000 | 2 | 3 |" in readme.read_text()
+
+
+def test_the_worst_queue_decides_about_a_slow_disk() -> None:
+    quick = slow_disk.Times([1.0, 2.0, 3.0], [2.0] * 50, [2.0] * 50)
+    slow = slow_disk.Times([2.0], [500.0, 600.0, 900.0], [8.0])
+    text = slow_disk.block(slow_disk.SlowDisk([quick, slow], [quick], slow, quick), "", "")
+    assert "the slow node led | 2, 3 | 600, 900 | 8, 8 |" in text
+    assert "at most 4.00 times" in text and "is not reached" in text
+    text = slow_disk.block(slow_disk.SlowDisk([quick], [quick], slow, slow), "", "")
+    assert "at most 1.00 times" in text and "is reached" in text
+
+
+def test_memory_shows_the_largest_node_and_the_growth_of_all_in_the_second_half() -> None:
+    readings = [
+        [Reading(50.0 + node * minute, 20.0, 10.0, 0, 1000 + node * minute, 0.0) for node in (0, 1)]
+        for minute in range(61)
+    ]
+    text = memory.block(memory.Course(readings, 1000, 0.2), "", "")
+    assert "| 10 | 60.0 | 10.0 | 50.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
+    assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text and "+0.0, +2.9 %" in text
+
+
+@pytest.mark.parametrize(
+    ("words", "parts"),
+    [
+        ([], list(PARTS)),
+        (["--skip", "memory"], ["comparison", "curves", "slow-disk", "crowd"]),
+        (["--only", "Crowd, slow_disk"], ["slow-disk", "crowd"]),
+    ],
+)
+def test_parts_are_chosen_and_the_manual_has_their_blocks(
+    words: list[str], parts: list[str]
+) -> None:
+    assert arguments(words)[1] == parts
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["--skip", "hour"], "'hour' is none of comparison,"),
+        (["--only", "crowd", "--skip", "crowd"], "leave no part"),
+        (["--minutes", "0"], "1 or more"),
+        (["--page", str(README)], "lacks the lines <!-- curves"),
+        (["--again", "--figures", "nowhere.json"], "no figures"),
+    ],
+)
+def test_wrong_options_are_refused_before_anything_is_measured(
+    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        arguments(words)
+    assert said in capsys.readouterr().err
+
+
+def test_a_block_names_the_options_that_change_its_figures() -> None:
+    assert command_of(["--skip", "memory", "--page=x.md"]) == "make bench-report"
+    assert command_of(["--only", "crowd", "--clients", "9"]).endswith("comparison --clients 9")

@@ -27,7 +27,8 @@ from pathlib import Path
 from celery import Celery, Signature, chord, group
 
 from tests.bench import results_app
-from tests.bench.results_app import CONFIRM, LATE, RESULTS, URL, application
+from tests.bench.optimized_python import check_same_python
+from tests.bench.results_app import CONFIRM, KEPT, LATE, RESULTS, URL, application
 from tests.cluster import ROOT, Cluster, die_with_parent, eventually, python_environment
 
 WAIT_S = 120.0
@@ -142,6 +143,7 @@ def worker(app: Celery, folder: Path, code: Path, pool: str, *, late: bool) -> I
     environment = python_environment(
         **{URL: app.conf.broker_url, RESULTS: app.conf.result_backend},
         **{LATE: "yes" if late else "", CONFIRM: "" if code else "yes"},
+        **{KEPT: str(app.conf.result_expires)},
         PYTHONPATH=str((code or ROOT).resolve()),
     )
     with (
@@ -161,6 +163,7 @@ def worker(app: Celery, folder: Path, code: Path, pool: str, *, late: bool) -> I
                 START_S,
                 f"a worker, see {log}",
             )
+            check_same_python([worker.pid])
             yield Version(app, name, folder, int(processes or 1))
         finally:
             worker.terminate()

@@ -1,0 +1,151 @@
+"""`make bench-memory`: the memory of three nodes in an hour of steady load.
+
+    python -m tests.bench.memory                  prints a line a minute, and a table at the end
+    python -m tests.bench.memory --minutes 10     for a shorter time
+    python -m tests.bench.memory --folder DIR     keeps the nodes' logs and readings there
+
+A reading tells apart what can grow: the cache of log entries, Python's objects, memory that the C
+library keeps for later, and mapped pages of files. To see which line of code has made the objects,
+set PYTHONTRACEMALLOC=1 and compare two of the files `traces-N` in a node's folder.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import signal
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from tests.bench import blocks, probed_node
+from tests.bench.meter import process_cpu_s
+from tests.bench.optimized_python import check_same_python, run_optimized
+from tests.bench.probed_node import Reading
+from tests.bench.quiet_cluster import pids_of, quietly_running
+from tests.bench.steady_load import DESCRIBED, TASKS, steady_load
+from tests.certificates import PASSWORD, Authority, secured_by
+from tests.cluster import Cluster, ClusterNode, eventually
+
+MINUTES = 60
+ROWS = 6
+"""Of the table, beside that of the start."""
+ANSWER_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Course:
+    """How the memory went."""
+
+    readings: list[list[Reading]]  #: of each node; at the start, and then after each minute
+    tasks: int
+    cores: float  #: that the nodes have used, all together
+
+
+class ProbedCluster(Cluster):
+    """Its nodes say what they have in memory."""
+
+    def __init__(self, directory: Path, nodes: int = 3, *, shards: int) -> None:
+        """It has security on: a connection with TLS takes many times the memory of another."""
+        self._trust = Authority(directory / "ca").issue("nodes", "127.0.0.1")
+        super().__init__(directory, nodes, shards=shards, settings=secured_by(self._trust))
+
+    @property
+    def url(self) -> str:
+        return self._url(",".join(node.address for node in self.nodes))
+
+    def url_of(self, node: ClusterNode | str) -> str:
+        return self._url(self.node(node).address)
+
+    def _url(self, addresses: str) -> str:
+        return f"raftmqs://admin:{PASSWORD}@{addresses}//?ca={self._trust.ca}"
+
+    def arguments(self, node: ClusterNode) -> list[str]:
+        words = super().arguments(node)
+        return [probed_node.__name__ if word == "broker.cli" else word for word in words]
+
+    def reading(self, node: ClusterNode) -> Reading:
+        """Of now."""
+        return msgspec.json.decode(self._ask(node, signal.SIGUSR1), type=Reading)
+
+    def garbage(self, node: ClusterNode) -> dict[str, int]:
+        """See `probed_node.garbage`."""
+        return msgspec.json.decode(self._ask(node, signal.SIGUSR2), type=dict[str, int])
+
+    def _ask(self, node: ClusterNode, number: signal.Signals) -> bytes:
+        file = node.directory / probed_node.FILE
+        file.touch()
+        before = file.stat().st_size
+        assert node.process is not None and node.running, f"{node.id} ended:\n{node.log()[-3000:]}"
+        node.process.send_signal(number)
+        return eventually(lambda: file.read_bytes()[before:], ANSWER_S, f"an answer of {node.id}")
+
+
+def measure(minutes: int, folder: Path | None = None) -> Course:
+    """Start a cluster and load it. folder: for the nodes; None: a temporary one."""
+    with contextlib.ExitStack() as stack:
+        if folder is None:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-memory-")))
+        cluster = stack.enter_context(quietly_running(ProbedCluster(folder, shards=8)))
+        pids = pids_of(cluster)
+        check_same_python(pids)
+        load = stack.enter_context(steady_load(cluster, folder))
+        readings = [[cluster.reading(node) for node in cluster.nodes]]
+        began, cpu_s = time.monotonic(), sum(map(process_cpu_s, pids))
+        for minute in range(1, minutes + 1):
+            while time.monotonic() < began + 60 * minute:
+                load.step()
+                time.sleep(max(0.0, began + load.steps - time.monotonic()))
+            readings.append([cluster.reading(node) for node in cluster.nodes])
+            own = ", ".join(f"{each.anonymous:.1f}" for each in readings[-1])
+            print(f"  minute {minute} of {minutes}: {own} MiB", flush=True)
+        cores = (sum(map(process_cpu_s, pids)) - cpu_s) / (time.monotonic() - began)
+        return Course(readings, load.steps * TASKS, cores)
+
+
+def block(course: Course, command: str, machine: str) -> str:
+    """The method and the figures, in Markdown."""
+    readings, minutes = course.readings, len(course.readings) - 1
+    most = max(range(len(readings[-1])), key=lambda node: readings[-1][node].anonymous)
+    lines = [["minute", "own memory", "of it, cache of log entries", "the rest", "mapped files"]]
+    for minute in sorted({minutes * row // ROWS for row in range(ROWS + 1)}):
+        seen = readings[minute][most]
+        sizes = seen.anonymous, seen.cached, seen.anonymous - seen.cached, seen.mapped
+        lines.append([str(minute), *(f"{size:.1f}" for size in sizes)])
+    pairs = list(zip(readings[minutes // 2], readings[-1], strict=True))
+    grown = ", ".join(f"{last.anonymous - first.anonymous:+.1f}" for first, last in pairs)
+    objects = ", ".join(f"{100 * (last.blocks / first.blocks - 1):+.1f}" for first, last in pairs)
+    return (
+        f"`{command}` on {machine}. {DESCRIBED} Three nodes with TLS and passwords carried "
+        f"{course.tasks:,} tasks with "
+        f"{100 * course.cores:.0f} % of a core. MiB of the node that had most at the end:\n\n"
+        f"{blocks.markdown(lines)}\n\n"
+        f"From minute {minutes // 2} to {minutes} the nodes' own memory changed by {grown} MiB, "
+        f"and the number of their Python objects by {objects} %."
+    )
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.memory", description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("--minutes", type=int, default=MINUTES)
+    parser.add_argument("--folder", type=Path, help="a new one")
+    given = parser.parse_args()
+    if given.minutes < 1:
+        parser.error(f"--minutes is {given.minutes}; it must be 1 or more")
+    if given.folder and given.folder.exists():
+        parser.error(f"--folder {given.folder} exists; name a new one")
+    run_optimized()
+    course = measure(given.minutes, given.folder and given.folder.absolute())
+    command = "make bench-memory"
+    if given.minutes != MINUTES:
+        command = f"{parser.prog} --minutes {given.minutes}"
+    print(block(course, command, blocks.machine()))
+
+
+if __name__ == "__main__":
+    main()

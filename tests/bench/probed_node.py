@@ -1,0 +1,110 @@
+"""`raftmq node`, which answers two signals with a line of JSON in the file `memory`.
+
+SIGUSR1   a `Reading`. With PYTHONTRACEMALLOC=1 also the file `traces-N`, a snapshot
+SIGUSR2   collects garbage, and says how many objects of each class only that has freed
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import itertools
+import re
+import signal
+import sys
+import tracemalloc
+from collections import Counter
+from pathlib import Path
+
+import msgspec
+
+from broker.cli import main
+from broker.server.node import Node
+
+FILE = "memory"
+MIB = 1 << 20
+
+
+class Reading(msgspec.Struct, frozen=True):
+    """The memory of one node at one moment. Sizes are in MiB."""
+
+    anonymous: float  #: resident, and of no file: what the node really needs
+    mapped: float  #: resident pages of files: the data file, Python and its libraries
+    cached: float  #: what the caches of log entries count
+    entries: int  #: in these caches
+    blocks: int  #: that Python has allocated: about one for each object
+    free: float  #: that the C library keeps for later; 0 where it does not say
+
+
+class _MallocInfo(ctypes.Structure):
+    """glibc's `struct mallinfo2`."""
+
+    _fields_ = (
+        ("before", ctypes.c_size_t * 8),
+        ("fordblks", ctypes.c_size_t),
+        ("keepcost", ctypes.c_size_t),
+    )
+
+
+_malloc_info = getattr(ctypes.CDLL(None), "mallinfo2", None)
+
+
+def _free_bytes() -> int:
+    if _malloc_info is None:
+        return 0
+    _malloc_info.restype = _MallocInfo
+    return int(_malloc_info().fordblks)
+
+
+def read(node: Node) -> Reading:
+    """Of this process."""
+    kib = dict(re.findall(r"(Rss\w+):\s*(\d+)", Path("/proc/self/status").read_text()))
+    caches = node._store.tail, node._store.reads
+    return Reading(
+        anonymous=int(kib["RssAnon"]) / 1024,
+        mapped=(int(kib["RssFile"]) + int(kib["RssShmem"])) / 1024,
+        cached=sum(cache.bytes for cache in caches) / MIB,
+        entries=sum(len(cache._order) for cache in caches),
+        blocks=sys.getallocatedblocks(),
+        free=_free_bytes() / MIB,
+    )
+
+
+def garbage() -> Counter[str]:
+    """Objects in reference cycles that nothing else refers to, by class. They are freed."""
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    gc.set_debug(0)
+    found = Counter(type(each).__qualname__ for each in gc.garbage)
+    gc.garbage.clear()
+    gc.collect()
+    return found
+
+
+def _say(answer: object) -> None:
+    with open(FILE, "ab") as file:
+        file.write(msgspec.json.encode(answer) + b"\n")
+
+
+def _probe() -> None:
+    run, numbers = Node.run, itertools.count()
+
+    def note(node: Node) -> None:
+        reading = read(node)
+        if tracemalloc.is_tracing():
+            tracemalloc.take_snapshot().dump(f"traces-{next(numbers)}")
+        _say(reading)
+
+    async def probed(node: Node) -> int:
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGUSR1, note, node)
+        loop.add_signal_handler(signal.SIGUSR2, lambda: _say(garbage()))
+        return await run(node)
+
+    Node.run = probed
+
+
+if __name__ == "__main__":
+    _probe()
+    main()
