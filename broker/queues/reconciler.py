@@ -41,14 +41,23 @@ class QueueReconciler:
         self._unused: set[int] = set()  #: queues that are to be removed unless somebody uses them
 
     def create(self, record: QueueRecord) -> None:
-        """Create a queue at its place, before any message is routed to it."""
+        """Create a queue at its place, before any command for it.
+
+        In a shard this has low priority: the first such command takes it along.
+        """
         shard, topology = self._places.decided(record), self._topology
-        if shard is not None:
-            self._begin_ends(shard)
-            settings, index = topology.governed(record).settings, topology.policies_index
-            shard.submit(
-                converted(c.QueueCreate, record, queue=record.id, settings=settings, topology=index)
-            )
+        if shard is None:
+            return
+        self._begin_ends(shard)
+        settings, index = topology.governed(record).settings, topology.policies_index
+        create = converted(
+            c.QueueCreate, record, queue=record.id, settings=settings, topology=index
+        )
+        if isinstance(shard, Shard) and self._cluster.config.batch_delay_ms:
+            shard.inbox.add_first(encode(create), low_priority=True)
+            self._cluster.low_priority = True
+        else:
+            shard.submit(create)
 
     def _begin_ends(self, shard: Shard | MemoryShard) -> None:
         """Let a shard with queues give all tasks an end, as soon as all nodes can."""
@@ -111,18 +120,20 @@ class QueueReconciler:
             self.configure(shard)
 
     def configure(self, shard: Shard | MemoryShard) -> None:
-        """Give new settings to the queues of one shard that have old ones."""
+        """Give new settings to the queues of one shard that have old ones.
+
+        A queue that the machine does not know yet may have them in a `QueueCreate` on its way.
+        """
         topology, newest = self._topology, self._topology.policies_index
         if not newest:
             return  # there has never been a policy: all are as they were created
         queues = shard.machine[QueueMachine]
-        for queue in list(queues.queues()):
-            record = topology.queue_by_id(queue)
-            if record is None or record.shard != shard.number:
+        for record in topology.queues():
+            if record.shard != shard.number or self._places.decided(record) is not shard:
                 continue
-            settings, index = queues.settings(queue)
+            settings, index = queues.settings(record.id) if queues.knows(record.id) else (None, 0)
             if index < newest and settings != (wanted := topology.governed(record).settings):
-                shard.submit(c.Configure(queue, wanted, newest))
+                shard.submit(c.Configure(record.id, wanted, newest))
 
     # --- unused queues --------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import queues as wire
 from broker.wire.base import converted
-from broker.wire.commands import QueueFlag, command_for, encode
+from broker.wire.commands import QueueFlag, command_for, encode, index_of
 from broker.wire.features import Feature
 from broker.wire.peers import ConfirmRecord, ReplyRecord
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, WORKER, WORKER_LOGGED
@@ -214,6 +214,8 @@ class QueueRoutes:
             place = self._places.of(record)
             if place is None:
                 raise _no_queue(caller.vhost, operation.name)
+            if self._is_new(record, declared.index):
+                return p.Replied(seq, (operation.name, 0, 0))
             count = converted(c.Count, operation, caller, queue=record.id)
             counted = yield plans.Send(place, encode(count))
             match counted:
@@ -223,6 +225,18 @@ class QueueRoutes:
                     raise plans.used_twice(seq)
             # The queue's shard has not heard of the queue yet, or the queue has just ended there.
             declare = msgspec.structs.replace(declare, gone=record.id)
+
+    def _is_new(self, record: QueueRecord, index: int) -> bool:
+        """Whether this entry of shard 0 has made the queue, so that its shard need not be asked.
+
+        Until the shard has created the queue, views show it as empty. That is wrong only for a
+        queue with limits: its view of keys names them.
+        """
+        return (
+            index_of(record.id) == index
+            and self._topology.governed(record).settings.limits is None
+            and not self._cluster.lacks(Feature.LATE_CREATES)
+        )
 
     def _at(
         self,

@@ -91,11 +91,15 @@ class Inbox:
         else:
             self.low_priority_queues[low_priority_queue] = None
 
-    def add_first(self, command: bytes) -> None:
-        """Add a command of the broker itself. It goes before all commands of clients."""
+    def add_first(self, command: bytes, *, low_priority: bool = False) -> None:
+        """Add a command of the broker itself. It goes before all commands of clients.
+
+        low_priority: it waits for another command, or for `flush`.
+        """
         self._upkeep.append(WaitingCommand(0, _UPKEEP, command))
         self.size += len(command)
-        self.urgent = True
+        if not low_priority:
+            self.urgent = True
 
     def flush(self) -> None:
         """Make all commands urgent, because they have waited long enough to be batched."""

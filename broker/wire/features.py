@@ -23,6 +23,7 @@ class Feature(IntEnum):
     TASK_RECORDS = 10  #: `Settle.ends`, `WORKER_LOGGED` and the commands of `tasks.py`
     ALL_ENDS = 11  #: ends for tasks that are purged, dropped, expired or merged
     KEYS = 12  #: keys of messages, and their limits
+    LATE_CREATES = 13  #: a policy also reaches a queue whose `QueueCreate` is not applied yet
 
 
 NEWEST = max(Feature)

@@ -8,6 +8,7 @@ caller.py URL worker  the Celery worker for the tasks of the first
 from __future__ import annotations
 
 import ctypes
+import itertools
 import json
 import signal
 import subprocess
@@ -62,7 +63,7 @@ def main(url: str) -> None:
     with Client(url) as client:
         client.declare_queue(QUEUE)
         lock = client.lock(QUEUE, ttl=30.0)
-        tasks = Tasks(url)
+        tasks, numbers = Tasks(url), itertools.count()
 
         def pair() -> None:
             lock.acquire()
@@ -71,7 +72,18 @@ def main(url: str) -> None:
         def publish() -> None:
             client.publish(BODY, "", QUEUE)
 
-        work: dict[str, Callable[[], None]] = {"publish": publish, "lock": pair, "task": tasks.run}
+        def declare() -> None:
+            name = f"{QUEUE}-{next(numbers)}"
+            client.declare_exchange(name, "direct")
+            client.declare_queue(name)
+            client.bind_queue(name, name, name)
+
+        work: dict[str, Callable[[], None]] = {
+            "publish": publish,
+            "lock": pair,
+            "declare": declare,
+            "task": tasks.run,
+        }
         many: dict[str, Callable[[int], None]] = {
             "pipeline": lambda count: _pipeline(client, count),
             "consume": lambda count: _consume(client, count),

@@ -32,6 +32,7 @@ WORK = {"publish": "confirmed publish", "lock": "acquire and release a lock"}
 MORE_WORK = {
     "pipeline": "publish without waiting",
     "consume": "consume and acknowledge",
+    "declare": "declare a queue, an exchange and a binding",
     "task": "a Celery task and its result",
     "tasks": "many Celery tasks at once, and their results",
 }

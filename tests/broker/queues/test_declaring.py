@@ -1,0 +1,103 @@
+"""A new queue is declared by one entry of shard 0. Its own shard creates it later."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from broker import protocol as p
+from broker.queues.machine import QueueMachine
+from broker.wire.features import Feature
+from tests.broker.parties import SHARD, Locking, Party
+from tests.broker.three_nodes import NODES
+
+
+@pytest.fixture(params=NODES)
+def ann(request: pytest.FixtureRequest) -> Party:
+    """A client of a cluster that does low-priority work only when time passes."""
+    cluster = Locking()
+    ann = cluster.join(request.param)
+    declare(ann, "first")
+    cluster.run(20)
+    cluster.flushes_at_once = False
+    return ann
+
+
+def declare(ann: Party, name: str, arguments: dict[str, Any] | None = None) -> tuple[Any, ...]:
+    return tuple(ann.ask(p.DeclareQueue(ann.next(), name, arguments=arguments)))
+
+
+def publish(ann: Party, queue: str) -> None:
+    ann.ask(p.Publish(ann.next(), "", queue, True, 0, None, b"body"))
+    assert isinstance(ann.answers[ann.seq], p.Confirmed)
+
+
+def entries(ann: Party) -> tuple[int, int]:
+    """Of shard 0, and of the shard with the queues."""
+    return ann.three_nodes.led(0).applied, ann.three_nodes.led(SHARD).applied
+
+
+def machine(ann: Party) -> QueueMachine:
+    return ann.three_nodes.led(SHARD).machine[QueueMachine]
+
+
+def test_new_queues_take_one_entry_each_and_share_one_in_their_shard(ann: Party) -> None:
+    topology, shard = entries(ann)
+    for name in "abc":
+        assert declare(ann, name) == (name, 0, 0)
+    assert entries(ann) == (topology + 3, shard)
+    ann.three_nodes.run(1)
+    assert entries(ann) == (topology + 3, shard + 1)
+    assert len(list(machine(ann).queues())) == 4
+
+
+def test_the_first_message_takes_the_creation_along(ann: Party) -> None:
+    topology, shard = entries(ann)
+    declare(ann, "q")
+    publish(ann, "q")
+    assert entries(ann) == (topology + 1, shard + 1)
+    assert declare(ann, "q") == ("q", 1, 0)
+
+
+def test_a_queue_that_is_not_created_yet_can_be_counted_and_deleted(ann: Party) -> None:
+    declare(ann, "counted")
+    assert tuple(ann.ask(p.DeclareQueue(ann.next(), "counted", True))) == ("counted", 0, 0)
+    declare(ann, "deleted")
+    assert ann.ask(p.DeleteQueue(ann.next(), "deleted")) == 0
+    ann.three_nodes.run(1)
+    assert len(list(machine(ann).queues())) == 2
+
+
+def test_a_policy_reaches_a_queue_that_is_not_created_yet(ann: Party) -> None:
+    declare(ann, "q")
+    ann.ask(p.SetPolicy(ann.next(), "short", "^q$", "queues", 0, {"max-length": 1}))
+    publish(ann, "q")
+    publish(ann, "q")
+    assert declare(ann, "q") == ("q", 1, 0)
+
+
+def test_the_next_leader_creates_what_a_dead_one_has_not(ann: Party) -> None:
+    cluster = ann.three_nodes
+    if cluster.leader_of(SHARD) == ann.node:
+        cluster.transfer(cluster.followers()[0])
+    declare(ann, "q")
+    dead = cluster.leader_of(SHARD)
+    del cluster.engines[dead]
+    cluster.run_until(lambda: cluster.has_other_leader(dead))
+    cluster.run(1)
+    assert len(list(machine(ann).queues())) == 2
+
+
+def test_the_limits_of_a_new_queue_can_be_read_at_once(ann: Party) -> None:
+    declare(ann, "q", {"x-running": 2})
+    assert machine(ann).turns(max(machine(ann).queues())) is not None
+
+
+def test_beside_an_earlier_version_the_shard_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("peers", "cluster"):
+        monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.LATE_CREATES - 1)
+    ann = Locking().join("n1")
+    ann.three_nodes.flushes_at_once = False
+    declare(ann, "q")
+    assert len(list(machine(ann).queues())) == 1
