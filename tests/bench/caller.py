@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 
 from celery import Celery
@@ -24,6 +25,7 @@ from broker.client import Client
 
 BODY = b"x" * 1024
 QUEUE = "versions"
+THREADS = 8
 WAIT_S = 60.0
 PR_SET_PDEATHSIG = 1
 
@@ -58,6 +60,23 @@ class Tasks:
         assert [each.get(timeout=WAIT_S) for each in results] == list(range(1, count + 1))
 
 
+class Threads:
+    """Threads with a client each."""
+
+    def __init__(self, url: str) -> None:
+        self.clients = [Client(url) for _ in range(THREADS)]
+        self.pool = ThreadPoolExecutor(THREADS)
+
+    def publish(self, count: int) -> None:
+        """Publish so many messages in all. Each thread waits for each confirm."""
+
+        def share(number: int) -> None:
+            for _ in range(number, count, THREADS):
+                self.clients[number].publish(BODY, "", QUEUE)
+
+        list(self.pool.map(share, range(THREADS)))
+
+
 def main(url: str) -> None:
     """Do what standard input says until it ends."""
     with Client(url) as client:
@@ -85,6 +104,7 @@ def main(url: str) -> None:
             "task": tasks.run,
         }
         many: dict[str, Callable[[int], None]] = {
+            "threads": Threads(url).publish,
             "pipeline": lambda count: _pipeline(client, count),
             "consume": lambda count: _consume(client, count),
             "tasks": tasks.run_many,

@@ -30,6 +30,7 @@ from tests.cluster import ROOT, Cluster, die_with_parent, python_environment
 
 WORK = {"publish": "confirmed publish", "lock": "acquire and release a lock"}
 MORE_WORK = {
+    "threads": "confirmed publish, 8 threads",
     "pipeline": "publish without waiting",
     "consume": "consume and acknowledge",
     "declare": "declare a queue, an exchange and a binding",
