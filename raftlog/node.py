@@ -136,6 +136,12 @@ class RawNode:
         return self._raft.log.last
 
     @property
+    def uncommitted_bytes(self) -> int:
+        """The data of the entries that this leader has not committed; 0 if it does not lead."""
+        leading = self._raft.leading
+        return leading.uncommitted.bytes if leading is not None else 0
+
+    @property
     def membership(self) -> Membership:
         return self._raft.membership
 
@@ -163,7 +169,7 @@ class RawNode:
             applied=log.applied,
             membership=raft.membership,
             transferee=leading.transferee if leading else NOBODY,
-            uncommitted_bytes=leading.uncommitted.bytes if leading else 0,
+            uncommitted_bytes=self.uncommitted_bytes,
             pending_reads=leading.reads.count() if leading else 0,
             progress=_progress_status(leading) if leading else {},
         )

@@ -34,8 +34,11 @@ class DiskRoom:
         )
 
     def look(self) -> None:
-        """Refuse messages, or take them again."""
+        """Refuse messages, or take them again. Those that wait for a write need room too."""
+        engine = self._engine
         is_short = (
-            self._least > 0 and self._engine.is_alone and self._store.room_bytes() < self._least
+            self._least > 0
+            and engine.is_alone
+            and self._store.room_bytes() - engine.unwritten_bytes() < self._least
         )
-        self._engine.refuse_messages(self._why if is_short else "")
+        engine.refuse_messages(self._why if is_short else "")

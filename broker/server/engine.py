@@ -331,6 +331,12 @@ class Engine:
         """Return whether this is the only node of its cluster."""
         return len(self._cluster.listed()) == 1
 
+    def unwritten_bytes(self) -> int:
+        """Return the size of the commands that wait to be committed in the shards led here."""
+        return sum(
+            shard.inbox.size + shard.raft.uncommitted_bytes for shard in self.shards.values()
+        )
+
     def refuse_messages(self, why: str) -> None:
         """Refuse new messages from now on. why: what clients are told; "": take them again."""
         cluster = self._cluster

@@ -13,8 +13,8 @@ from tests.cluster import Cluster, ClusterNode
 SOURCE = Path(__file__).with_name("stalling_disk.c")
 
 
-def stalling_cluster(directory: Path, **settings: str) -> Cluster:
-    """Three nodes with such disks. Skips the test where there is no C compiler.
+def stalling_cluster(directory: Path, nodes: int = 3, /, **settings: str) -> Cluster:
+    """Nodes with such disks. Skips the test where there is no C compiler.
 
     settings: more RAFTMQ_ environment variables for every node.
     """
@@ -24,7 +24,7 @@ def stalling_cluster(directory: Path, **settings: str) -> Cluster:
     library = directory / "stalling_disk.so"
     words = [compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(SOURCE), "-ldl"]
     subprocess.run(words, check=True, timeout=60)
-    return Cluster(directory, settings={"LD_PRELOAD": str(library), **settings})
+    return Cluster(directory, nodes=nodes, settings={"LD_PRELOAD": str(library), **settings})
 
 
 def stall(node: ClusterNode) -> None:

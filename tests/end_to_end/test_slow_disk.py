@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from broker.client import Client
+from broker.client import Client, Pending
+from broker.errors import NO_ROOM, ResourceExhausted
 from tests.cluster import eventually
 from tests.end_to_end.stalls import slow_down, stall, stalling_cluster, unstall
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 
 SYNC_MS = 400
+STORE_BYTES = 48 << 20
+BODY = bytes(128 << 10)
 
 
 @pytest.mark.slow
@@ -75,3 +79,29 @@ def test_a_node_answers_while_its_disk_hangs_and_ends_cleanly_afterwards(tmp_pat
             traffic.wait_more(50)
         cluster.wait_level()
         assert_each_once(receive(cluster.url, "work", traffic.confirmed), traffic.confirmed)
+
+
+@pytest.mark.slow
+def test_the_only_node_takes_no_more_during_a_write_than_it_has_room_for(tmp_path: Path) -> None:
+    settings = {"RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES), "RAFTMQ_WRITE_THREAD_US": "0"}
+    with stalling_cluster(tmp_path, 1, **settings) as cluster:
+        cluster.wait_ready()
+        (node,) = cluster.nodes
+        with Client(cluster.url) as client:
+            client.declare_queue("work")
+            stall(node)
+            sent: list[Pending] = []
+
+            def is_refused() -> bool:
+                sent.extend(client.publish_nowait(BODY, "", "work") for _ in range(4))
+                return NO_ROOM in node.log() or len(sent) * len(BODY) > STORE_BYTES
+
+            eventually(is_refused, 20.0, "the node to refuse messages")
+            sent += [client.publish_nowait(BODY, "", "work") for _ in range(40)]
+            unstall(node)
+            confirmed = 0
+            for each in sent:
+                with suppress(ResourceExhausted):
+                    each.wait(20)
+                    confirmed += 1
+            assert node.running and 0 < confirmed == cluster.queue("work").ready
