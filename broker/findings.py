@@ -355,7 +355,11 @@ def _away(seen: Evidence) -> Found:
 )
 def _slow_disk(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
-        if signs.slow_write_ms > COMMIT_MS:
+        if signs.stalled_s:
+            if node != seen.status.node:  # otherwise it is the reason why the node is not ready
+                text = f"The disk of node {node} has not finished a write for {signs.stalled_s} s"
+                yield CRITICAL, f"{text}, so the node counts as down.", "/status"
+        elif signs.slow_write_ms > COMMIT_MS:
             text = f"The disk of node {node} takes {signs.slow_write_ms:.0f} ms for a write"
             yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
         elif signs.slow_write_ms:

@@ -22,9 +22,12 @@ from broker.wire.commands import FeaturesReach, decode, encode
 from broker.wire.features import NEWEST, Feature
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
+from raftlog.node import RawNode
 from raftlog.ready import Role
 
 REACH_AGAIN_MS = 1000
+STALLED_BYTES_MAX = 1 << 20
+"""Nodes repeat their own commands. A leader whose disk has stalled keeps so much of them."""
 
 
 class Kept(NamedTuple):
@@ -263,17 +266,17 @@ class Cluster:
         judged = self.disk_speed if name == self.node else self.peers.get(name)
         return (judged is not None and judged.is_slow) or self.is_drained(name)
 
-    def majority_write_us(self) -> float:
-        """Return how long a write takes until a majority of the nodes has it."""
-        peers = [self.peers.get(node.name) for node in self.listed() if node.name != self.node]
-        times = [peer.write_us if peer and self.is_heard(peer) else math.inf for peer in peers]
-        times.append(self.disk_speed.write_us)
-        return sorted(times)[len(times) // 2]
+    def majority_write_us(self, raft: RawNode) -> float:
+        """Return how long a write takes until a majority of a group's voters has it."""
+        known = {peer.raft_id: peer.write_us for peer in self.peers.values() if self.is_heard(peer)}
+        known[raft.id] = self.disk_speed.write_us
+        times = sorted(known.get(voter, math.inf) for voter in raft.membership.voters)
+        return times[len(times) // 2] if times else 0
 
     def live(self) -> set[int]:
-        """Return the Raft ids of this node and of all nodes that it has heard lately."""
-        heard = {peer.raft_id for peer in self.peers.values() if self.is_heard(peer)}
-        return heard | {raft_id(self.node)}
+        """Return the Raft ids of this node and of all nodes that take part in their groups."""
+        live = {peer.raft_id for peer in self.peers.values() if self.takes_part(peer)}
+        return live | {raft_id(self.node)}
 
     def led(self, number: int) -> Shard | None:
         """Return the shard if this node leads it, whether in service or not yet."""
@@ -288,7 +291,9 @@ class Cluster:
         """Send a command to the shard's leader. Without a leader, the client repeats it later."""
         shard = self.shards.get(number)
         if shard is not None and shard.raft.role is Role.LEADER:
-            shard.inbox.add(session, command, self.shard_zero.applied)
+            is_stalled = self.disk_speed.is_stalled
+            if not is_stalled or session or shard.inbox.size_of(0) < STALLED_BYTES_MAX:
+                shard.inbox.add(session, command, self.shard_zero.applied)
             return
         peer = self.peers.get(self.leader_of(number))
         if peer is not None:
@@ -346,6 +351,10 @@ class Cluster:
         """Return whether a frame of the peer has come lately, by any way."""
         return self.now_ms - peer.heard_ms < self.config.link_lost_ms
 
+    def takes_part(self, peer: RemoteNode) -> bool:
+        """Return whether a majority may count on the peer: it is heard, and its disk writes."""
+        return self.is_heard(peer) and not peer.is_stalled
+
     def is_connected(self, peer: RemoteNode) -> bool:
         """Return whether people should take the peer for running.
 
@@ -354,9 +363,11 @@ class Cluster:
         return self.is_heard(peer) and peer.heard_ms > peer.reset_ms
 
     def connected(self) -> set[int]:
-        """Return the Raft ids of this node and of all that people should take for running."""
+        """Return the Raft ids of this node and of all that run and take part."""
         return {raft_id(self.node)} | {
-            peer.raft_id for peer in self.peers.values() if self.is_connected(peer)
+            peer.raft_id
+            for peer in self.peers.values()
+            if self.is_connected(peer) and self.takes_part(peer)
         }
 
     def is_linked(self, peer: RemoteNode) -> bool:
@@ -373,7 +384,7 @@ class Cluster:
 
     def can_lead(self, peer: RemoteNode) -> bool:
         """Return whether this node may hand a shard's leadership to the peer."""
-        return self.is_heard(peer) and peer.trusted and not peer.leaving
+        return self.takes_part(peer) and peer.trusted and not peer.leaving
 
     def exists(self) -> bool:
         """Return whether this cluster has been created, and is not only about to be.

@@ -47,8 +47,12 @@ def waits_for_disks(cluster: Cluster, raft: RawNode) -> bool:
         return cluster.disk_speed.is_writing
     if raft.role is not Role.CANDIDATE:
         return False
+    return not cluster.is_turn_of(1 + timeouts_for_votes(cluster, raft))
+
+
+def timeouts_for_votes(cluster: Cluster, raft: RawNode) -> int:
+    """Return how many whole election timeouts pass until a majority has written its votes."""
     # A voter ends the write that it has begun, and then writes its vote.
-    writes_ms = 2 * cluster.majority_write_us() / 1000
+    writes_ms = 2 * cluster.majority_write_us(raft) / 1000
     timeout_ms = cluster.config.election_ticks * cluster.config.tick_ms
-    timeouts = int(writes_ms // timeout_ms) if writes_ms < math.inf else 0
-    return not cluster.is_turn_of(1 + timeouts)
+    return int(writes_ms // timeout_ms) if writes_ms < math.inf else 0

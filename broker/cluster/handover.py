@@ -8,7 +8,10 @@ serving --- drained by an operator ---> hands over too, to nodes that are not dr
                               their copy. Without one it leads until another node has a copy
         --- undrained ---> serving
 
-serving --- its disk is slow, see `disk_speed.py` ---> the same, until the disk has recovered
+serving --- its disk is slow, see `disk_speed.py` ---> the same, until the disk has recovered.
+                              A shard stays if each majority has a disk that is nearly as slow, and
+                              an election would take seconds
+        --- its disk has stalled ---> hands over all shards, to any node that can lead
 
 serving --- no leader of shard 0 is heard for `link_lost_ms` ---> adrift: it hands over too. The
                               node hears of no new session, so it could not serve their clients
@@ -18,10 +21,12 @@ serving --- no leader of shard 0 is heard for `link_lost_ms` ---> adrift: it han
 from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.election_order import timeouts_for_votes
 from broker.cluster.leadership import ShardLeadership
 from broker.cluster.peers import RemoteNode
 from broker.shard.shard import Shard
 from broker.wire.placement import succession
+from raftlog.node import RawNode
 from raftlog.ready import Role
 
 _ISOLATED = "has lost the leader of shard 0, so other nodes take over the shards that it leads"
@@ -46,7 +51,7 @@ class Leaving:
             cluster.log(f"node {cluster.node} {_ISOLATED if isolated else _FOUND}")
             self._leadership.announce()
         self._judge_disk()
-        if cluster.leaving or isolated or cluster.is_spared(cluster.node):
+        if self._must_go() or cluster.is_spared(cluster.node):
             self.go_on()
 
     def _judge_disk(self) -> None:
@@ -61,8 +66,16 @@ class Leaving:
             takes = f"takes {disk.write_us / 1000:.0f} ms for a write"
             cluster.log(f"the disk of node {cluster.node} {takes}, so {then}")
             self._leadership.announce()
-        if disk.writing_ms and disk.judge_stall(cluster.majority_write_us()):
+        if disk.writing_ms and disk.judge_stall(
+            max(cluster.majority_write_us(shard.raft) for shard in cluster.shards.values())
+        ):
             cluster.log(f"{cluster.why_not_serving()}, so the node waits and serves nobody")
+            self._leadership.announce()
+
+    def _must_go(self) -> bool:
+        """Return whether any other leader is better than this node."""
+        cluster = self._cluster
+        return cluster.leaving or cluster.isolated or cluster.disk_speed.is_stalled
 
     def begin(self) -> None:
         """Begin to leave: from now on this node must not lead any shard."""
@@ -72,9 +85,20 @@ class Leaving:
 
     def go_on(self) -> None:
         """Hand over the shards still led here. A transfer may fail, so call this again."""
-        for shard in self._cluster.shards.values():
-            if shard.raft.role is Role.LEADER and (successors := self._successors(shard)):
-                shard.raft.transfer_leader(successors[0].raft_id)
+        cluster = self._cluster
+        at_any_price = self._must_go() or cluster.is_drained(cluster.node)
+        for shard in cluster.shards.values():
+            raft = shard.raft
+            if raft.role is not Role.LEADER or not (at_any_price or self._is_worth_it(raft)):
+                continue
+            if successors := self._successors(shard):
+                raft.transfer_leader(successors[0].raft_id)
+
+    def _is_worth_it(self, raft: RawNode) -> bool:
+        """Return whether the election would be quick, or the next leader much quicker."""
+        cluster = self._cluster
+        gains = cluster.disk_speed.write_us > 2 * cluster.majority_write_us(raft)
+        return gains or not timeouts_for_votes(cluster, raft)
 
     def is_done(self) -> bool:
         """Return whether others serve all shards, or no other node can lead the rest."""
@@ -101,7 +125,7 @@ class Leaving:
             for name, peer in peers.items()
             if peer.raft_id in stay and not cluster.is_spared(name)
         }
-        if spared or not (cluster.leaving or cluster.isolated):
+        if spared or not self._must_go():
             peers = spared
         progress = status.progress
         if status.transferee in [peer.raft_id for peer in peers.values()]:

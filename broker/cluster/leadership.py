@@ -87,6 +87,7 @@ class ShardLeadership:
         disk = cluster.disk_speed
         leads = Leads(
             *(shards, leaving, cluster.clock_ms, True, cluster.unheard, busy_ms),
+            is_stalled=disk.is_stalled,
             write_us=disk.write_us,
             is_slow=disk.is_slow,
         )

@@ -95,6 +95,7 @@ class RemoteNode:
     busy_until_ms: int = 0
     """Until then the peer works on something large, and its silence is no failure."""
     leaving: bool = False  #: the peer has stopped or is about to, and must not lead any shard
+    is_stalled: bool = False  #: a write to its disk does not end, so it answers no leader
     write_us: int = 0  #: this and the next as in its last `Leads`
     is_slow: bool = False
     address: str = ""  #: host:port at which the peer serves clients

@@ -173,7 +173,7 @@ class PeerRecords:
             case wire.Leads(shards=shards, leaving=leaving, unix_ms=unix_ms):
                 peer.leaving = leaving
                 peer.unheard = record.unheard if record.passes_on else None
-                peer.stopped = record.stopped
+                peer.stopped, peer.is_stalled = record.stopped, record.is_stalled
                 peer.write_us, peer.is_slow = record.write_us, record.is_slow
                 busy_ms = min(record.busy_ms, self._cluster.config.link_lost_ms)
                 peer.busy_until_ms = max(peer.busy_until_ms, self._cluster.now_ms + busy_ms)
@@ -181,7 +181,7 @@ class PeerRecords:
                 self._cluster.clocks_told.append(peer)
                 for number, term in shards:
                     self._cluster.leaders.lead(number, term, peer.node)
-                if peer.trusted:
+                if peer.trusted and not self._cluster.disk_speed.is_stalled:
                     terms = dict(shards)
                     for number, shard in self._cluster.shards.items():
                         shard.raft.hear(peer.raft_id, leads_in=terms.get(number, 0))

@@ -229,6 +229,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     tasks_lost: int = 0  #: running tasks whose worker went away, in the last hour
     lost_workers: list[LostWorker] = []  #: of the last day, the newest first
     slow_write_ms: float = 0.0  #: what a write takes, while others lead in its place; else 0
+    stalled_s: int = 0  #: how long a write has hung, if that keeps the node out of service; else 0
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

@@ -214,7 +214,7 @@ class Changes:
         if running:
             return _no(running)
         peer = cluster.peers.get(name)
-        if not node.disk or peer is None or not cluster.is_heard(peer):
+        if not node.disk or peer is None or not cluster.takes_part(peer):
             return _no(
                 f"{name} cannot be reached at {join_address(node.host, node.port)}: start it with "
                 f"--node-id {name} and --join, then promote it"
@@ -258,7 +258,7 @@ class Changes:
             return _no(f"cannot remove {name}, because it is the only member")
         running = self._running()
         # If a node fails while groups move to it, the groups would wait for it for ever.
-        if running and node.changed != members.version and self._is_heard(name):
+        if running and node.changed != members.version and self._is_live(name):
             return _no(running)
         fault = self._fault(left)
         if fault:
@@ -325,7 +325,7 @@ class Changes:
             )
         if cluster.is_drained(name):
             return _no(f"{name} is drained: run `raftmq cluster undrain {name}` first")
-        if not self._is_heard(name):
+        if not self._is_live(name):
             return _no(f"{name} cannot be reached: start it first")
         wanted = tuple(sorted(shards or stored))
         if all(cluster.members.leaders.get(number) == name for number in wanted):
@@ -353,9 +353,8 @@ class Changes:
     def _voters(self) -> list[str]:
         return [node.name for node in self._cluster.members.in_state(NodeState.MEMBER)]
 
-    def _is_heard(self, name: str) -> bool:
-        peer = self._cluster.peers.get(name)
-        return name == self._cluster.node or (peer is not None and self._cluster.is_heard(peer))
+    def _is_live(self, name: str) -> bool:
+        return raft_id(name) in self._cluster.live()
 
     def _not_listed(self, name: str) -> Verdict:
         names = ", ".join(node.name for node in self._cluster.members.present)

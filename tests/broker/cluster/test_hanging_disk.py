@@ -1,0 +1,119 @@
+"""A node whose disk hangs is still heard, but no majority may count on it."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from msgspec.structs import replace
+
+from broker import protocol as p
+from broker.cluster.cluster import STALLED_BYTES_MAX
+from broker.cluster.members.changes import OK
+from broker.config import raft_id
+from broker.findings import Severity, findings
+from broker.wire.peers import Leads, decode_peer_frame, encode_peer_frame
+from tests.broker.cluster.test_drain import choose, spread
+from tests.broker.cluster.test_leaving import SHARDS, led_by
+from tests.broker.cluster.test_membership import ask, is_settled, promote, start_new
+from tests.broker.cluster.test_slow_disk import TICKS_PER_S, cluster, elections, write
+from tests.broker.server.test_during_writes import Publisher
+from tests.broker.three_nodes import ThreeNodes, hello
+
+
+def hang_n1(three_nodes: ThreeNodes) -> None:
+    client = Publisher(three_nodes)
+    three_nodes.write_ms["n1"] = math.inf
+    client.publish("n2")
+    three_nodes.run(4 * TICKS_PER_S)
+
+
+def test_operators_cannot_leave_a_shard_to_it() -> None:
+    three_nodes = cluster()
+    hang_n1(three_nodes)
+    code, text = ask(three_nodes, "remove", "n3")
+    assert code != OK and "n1 cannot be reached" in text
+    assert choose(three_nodes, "transfer", "n1")[0] != OK
+    assert choose(three_nodes, "drain", "n2")[0] == OK
+    assert choose(three_nodes, "drain", "n3")[0] != OK
+    del three_nodes.write_ms["n1"]
+    three_nodes.run(TICKS_PER_S)
+    assert ask(three_nodes, "remove", "n3")[0] == OK
+
+
+def test_it_can_be_removed_while_a_change_waits() -> None:
+    three_nodes = cluster()
+    assert ask(three_nodes, "add", "n4", 4)[0] == OK
+    start_new(three_nodes, "n4", 4)
+    three_nodes.run(TICKS_PER_S)
+    three_nodes.write_ms["n1"] = math.inf
+    promote(three_nodes, "n4")
+    three_nodes.run(10 * TICKS_PER_S)
+    assert not is_settled(three_nodes)
+    assert ask(three_nodes, "remove", "n1")[0] == OK
+
+
+def test_the_other_nodes_find_it_critical() -> None:
+    three_nodes = cluster()
+    hang_n1(three_nodes)
+    signs = {name: engine.status().signs for name, engine in three_nodes.engines.items()}
+    (finding,) = findings(three_nodes.engines["n2"].status(), signs)
+    assert finding.severity is Severity.CRITICAL
+    assert finding.text.startswith("The disk of node n1 has not finished a write for 3 s")
+
+
+def test_it_leads_nothing_beside_nodes_that_do_not_tell_their_speed() -> None:
+    def as_earlier_versions(source: str, target: str, frame: bytes) -> bytes:
+        opened = decode_peer_frame(frame)
+        records = [replace(r, write_us=0) if type(r) is Leads else r for r in opened.records]
+        return frame if source == "n1" else encode_peer_frame(replace(opened, records=records))
+
+    three_nodes = cluster()
+    three_nodes.on_frame = as_earlier_versions
+    hang_n1(three_nodes)
+    assert led_by(three_nodes, "n2") | led_by(three_nodes, "n3") == set(range(SHARDS))
+    three_nodes.run(2 * TICKS_PER_S)
+    assert led_by(three_nodes, "n1") == set()
+    before = elections(three_nodes)
+    three_nodes.run(10 * TICKS_PER_S)
+    assert elections(three_nodes) == before
+
+
+def test_the_only_node_does_not_collect_requests_for_sessions_without_end() -> None:
+    alone = ThreeNodes(nodes=("n1",))
+    alone.write_ms["n1"] = math.inf
+    alone.say(hello())
+    alone.run(31 * TICKS_PER_S)
+    for _ in range(STALLED_BYTES_MAX // 2000):
+        alone.say(replace(hello(), client={"hostname": "x" * 4000}))
+    assert alone.led(0).inbox.size < STALLED_BYTES_MAX + 5000
+    del alone.write_ms["n1"]
+    alone.run(TICKS_PER_S)
+    assert any(isinstance(each, p.Welcome) for each in alone.told)
+
+
+def test_leaders_stay_if_each_majority_needs_a_disk_that_takes_seconds() -> None:
+    three_nodes = cluster()
+    three_nodes.write_ms = {"n2": 2500, "n3": 2500}
+    write(three_nodes, 0, n2=2500, n3=2500)
+    for _ in range(10):
+        three_nodes.run(TICKS_PER_S)
+        assert spread(three_nodes) == [2, 2, 2]
+    three_nodes.write_ms["n2"] = 600
+    write(three_nodes, 10, n2=600)
+    assert spread(three_nodes) == [4, 2, 0]
+
+
+@pytest.mark.parametrize("write_ms", [2500, 4000])
+def test_a_shard_elects_with_two_slow_disks_although_most_nodes_are_quick(write_ms: int) -> None:
+    nodes = ThreeNodes(shards=SHARDS, nodes=("n1", "n2", "n3", "n4", "n5"))
+    nodes.run_until(lambda: is_settled(nodes))
+    nodes.run(10 * TICKS_PER_S)
+    voters = [each.node for each in nodes.engines["n1"].members().nodes if 1 in each.votes]
+    (leader,) = [name for name in voters if 1 in led_by(nodes, name)]
+    slow, quick = [name for name in voters if name != leader]
+    nodes.write_ms = {leader: write_ms, slow: write_ms}
+    write(nodes, 1, **{leader: write_ms, slow: write_ms})
+    nodes.engines[leader].shards[1].raft.transfer_leader(raft_id(quick))
+    nodes.run_until(lambda: 1 in led_by(nodes, quick), ticks=3 * write_ms * TICKS_PER_S // 1000)
+    assert not [line for line in nodes.logs if "has not finished a write" in line]
