@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 BACKOFF_MIN_MS = 50
 BACKOFF_MAX_MS = 1_000
+PATIENCE_MAX = 4
 
 
 _learnt: dict[tuple[str, ...], list[str]] = {}
@@ -54,6 +55,15 @@ class Dialer:
             self._left = sorted(self.nodes, key=lambda node: self.failures.get(node, 0))
         return self._left.pop(0)
 
+    @property
+    def patience(self) -> int:
+        """By how much to multiply the time limit for connecting: 1, then 2, then 4.
+
+        If no node has served in a whole round, the nodes or this machine may only be busy. With
+        the same limit again, each attempt would end just before it succeeds.
+        """
+        return min(1 << min(self._rounds, 10), PATIENCE_MAX)
+
     def failed(self, node: str, chance: float) -> int:
         """Note that this node failed, and return the delay before the next try.
 
@@ -72,9 +82,15 @@ class Dialer:
         self._left = []
         self._rounds = 0
 
-    def lost(self, node: str) -> None:
-        """The link to the node that served the session is lost: begin with the node after it."""
+    def lost(self, node: str, chance: float = 0.0) -> None:
+        """The link to the node that served the session is lost: begin with the other nodes.
+
+        chance: a random number in [0, 1). It chooses the first of them, so that the clients of a
+        dead node spread over all others.
+        """
         place = self.nodes.index(node) + 1 if node in self.nodes else 0
         others = self.nodes[place:] + self.nodes[: max(0, place - 1)]
+        first = int(chance * len(others))
+        others = others[first:] + others[:first]
         self._left = [*sorted(others, key=lambda each: self.failures.get(each, 0)), node]
         self._rounds = 0

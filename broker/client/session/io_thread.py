@@ -37,6 +37,7 @@ from broker.client.session.dialer import Dialer
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.link import GOODBYE_LINGER_MS, Link, NewLink
 from broker.client.session.login import PASSWORD_KEY, LoginData
+from broker.client.session.thread_line import Place, ThreadLine
 from broker.client.session.waiting import Platform, Waiter
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ClientClosed, ConnectFailed, DeadlineExceeded, RaftMQError, Unavailable
@@ -44,7 +45,8 @@ from broker.host_names import NAMES, Names
 from broker.protocol import ProtocolError, decode_answers, encode_operations
 
 CONNECT_MS = 500
-"""If a node takes longer than this for the handshake, the client tries the next node."""
+"""If a node takes longer than this for the handshake, the client tries the next node. Later
+rounds allow more: see `Dialer.patience`."""
 WELCOME_MS = 2_000
 """How long a node may take to open or resume the session."""
 REFUSED_MS = 1_000
@@ -59,7 +61,8 @@ NEARER_POLL_MS = 20
 """Interval at which the client checks the link to a nearer node until the link is up."""
 NOT_SERVING_MS = 2_000
 """If a node reports for this long that it cannot serve, the client connects to another node."""
-SLEEP_MS = 500
+SLEEP_MS = 1_200
+"""A little longer than between a node's heartbeats, so an idle client takes one turn for each."""
 FRAMES_PER_TURN = 64
 
 T = TypeVar("T")
@@ -68,6 +71,7 @@ Command: TypeAlias = "tuple[Callable[..., None], tuple[Any, ...]]"
 _inherited: list[object] = []  # objects of a parent process; never used, never freed
 _threads: weakref.WeakSet[IoThread] = weakref.WeakSet()
 _context: zmq.Context[zmq.Socket[bytes]] | None = None
+_line = ThreadLine()
 
 
 class IoThread:
@@ -106,6 +110,7 @@ class IoThread:
         self.asked: deque[Call] = deque()  #: calls of `*_nowait` methods; some may be done
         self._leaving: list[Call] = []  #: resolved when all earlier operations have been sent
         self._reconnect_ms = reconnect_ms
+        self._place = Place(_line)
         self._asleep = False
         self._woken = False
         self._abandoned = False
@@ -150,7 +155,7 @@ class IoThread:
             args[0].fail(self.error)
 
     def submit_later(self, act: Callable[..., None], *args: Any) -> None:
-        """Let the I/O thread call `act` in its next turn, at most half a second later."""
+        """Let the I/O thread call `act` in its next turn, at most `SLEEP_MS` later."""
         self.commands.append((act, args))
 
     def wake_up(self) -> None:
@@ -253,8 +258,9 @@ class IoThread:
 
     def _run(self) -> None:
         try:
-            while self._turn():
-                pass
+            with self._place:
+                while self._turn():
+                    pass
         except RaftMQError as error:
             self._end(error)
         except Exception as error:  # noqa: BLE001 - the thread ends here: all callers get the error
@@ -266,6 +272,7 @@ class IoThread:
 
     def _turn(self) -> bool:
         """One turn of the I/O thread; False: the session is over."""
+        self._place.begin_turn()
         if self._abandoned:
             self._send_last()
             return False
@@ -308,6 +315,7 @@ class IoThread:
         self._run_commands()
         while operations := core.take(_now_ms()):
             link.send(encode_operations(core.floor, operations))
+        self._place.end_turn()
         link.close(linger_ms=GOODBYE_LINGER_MS)
         self._link = None
 
@@ -319,6 +327,7 @@ class IoThread:
 
     def _sleep(self, now: int) -> None:
         ends = self._due(now)
+        self._place.end_turn()
         self._asleep = True
         if self.commands or self._woken or self._abandoned:
             self._asleep = False
@@ -330,6 +339,7 @@ class IoThread:
         else:
             self._idle.poll(timeout_ms)
         self._asleep = False
+        self._place.begin_turn()  # at once: the next line lets go of the GIL
         self._wake.clear()
 
     def _due(self, now: int) -> int:
@@ -338,8 +348,11 @@ class IoThread:
         if self._link is None:
             ends = min(ends, self._dial_at)
         elif not self.core.in_service:
-            ends = min(ends, self._attempt_ends)
+            ends = min(ends, self._attempt_ends, self._give_up_at)
         else:
+            ends = min(ends, self._heard + SILENCE_MS + 1)
+            if self._unfit_since:
+                ends = min(ends, self._unfit_since + NOT_SERVING_MS + 1)
             repeat = self.core.sender.repeat_due_ms()
             if repeat is not None:
                 ends = min(ends, repeat)
@@ -373,6 +386,7 @@ class IoThread:
             return False
         if link is not None and core.in_service:
             link.send(encode_operations(core.floor, [core.goodbye()]))
+            self._place.end_turn()
             link.close(linger_ms=GOODBYE_LINGER_MS)
             self._link = None
         elif core.session and now < ends:
@@ -415,8 +429,8 @@ class IoThread:
             return
         node = self._dialer.next()
         self._hello_sent = False
-        self._attempt_ends = now + CONNECT_MS
         self._link = self._new_link(self._zmq, node, self._wake, self._names)
+        self._attempt_ends = _now_ms() + CONNECT_MS * self._dialer.patience
 
     def _is_refused(self, now: int) -> bool:
         return (
@@ -448,7 +462,7 @@ class IoThread:
             if core.in_service and not was_in_service:
                 self._welcomed(link)
             elif not core.in_service and core.serving:
-                self._attempt_ends = now + WELCOME_MS  # the node is still checking the password
+                self._attempt_ends = now + WELCOME_MS  # it checks the password, or lets others in
         if core.error is not None:
             return
         if core.in_service:
@@ -546,7 +560,7 @@ class IoThread:
         self._last_failure = why
         if self.core.in_service:
             self._give_up_at = now + self._reconnect_ms
-            self._dialer.lost(link.node)
+            self._dialer.lost(link.node, random.random())
             self._dial_at = now
         else:
             self._dial_at = now + self._dialer.failed(link.node, random.random())
@@ -632,7 +646,8 @@ def _shared_context() -> zmq.Context[zmq.Socket[bytes]]:
 
 
 def _after_fork() -> None:
-    global _context
+    global _context, _line
+    _line = ThreadLine()
     for io in list(_threads):
         io.forked()
     _threads.clear()

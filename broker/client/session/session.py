@@ -33,7 +33,7 @@ from broker.client.session.sender import Build
 from broker.client.session.tls_link import ClearLink
 from broker.client.session.url import Address, parse_url
 from broker.client.session.wake_signal import WakeSignal
-from broker.errors import ClientClosed, ConfigError, DeadlineExceeded, RaftMQError
+from broker.errors import ClientClosed, ConfigError, ConnectFailed, DeadlineExceeded, RaftMQError
 from broker.host_names import Names
 from broker.protocol import Inspect
 from broker.version import __version__
@@ -239,11 +239,16 @@ class Session:
             raise_anew(io.error)
         try:
             io.wait(io.opened, self._settings.connect_timeout + 1.0)
-        except RaftMQError:
+        except RaftMQError as error:
             with self._opening:
                 if self._io is io and not io.core.session:
                     io.abandon(ClientClosed("the client could not connect"))
                     self._io = None  # no operation was sent, so the next call may try again
+            if isinstance(error, DeadlineExceeded):  # the I/O thread has not even given up in time
+                raise ConnectFailed(
+                    f"could not connect to any of {', '.join(self.address.nodes)} in time: this "
+                    "process or its machine is too busy"
+                ) from None
             raise
         return io
 

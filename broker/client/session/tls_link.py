@@ -30,8 +30,8 @@ from broker.tls import Tls, TlsFault, Trust, client_fault, context_for, expected
 from broker.wire.zmtp import Wire, ZmtpError, framed, heading, opening
 
 HANDSHAKE_S = 5.0
-"""Time limit for a TLS handshake. It is long because all clients of a node that has died connect to
-the other nodes at the same time, and a node does one handshake after the other."""
+"""Time limit for each answer of the node in a TLS handshake. It is long because all clients of a
+node that has died connect at the same time, and a node does one handshake after the other."""
 RECEIVE_BYTES = 64 << 10
 RECEIVES_AT_ONCE = 16
 """After this many reads the client handles the received messages, and sends its own."""
@@ -169,6 +169,8 @@ class TlsLink(Link):
                 return
             if not data:
                 raise ConnectionResetError
+            if not self.up:  # the node has done its part, so it would be a waste to leave now
+                self._handshake_ends = time.monotonic() + HANDSHAKE_S
             said = tls.open(data)
             self._write(tls.take())
             if said:

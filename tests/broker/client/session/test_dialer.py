@@ -29,3 +29,22 @@ def test_a_new_session_begins_with_the_nodes_that_the_last_one_knew() -> None:
     Dialer.of_url(["begin:1"]).learn(["begin:1", "grown:1"])
     assert Dialer.of_url(["begin:1"]).nodes == ["begin:1", "grown:1"]
     assert Dialer.of_url(["other:1"]).nodes == ["other:1"]
+
+
+def test_the_clients_of_a_lost_node_spread_over_all_others() -> None:
+    orders = []
+    for chance in (0.0, 0.4, 0.999):
+        dialer = Dialer(["a:1", "b:1", "c:1", "d:1"])
+        dialer.lost("b:1", chance)
+        orders.append("".join(dialer.next()[0] for _ in range(4)))
+    assert orders == ["cdab", "dacb", "acdb"]
+
+
+def test_each_round_without_success_allows_more_time_up_to_a_limit() -> None:
+    dialer, allowed = Dialer(["a:1", "b:1"]), []
+    for _ in range(8):
+        allowed.append(dialer.patience)
+        dialer.failed(dialer.next(), 0.5)
+    assert allowed == [1, 1, 2, 2, 4, 4, 4, 4]
+    dialer.served(dialer.next())
+    assert dialer.patience == 1

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
+from broker.client.session.thread_line import Place
 from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.protocol import AnyAnswer, Denied
 from broker.wire.zmtp import opening
@@ -81,3 +82,15 @@ def test_a_call_whose_node_is_gone_says_so() -> None:
     with pytest.raises(DeadlineExceeded, match=gone):
         client.publish(b"", "", "q", timeout=0.3000001)
     client.close(0.0)
+
+
+def test_a_client_whose_thread_gets_no_time_fails_to_connect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    goes_on = threading.Event()
+    monkeypatch.setattr(Place, "begin_turn", lambda place: goes_on.wait(20))
+    try:
+        with Loopback() as node, pytest.raises(ConnectFailed, match="its machine is too busy"):
+            Client(node.url, connect_timeout=0.01).open()
+    finally:
+        goes_on.set()

@@ -1,0 +1,73 @@
+"""Many I/O threads of one process take their turns a few at a time."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from broker.client import Client
+from broker.client.session import io_thread
+from broker.client.session.thread_line import AT_ONCE, FEW, Place, ThreadLine
+from tests.broker.client.loopback import Loopback
+from tests.cluster import eventually
+
+WAIT_S = 20.0
+
+
+@contextmanager
+def places(line: ThreadLine, count: int) -> Iterator[list[Place]]:
+    with ExitStack() as stack:
+        made = [Place(line) for _ in range(count)]
+        for place in made:
+            stack.enter_context(place)
+        yield made
+
+
+def test_a_few_threads_never_wait() -> None:
+    line = ThreadLine()
+    with places(line, FEW) as few:
+        for place in few:
+            place.begin_turn()
+        assert not line.running
+
+
+def test_many_threads_get_their_turns_in_order_as_others_end_theirs() -> None:
+    line = ThreadLine(stuck_s=WAIT_S)
+    with places(line, FEW + 1) as many:
+        for place in many[:AT_ONCE]:
+            place.begin_turn()
+        threads = [threading.Thread(target=place.begin_turn) for place in many[AT_ONCE:][:4]]
+        for count, thread in enumerate(threads, 1):
+            thread.start()
+            eventually(lambda: len(line.waiting) == count, WAIT_S, "it waits")  # noqa: B023
+        for number, thread in enumerate(threads):
+            assert line.running == set(many[number:][:AT_ONCE])
+            many[number].end_turn()
+            thread.join(WAIT_S)
+    assert not (line.running or line.waiting or line.places)
+
+
+def test_threads_that_hang_in_their_turns_do_not_stop_the_others() -> None:
+    line = ThreadLine(stuck_s=0.01)
+    with places(line, FEW + 1) as many:
+        for place in many[:AT_ONCE]:
+            place.begin_turn()
+        thread = threading.Thread(target=many[-1].begin_turn, daemon=True)
+        thread.start()
+        thread.join(WAIT_S)
+        assert line.running == {many[-1]}
+
+
+def test_many_clients_of_a_process_use_the_line_and_leave_it() -> None:
+    line = io_thread._line
+    with Loopback() as node, ExitStack() as stack:
+        clients = [stack.enter_context(Client(node.url)) for _ in range(FEW + 4)]
+        threads = [client.io_thread() for client in clients]
+        had_turn: list[bool] = []
+        for io in threads:
+            io.submit(lambda place: had_turn.append(place in line.running), io._place)
+        eventually(lambda: len(had_turn) == len(threads), WAIT_S, "each has had a turn")
+        assert sum(had_turn) >= len(threads) - AT_ONCE  # a busy machine may look like a hang
+        eventually(lambda: not line.running, WAIT_S, "threads that sleep have no turn")
+    eventually(lambda: line.places.isdisjoint(io._place for io in threads), WAIT_S, "all have left")
