@@ -91,6 +91,7 @@ class Connection:
         "heard",
         "identity",
         "messages",
+        "number",
         "queued",
         "receive_bytes",
         "silent",
@@ -117,6 +118,7 @@ class Connection:
         """
         self.wire = wire
         self.identity = b""
+        self.number = sock.fileno()  #: no other open connection has it
         self.messages: deque[bytes] = deque()  #: received and not taken yet
         self.waiting_bytes = 0  #: size of `messages`
         self.queued = False  #: waits for its turn; set by the part that takes the messages

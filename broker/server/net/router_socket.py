@@ -19,6 +19,7 @@ import itertools
 import logging
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -34,7 +35,9 @@ from broker.server.net.watch import Watch
 from broker.tls import Fault, Tls, TlsFault
 from broker.wire.zmtp import BEGINNING_BYTES, STRANGER_BYTES_MAX, Wire, opening
 
-BACKLOG = 1024
+BACKLOG = 8192
+"""Connections that the kernel keeps until they are accepted, if `net.core.somaxconn` allows so
+many. A client that finds no room is not refused: it gets no answer."""
 ACCEPTS_AT_ONCE = 64
 ACCEPT_AGAIN_S = 1.0
 """Wait so long if there are no file descriptors left."""
@@ -51,7 +54,15 @@ SILENT_MAX = 5000
 After a node's death a third of all clients may connect at once."""
 
 HANDSHAKES_AT_ONCE = 8
-"""After so many handshakes the node has its turn."""
+"""After so many handshakes the node has its turn, if its turns are short."""
+HANDSHAKES_S_MAX = 0.02
+"""Handshakes go on for as long as the node's last turn took, but no longer than this. Otherwise
+clients would come in the more slowly, the more of them are in and keep the node busy."""
+
+BEATS_AT_ONCE = 200
+"""So many connections are asked for a sign of life at once; more in `BEAT_GROUPS` groups."""
+BEAT_GROUPS = 10
+BEAT_SPREAD_S = 0.8
 
 _NO_ROOM = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _TYPES = frozenset({b"DEALER", b"REQ", b"ROUTER"})
@@ -190,6 +201,7 @@ class Port:
         self._numbers = itertools.count(1)
         self._tls, self._on_fault = tls, on_fault
         self._hellos: Turns[Connection] = Turns()  #: wait for their handshake
+        self._hellos_since = 0.0  #: since when they wait for the node's turn to end
         self._watch: Watch | None = None
         self._on_messages: Callable[[], None] = lambda: None
         self._knows: Knows | None = None
@@ -246,8 +258,24 @@ class Port:
         return ("?", False) if connection is None else connection.origin()
 
     def beat(self, silent_max: int, stalled_max: int = 0) -> None:
-        """Ask all connections for a sign of life. Close those without one for so many beats."""
-        for connection in list(self._connections):
+        """Ask all connections for a sign of life. Close those without one for so many beats.
+
+        Many connections are asked in groups, within `BEAT_SPREAD_S`. Each stays in its group.
+        """
+        if len(self._connections) <= BEATS_AT_ONCE or self._watch is None:
+            self._beat(list(self._connections), silent_max, stalled_max)
+            return
+        groups: list[list[Connection]] = [[] for _ in range(BEAT_GROUPS)]
+        for connection in self._connections:
+            groups[connection.number % BEAT_GROUPS].append(connection)
+        for place, group in enumerate(groups):
+            delay_s = BEAT_SPREAD_S * place / BEAT_GROUPS
+            self._watch.loop.call_later(delay_s, self._beat, group, silent_max, stalled_max)
+
+    def _beat(self, connections: list[Connection], silent_max: int, stalled_max: int) -> None:
+        for connection in connections:
+            if connection.closed:
+                continue
             connection.beat(silent_max, stalled_max)
             if self._proofs is not None and connection.identity and not connection.closed:
                 self._admit(connection)
@@ -284,22 +312,34 @@ class Port:
             each.close()
         return True
 
+    def handshakes_waiting(self) -> int:
+        """Return how many connections wait for their TLS handshake."""
+        return len(self._hellos)
+
     def _hello(self, connection: Connection) -> None:
         """A connection begins with TLS: it has to wait for those before it."""
         self._hellos.add(connection, connection.address)
         if len(self._hellos) == 1 and self._watch is not None:
-            self._watch.loop.call_soon(self._shake)
+            self._shake_soon(self._watch)
+
+    def _shake_soon(self, watch: Watch) -> None:
+        self._hellos_since = time.monotonic()
+        watch.loop.call_soon(self._shake)
 
     def _shake(self) -> None:
-        context, hellos = self._tls(), self._hellos
+        context, hellos, began = self._tls(), self._hellos, time.monotonic()
+        ends = began + min(began - self._hellos_since, HANDSHAKES_S_MAX)
         try:
-            for connection in hellos.take(HANDSHAKES_AT_ONCE):
-                is_there = connection.shake(None if context is None else Tls(context))
-                if context is None and is_there:
-                    self._on_fault(connection.address, TlsFault(Fault.CLEAR_TEXT, ""))
+            while hellos:
+                for connection in hellos.take(HANDSHAKES_AT_ONCE):
+                    is_there = connection.shake(None if context is None else Tls(context))
+                    if context is None and is_there:
+                        self._on_fault(connection.address, TlsFault(Fault.CLEAR_TEXT, ""))
+                if time.monotonic() >= ends:
+                    break
         finally:
             if hellos and self._watch is not None:
-                self._watch.loop.call_soon(self._shake)
+                self._shake_soon(self._watch)
 
     def _is_trusted(self, connection: Connection, message: bytes) -> bool:
         """Return whether a connection does not count as silent, after this message."""

@@ -11,9 +11,10 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -29,7 +30,7 @@ from broker.config import Config, Peer
 from broker.credentials import Secret
 from broker.errors import ConfigError, ConnectFailed
 from broker.host_names import Names
-from broker.server.net import certificates
+from broker.server.net import certificates, router_socket
 from broker.server.net.certificates import Certificates, report_node
 from broker.server.net.connection import STALLED_BEATS, Connection
 from broker.server.net.dealer_socket import Outgoing
@@ -197,6 +198,53 @@ def test_a_node_shakes_no_hands_with_who_has_gone(trust: Trust) -> None:
         with linked(trust, echo.number) as link:
             assert link.up, link.fault
     assert [each._tls is not None for each in seen] == [False, True]
+
+
+@pytest.mark.parametrize(("turn_s", "rounds"), [(0.0, 8), (0.004, 4), (1.0, 1)])
+def test_handshakes_get_as_much_time_as_the_turns_of_a_busy_node(
+    trust: Trust, monkeypatch: pytest.MonkeyPatch, turn_s: float, rounds: int
+) -> None:
+    """16 clients come from one address. By the port's clock a handshake takes 1.1 ms."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(router_socket, "time", clock)
+    hello = Tls(client_context(trust, NAMES), "127.0.0.1").take()
+    shake_one, seen = Connection.shake, []
+
+    def timed(connection: Connection, tls: Tls | None) -> bool:
+        clock.now += 0.0011
+        return shake_one(connection, tls)
+
+    monkeypatch.setattr(Connection, "shake", timed)
+    with Echo(server_context(trust, NAMES)) as echo, ExitStack() as links:
+        port, shake = echo.port, echo.port._shake
+
+        def after_a_turn() -> None:
+            seen.append(port.handshakes_waiting())
+            clock.now += turn_s
+            shake()
+
+        port._shake = lambda: None  # type: ignore[method-assign]
+        for _ in range(16):
+            links.enter_context(socket.create_connection(("127.0.0.1", echo.number))).sendall(hello)
+        eventually(lambda: port.handshakes_waiting() == 16, WAIT_S, "all wait")
+        port._shake = after_a_turn  # type: ignore[method-assign]
+        echo.call(after_a_turn)
+        eventually(lambda: not port.handshakes_waiting(), WAIT_S, "none waits")
+    assert seen == list(range(16, 0, -16 // rounds))
+
+
+def test_a_client_waits_anew_when_the_node_has_begun_its_handshake(trust: Trust) -> None:
+    """In a long line the node comes to a client just before the client would leave."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        link = TlsLink(trust, None, f"127.0.0.1:{server.getsockname()[1]}", WakeSignal())
+        with closing(link), server.accept()[0] as accepted:
+            until(link, lambda: link.is_delayed)
+            link._handshake_ends = 0.0
+            assert not link.is_delayed
+            node = Tls(server_context(trust, NAMES))
+            node.open(accepted.recv(1 << 16))
+            accepted.sendall(node.take())
+            until(link, lambda: link.is_delayed)
 
 
 def test_what_is_said_last_arrives_although_nobody_has_read_the_answers(trust: Trust) -> None:

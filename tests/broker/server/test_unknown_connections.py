@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.server.net.http_port import HttpPort
-from broker.server.net.router_socket import Port, Turns
+from broker.server.net.router_socket import BEATS_AT_ONCE, Port, Turns
 from broker.server.net.unknown_connections import UnknownConnections, source_of
 from broker.server.net.watch import Watch
 from broker.tls import Tls, Trust, client_context, server_context
@@ -96,6 +96,25 @@ def test_a_flood_of_one_address_takes_no_place_of_another() -> None:
                 await asyncio.sleep(0.01)
             await until(lambda: len(port._connections) == 10)
             assert b"node" in names(port)
+        port.close()
+
+    run(main)
+
+
+def test_many_connections_are_asked_for_a_sign_of_life_in_groups() -> None:
+    async def main(watch: Watch) -> None:
+        number, count = free_port(), BEATS_AT_ONCE + 1
+        port = Port("127.0.0.1", number, frames_max=0, message_bytes_max=1 << 20)
+        port.listen(watch, lambda: None)
+        with ExitStack() as opened:
+            for _ in range(count):
+                opened.enter_context(connected(number))
+                await asyncio.sleep(0)
+            await until(lambda: len(port._connections) == count)
+            port.beat(3)
+            assert not any(each.silent for each in port._connections)
+            await until(lambda: all(each.silent for each in port._connections))
+            assert [each.silent for each in port._connections] == [1] * count
         port.close()
 
     run(main)
