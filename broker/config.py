@@ -25,6 +25,7 @@ FRAME_OVERHEAD_BYTES = 64 << 10
 """Room for the names and numbers beside a message's body and headers."""
 MAY_BE_ZERO = (
     "grace_ms",
+    "grace_pause_ms_max",
     "audit_ms",
     "move_client_uses_min",
     "scrub_bytes_per_s",
@@ -157,6 +158,11 @@ class Config:
         "another time.",
     )
     grace_ms_max: int = setting(600_000, "Longest such time that a client can ask for.")
+    grace_pause_ms_max: int = setting(
+        10_000,
+        "How much longer a disconnected client keeps its session while the cluster is too busy "
+        "to let it in, or has no leader.",
+    )
     link_lost_ms: int = setting(3000, "Time without a heartbeat until a connection counts as lost.")
     leave_ms: int = setting(2000, "How long a stopping node may take to hand over its shards.")
     hello_ms_max: int = setting(

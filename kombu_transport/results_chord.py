@@ -34,9 +34,9 @@ logger = logging.getLogger(__name__)
 CLAIM_AGAIN_S = 0.5
 """Seconds between two attempts to get the claim of a dead worker."""
 
-CLAIM_BEYOND_S = 10.0
+CLAIM_BEYOND_S = 20.0
 """The claim of a dead worker may last this much longer than its session's grace, if its node has
-stopped too."""
+stopped too and the grace pauses for that node's other clients."""
 
 T = TypeVar("T")
 

@@ -107,6 +107,7 @@ class Cluster:
         self.disk_speed = DiskSpeed(config.write_thread_us)
         self.after_write: list[Callable[[], None]] = []
         """What must not be done while a thread waits for a write, and waits for its end."""
+        self.crowded = False  #: many clients wait to be let in here; see `GraceClock`
         self.no_room = ""  #: why this node, the only one, refuses new messages; "": it does not
         self.dismissed: tuple[int, str] | None = None
         """If this node is to stop: (exit code, reason)."""

@@ -90,6 +90,7 @@ class ShardLeadership:
             is_stalled=disk.is_stalled,
             write_us=disk.write_us,
             is_slow=disk.is_slow,
+            crowded=cluster.crowded,
         )
         for peer in cluster.peers.values():
             peer.records.append(leads)

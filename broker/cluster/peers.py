@@ -96,8 +96,9 @@ class RemoteNode:
     """Until then the peer works on something large, and its silence is no failure."""
     leaving: bool = False  #: the peer has stopped or is about to, and must not lead any shard
     is_stalled: bool = False  #: a write to its disk does not end, so it answers no leader
-    write_us: int = 0  #: this and the next as in its last `Leads`
+    write_us: int = 0  #: this and the next two as in its last `Leads`
     is_slow: bool = False
+    crowded: bool = False
     address: str = ""  #: host:port at which the peer serves clients
     page: str = ""  #: host:port at which browsers reach the peer; "": it has not said
     zone: str = ""  #: the peer's zone, as it says itself

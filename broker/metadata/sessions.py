@@ -40,6 +40,7 @@ class Registry:
         self._records: dict[int, SessionRecord] = {}
         self._by_token: dict[bytes, int] = {}
         self._by_node: dict[str, dict[int, None]] = {}
+        self._by_user: dict[str, int] = {}  #: how many sessions each user has
 
     def __len__(self) -> int:
         return len(self._records)
@@ -61,6 +62,10 @@ class Registry:
     def at(self, node: str) -> KeysView[int]:
         """Return the sessions that this node serves."""
         return self._by_node.get(node, {}).keys()
+
+    def count_of(self, user: str) -> int:
+        """Return how many sessions a user has."""
+        return self._by_user.get(user, 0)
 
     def open(self, command: c.SessionOpen) -> fx.SessionMoved | fx.SessionRefused:
         """Open a session, or return the one that this client opened before.
@@ -118,6 +123,9 @@ class Registry:
             return False
         del self._records[session], self._by_token[record.token]
         del self._by_node[record.node][session]
+        self._by_user[record.user] -= 1
+        if not self._by_user[record.user]:
+            del self._by_user[record.user]
         return True
 
     def state(self) -> list[SessionRecord]:
@@ -128,12 +136,15 @@ class Registry:
         self._records.clear()
         self._by_token.clear()
         self._by_node.clear()
+        self._by_user.clear()
         for record in records:
             self._keep(record)
 
     def _keep(self, record: SessionRecord) -> None:
         if (old := self._records.get(record.id)) is not None:
             del self._by_node[old.node][old.id]
+        else:
+            self._by_user[record.user] = self.count_of(record.user) + 1
         self._by_node.setdefault(record.node, {})[record.id] = None
         self._records[record.id] = record
         self._by_token[record.token] = record.id

@@ -32,4 +32,5 @@ def client_auth(config: Config, clients: Port, audit: AuditLines, *, founds: boo
         lacks=tuple(name for name in config.missing_security if name != OF_FOUNDERS),
         is_alone=is_local(config.peer_host),
         warn=log.warning,
+        handshakes_waiting=clients.handshakes_waiting,
     )

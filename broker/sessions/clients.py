@@ -16,6 +16,7 @@ from broker.sessions.combined_status import Known
 from broker.sessions.effects import Effects
 from broker.sessions.expiry import Expiry
 from broker.sessions.first_admin import FirstAdmin
+from broker.sessions.grace_clock import GraceClock
 from broker.sessions.handshake import Handshakes
 from broker.sessions.heartbeats import Heartbeats
 from broker.sessions.inspector import Inspector
@@ -65,7 +66,8 @@ class Clients:
         )
         self.effects = Effects(cluster, sessions, self.operations, relay, used)
         self.answers = ShardAnswers(cluster, sessions, self.operations)
-        self.expiry = Expiry(cluster, sessions, LostClients(cluster, used.held))
+        self._grace_clock = GraceClock(cluster, self.handshake.waiting)
+        self.expiry = Expiry(cluster, sessions, LostClients(cluster, used.held), self._grace_clock)
         self.affinity = Affinity(cluster, used)
         self.heartbeats = Heartbeats(cluster, sessions, self.handshake, self.affinity)
 
@@ -166,6 +168,8 @@ class Clients:
     def tick(self) -> None:
         """Tell the services that time has passed."""
         self.handshake.logins.tick()
+        self._grace_clock.tick()
+        self.heartbeats.tick()
         self._awake_clock.tick()  # leases and rights in caches end by this clock
         for tick in self.services.tick:
             tick()

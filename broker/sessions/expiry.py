@@ -3,11 +3,17 @@
 local session     this node serves it, and knows when the link was lost
 orphaned session  its node is gone, or has forgotten it: the leader of shard 0, or the node
                   itself, counts from the moment when it noticed
+
+A grace pauses while the cluster cannot let clients in (`grace_clock.py`), but for no longer than
+`grace_pause_ms_max` in all. So the session of a dead client ends whatever other clients do.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from broker.cluster.cluster import Cluster
+from broker.sessions.grace_clock import GraceClock
 from broker.sessions.lost_clients_log import LostClients
 from broker.sessions.sessions import LocalSessions
 from broker.shard.shard import Shard
@@ -20,17 +26,31 @@ from broker.wire.commands import (
 from broker.wire.plans import TOPOLOGY
 
 
+class _Away(NamedTuple):
+    """The beginning of a grace."""
+
+    since_ms: int
+    paused_ms: int  #: of the `GraceClock` then
+
+
 class Expiry:
     """Asks shard 0 to close sessions to which no client comes back."""
 
-    def __init__(self, cluster: Cluster, sessions: LocalSessions, lost: LostClients) -> None:
-        self._cluster, self._sessions, self._lost = cluster, sessions, lost
-        self._orphans: dict[int, int] = {}  # session -> since when no node keeps the session
+    def __init__(
+        self, cluster: Cluster, sessions: LocalSessions, lost: LostClients, clock: GraceClock
+    ) -> None:
+        self._cluster, self._sessions, self._lost, self._clock = cluster, sessions, lost, clock
+        self._orphans: dict[int, _Away] = {}  #: sessions that no node keeps
+        self._unlinked: dict[int, _Away] = {}  #: sessions of this node that have no link
+        self._paused_ms = 0  #: of the clock at the last run
 
-    def forget(self, session: int) -> None:
-        """Stop counting for a session that a node keeps again."""
+    def forget(self, session: int, *, is_new: bool) -> None:
+        """Stop counting for a session that has a new link, at any node."""
         self._orphans.pop(session, None)
+        self._unlinked.pop(session, None)
         self._lost.came_back(session)
+        if not is_new:
+            self._clock.came_back()
 
     def forget_all(self) -> None:
         """Count again from now: this node does not know what the sessions did meanwhile."""
@@ -74,23 +94,35 @@ class Expiry:
         self._close_local()
         if self._cluster.serving():
             self._close_orphans()
+        self._paused_ms = self._clock.paused_ms
+
+    def _is_over(self, away: _Away, grace_ms: int) -> bool:
+        cluster = self._cluster
+        paused_ms = min(self._clock.paused_ms - away.paused_ms, cluster.config.grace_pause_ms_max)
+        return cluster.now_ms - away.since_ms - paused_ms >= grace_ms
 
     def _close_local(self) -> None:
         now, submit = self._cluster.now_ms, self._cluster.submit
+        before, self._unlinked = self._unlinked, {}
         for session, local in self._sessions.by_session.items():
             if local.closing:
                 submit(TOPOLOGY, encode(SessionClose(session, 0, local.closing)))
-            elif local.link is None and now - local.lost_ms >= local.grace_ms:
-                self._lost.expect(session, str(local.info.get("worker", "")))
-                reason = f"its client was disconnected for {now - local.lost_ms} ms"
-                submit(TOPOLOGY, encode(SessionClose(session, local.epoch, reason)))
+            elif local.link is None:
+                # If the link was lost since the last run, all pauses since that run count.
+                away = before.get(session) or _Away(local.lost_ms, self._paused_ms)
+                self._unlinked[session] = away
+                if self._is_over(away, local.grace_ms):
+                    self._lost.expect(session, str(local.info.get("worker", "")))
+                    reason = f"its client was disconnected for {now - local.lost_ms} ms"
+                    submit(TOPOLOGY, encode(SessionClose(session, local.epoch, reason)))
 
     def _close_orphans(self) -> None:
-        now, registry, before = self._cluster.now_ms, self._cluster.registry, self._orphans
+        registry, before = self._cluster.registry, self._orphans
+        now = _Away(self._cluster.now_ms, self._clock.paused_ms)
         self._orphans = {session: before.get(session, now) for session in self._not_kept()}
-        for session, since in self._orphans.items():
+        for session, away in self._orphans.items():
             record = registry.get(session)
-            if record is not None and now - since >= record.grace_ms:
+            if record is not None and self._is_over(away, record.grace_ms):
                 self._lost.expect(session)
                 reason = f"node {record.node} stopped, and the client did not connect again"
                 close = SessionClose(record.id, record.epoch, reason)

@@ -7,6 +7,7 @@ served here --> moved to another link or node, or gone
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
@@ -53,6 +54,18 @@ session."""
 TOKEN_BYTES = range(16, 65)
 """Allowed length of a session's secret. Two clients might choose the same shorter secret. Every
 node keeps the secret as long as the session lives."""
+ASK_AGAIN_MS = 1000
+"""After so long a request goes to the same leader of shard 0 again. Each copy of a resume is done
+and answered, so earlier copies would add work just when the leader has too much."""
+
+
+@dataclass(slots=True)
+class _Asked:
+    """A link that waits for shard 0, and its last request."""
+
+    link: ClientLink
+    term: int = 0  #: of the leader to which the request went; 0: this node did not serve
+    sent_ms: int = 0
 
 
 class Handshakes:
@@ -70,6 +83,8 @@ class Handshakes:
         self.denied: list[tuple[bytes, bytes]] = []
         """(identity, frame) for clients that have no session here."""
         self._cluster, self._sessions, self._access = cluster, sessions, access
+        self._asked: dict[int, _Asked] = {}  #: by the link's number; the link may be lost since
+        self._has_welcomed = False  #: since the last beat
         self.addresses = NodeAddresses(cluster)
         self.logins = Logins(cluster, reads, auth, self._let_in, self.deny, audit.login_refused)
 
@@ -96,7 +111,25 @@ class Handshakes:
         link.hello = self._question(link, hello)
         if hello.session:
             link.others = hello.seq or SEQ_MAX
-        self._cluster.submit(TOPOLOGY, encode(link.hello))
+        self._asked[link.number] = asked = _Asked(link)
+        self._ask(asked)
+
+    def _ask(self, asked: _Asked) -> None:
+        cluster = self._cluster
+        assert asked.link.hello is not None
+        asked.term = cluster.leaders.term_of(TOPOLOGY) if cluster.serving() else 0
+        asked.sent_ms = cluster.now_ms
+        cluster.submit(TOPOLOGY, encode(asked.link.hello))
+
+    def waiting(self) -> int:
+        """Return how many clients wait here for a TLS handshake, or for shard 0."""
+        return self.logins.auth.handshakes_waiting() + len(self._asked)
+
+    def _still_asking(self) -> list[_Asked]:
+        """Return the links that wait for shard 0, and forget those that were lost."""
+        links = self._sessions.by_number
+        self._asked = {number: each for number, each in self._asked.items() if number in links}
+        return list(self._asked.values())
 
     def deny(self, identity: bytes, code: int, text: str) -> None:
         """Tell a client that it has no session here."""
@@ -118,25 +151,31 @@ class Handshakes:
         return config.http_address
 
     def ask_again(self) -> None:
-        """Repeat requests that shard 0 has not answered, because its leader may have changed.
+        """Repeat requests that shard 0 has not answered, if its leader has changed or they are old.
 
         A node that hears no leader does not repeat them. Other nodes may still hear this node, and
         would move a session here although its client has long gone to a node that answers.
         """
-        now_ms, wait_ms = self._cluster.now_ms, self._cluster.config.hello_ms_max
-        for link in list(self._sessions.by_number.values()):
-            if link.hello is None:
-                continue
-            if now_ms - link.asked_ms > wait_ms:
-                self._sessions.drop_link(link, now_ms)
-            elif self._cluster.serving():
-                self._cluster.submit(TOPOLOGY, encode(link.hello))
+        cluster = self._cluster
+        now_ms, term = cluster.now_ms, cluster.leaders.term_of(TOPOLOGY)
+        for asked in self._still_asking():
+            if now_ms - asked.link.asked_ms > cluster.config.hello_ms_max:
+                self._sessions.drop_link(asked.link, now_ms)
+            elif not cluster.serving():
+                asked.term = 0
+            elif asked.term != term or now_ms - asked.sent_ms >= ASK_AGAIN_MS:
+                self._ask(asked)
 
-    def tell_waiting(self, answer: bytes) -> None:
-        """Send an encoded answer to all clients whose session shard 0 has not opened yet."""
-        frame = join_answers([answer])
-        links = self._sessions.by_number.values()
-        self.denied += [(link.identity, frame) for link in links if link.hello is not None]
+    def tell_waiting(self, beat: bytes, *, serving: bool) -> None:
+        """Send an encoded beat to all clients whose session shard 0 has not opened yet.
+
+        If this node serves, the beat makes them wait on. So they get it only while others are let
+        in: then their turn will come, and at another node they would begin again.
+        """
+        has_welcomed, self._has_welcomed = self._has_welcomed, False
+        if has_welcomed or not serving:
+            frame = join_answers([beat])
+            self.denied += [(asked.link.identity, frame) for asked in self._still_asking()]
 
     def tell_undecided(self, answer: bytes) -> None:
         """Send an encoded answer to all clients whose password is being checked."""
@@ -302,7 +341,8 @@ class Handshakes:
             cluster.counters.sessions_opened += 1
         else:
             cluster.counters.sessions_resumed += 1
-        link.hello = None
+        link.hello, self._has_welcomed = None, True
+        self._asked.pop(link.number, None)
         link.nodes = []  # the client counts on the last `Welcome`
         nodes = self.addresses.news(link, self.addresses.known())
         welcome = converted(

@@ -76,6 +76,7 @@ class ClientAuth(NamedTuple):
     lacks: tuple[str, ...] = ()  #: settings without which nodes with security do not hear this one
     is_alone: bool = False  #: only this machine can reach the node's port for nodes
     warn: Callable[[str], None] = lambda text: None  #: logs what somebody should see
+    handshakes_waiting: Callable[[], int] = int  #: how many connections wait for a TLS handshake
 
 
 LOCAL: Final = ClientAuth()

@@ -24,8 +24,8 @@ class MetadataChanges:
         """Handle one entry of shard 0."""
         for effect in applied.effects:
             match effect:
-                case fx.SessionMoved(session=session):
-                    self._expiry.forget(session)
+                case fx.SessionMoved(session=session, epoch=epoch):
+                    self._expiry.forget(session, is_new=epoch == 1)
                     self._handshakes.moved(effect)
                 case fx.SessionRefused():
                     self._handshakes.refused(effect)

@@ -18,7 +18,7 @@ def too_many_sessions(cluster: Cluster, user: str) -> str:
     registry, most = cluster.registry, cluster.shard_zero.machine.limits.sessions_max
     if not cluster.access.on or len(registry) < most - most // FREE_FOR_OTHERS:
         return ""
-    own = sum(record.user == user for record in registry)
+    own = registry.count_of(user)
     if 2 * own <= most:
         return ""
     return (

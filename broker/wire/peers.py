@@ -109,6 +109,7 @@ class Leads(Record, frozen=True, tag=8):
     write_us: int = 0  #: how long a write to the sender's disk takes; 0: not known
     is_slow: bool = False  #: that is far longer than elsewhere: give the sender nothing to lead
     is_stalled: bool = False  #: a write of the sender does not end: it takes part in no group
+    crowded: bool = False  #: many clients wait to be let in at the sender: graces do not count
 
 
 class Lost(Record, frozen=True, tag=9):

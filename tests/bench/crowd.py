@@ -1,6 +1,6 @@
 """`make bench-crowd`: many clients at one node of three, and that node dies.
 
-    all clients connect at once --> each holds a message --> kill -9 --> all are served again
+    all clients connect --> each holds a message --> kill -9 --> all are served again
 
 The node leads shard 0, so the others must also elect a leader. The clients are real ones with the
 default times, in a few processes. With `--tls` the cluster has security on, and each client logs in
@@ -30,6 +30,8 @@ from tests.certificates import PASSWORD, Authority, secured_by
 from tests.cluster import Cluster, ClusterError, ClusterNode, die_with_parent
 
 PROCESSES = 4
+CONNECTING = 25
+"""So many clients of each process connect at a time. After the kill all of them come at once."""
 QUEUE = "crowd"
 USER = "worker"
 STEP_S = 180.0
@@ -159,7 +161,7 @@ def _run_clients(url: str, count: int, pipe: Connection) -> None:
     pipe.recv()
     pipe.send(0)
     pipe.recv()
-    with ThreadPoolExecutor(count) as threads:
+    with ThreadPoolExecutor(CONNECTING) as threads:
         failed = sum(threads.map(_take_message, clients))
     first_nodes = [client.node for client in clients]
     pipe.send(failed)

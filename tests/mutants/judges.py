@@ -77,6 +77,9 @@ QUESTIONS = Judge(
 )
 """Three engines that are asked what is in queues, while leaders die and frames are lost."""
 
+GRACES = Judge("graces", lambda seed: _run_tests("tests/broker/sessions/test_crowds.py"), seeds=1)
+"""Three engines whose clients come in crowds."""
+
 TASK_ENDS = Judge(
     "task ends",
     lambda seed: _run_tests("tests/kombu_transport/test_task_ends_here.py"),

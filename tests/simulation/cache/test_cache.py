@@ -51,7 +51,10 @@ BITES = {
         "nobody has an older copy",
         "the directory knows who has copies",
     ],
-    "cache_repeat_hides_its_writers_copy": ["the directory knows who has copies"],
+    "cache_repeat_hides_its_writers_copy": [
+        "the directory knows who has copies",
+        "nobody has an older copy",
+    ],
     "cache_changes_are_given_back_without_their_values": ["an owner's changes reach the log"],
 }
 """Those of the known bugs that show soon, and by what: one of these, as the seeds have it."""
