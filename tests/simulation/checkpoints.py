@@ -162,6 +162,8 @@ def _living(machine: ShardMachine) -> set[int]:
         for queue in machine[QueueMachine].queues()
         for id in machine[QueueMachine].messages(queue)
     }
+    for each in machine[QueueMachine].unended.values():  # a deleted queue's may wait for days
+        messages.update(each.unsorted, each.waiting, each.following, each.out, each.marked)
     results = machine[ResultMachine]
     records = [record for key in results._records if (record := results._get(key)) is not None]
     values = [record.place for record in records if record.flags in (0, FINAL)]

@@ -28,6 +28,8 @@ PROGRESS_MS = 60_000.0
 elections that fail four times at 2 s, sessions of nodes that are gone, noticed after 3 s and
 closed 5 s later. A lock may wait for a lease of 15 s that begins anew with a new leader."""
 SETTLE_MS = 20_000.0
+REPLAY_MS = 5.0
+"""A node that has just started knows the voters only when it has replayed its logs."""
 LOOK_MS = 500.0
 AGAIN_MS = 15_000.0
 """A message not delivered by then is followed by another: a purge that its client had asked for
@@ -62,6 +64,7 @@ class Majority:
         if not self.wanted or not self._settles():
             return
         scene.heal()
+        scene.until(scene.world.now + REPLAY_MS)
         minority = self._minority()
         if not minority:
             return  # there are two nodes
