@@ -110,8 +110,9 @@ class LeaseRenewals:
                 self._led.pop(number, None)
             elif number != TOPOLOGY:
                 led = self._of(shard)
-                self._take_in(shard, led)
-                self._expire(shard, led)
+                if led.fresh or led.waiting or led.due:
+                    self._take_in(shard, led)
+                    self._expire(shard, led)
 
     def _of(self, shard: Shard) -> _Led:
         """The leases of a shard in service; a new Raft term gets a new record."""

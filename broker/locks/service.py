@@ -33,6 +33,7 @@ class LockService(Service):
         self._cluster, self._relay = host.cluster, host.relay
         self.leases = LeaseRenewals(host.cluster, host.clock)
         self._views = LockViews(host.cluster)
+        self._counted: dict[int, int] = {}  #: shard -> the last entry whose counts were taken
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         config = self._cluster.config
@@ -62,9 +63,10 @@ class LockService(Service):
     def tick(self) -> None:
         self.leases.tick()
         for shard in self._cluster.shards.values():
-            if shard.in_service:
+            if shard.in_service and self._counted.get(shard.number) != shard.applied:
                 self._count(shard)
 
     def _count(self, shard: Shard) -> None:
+        self._counted[shard.number] = shard.applied
         counts = self._cluster.counters.of(LockCounts)
         counts.add(shard.machine[LockMachine].take_counts())

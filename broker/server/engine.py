@@ -269,7 +269,7 @@ class Engine:
                 for _ in range(ticks):
                     raft.tick()
             shard.full = False
-        if not is_writing:
+        if not is_writing and not (ticks > 1 and self._housekeeping.can_wait(now_ms)):
             self._housekeeping.tick(now_ms)
         if self._peers.detours.tick():
             self._leadership.announce()

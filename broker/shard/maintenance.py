@@ -59,6 +59,11 @@ class Maintenance:
         self.makes_room = False
         """The disk is nearly full: checkpoints come early, because the log before them can go."""
 
+    def can_wait(self, now_ms: int) -> bool:
+        """Return whether a tick would find nothing, if nothing was written since the last one."""
+        is_busy = self._writer is not None or self._sweeping is not None
+        return not is_busy and now_ms - self._compared_ms < COMPARE_MS
+
     def tick(self, now_ms: int) -> None:
         """Find out what is due."""
         self._now_ms = now_ms
