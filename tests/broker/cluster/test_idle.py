@@ -96,6 +96,21 @@ def test_a_node_passes_several_ticks_at_once_until_something_is_due() -> None:
     assert three_nodes.engines[three_nodes.leader_of(1)].idle_ticks() <= 2
 
 
+def test_a_checkpoint_that_is_due_is_written_while_idle() -> None:
+    three_nodes = ThreeNodes(replay_commands_max=20)
+    three_nodes.say(hello())
+    three_nodes.say(p.DeclareQueue(1, "q"))
+    three_nodes.say(*(p.Publish(seq, "", "q", False, 0, None, b"x") for seq in range(2, 40)))
+    storage = three_nodes.led(1).storage
+    assert storage.first_index() == 1
+    for _ in range(15):
+        three_nodes.now_ms += TICKS_AT_ONCE * three_nodes.configs["n1"].tick_ms
+        for engine in three_nodes.engines.values():
+            engine.tick(three_nodes.now_ms, three_nodes.now_ms, TICKS_AT_ONCE)
+        three_nodes._rest()
+    assert storage.first_index() > 1
+
+
 @pytest.mark.parametrize("first", range(TICKS_AT_ONCE))
 def test_what_comes_every_few_ticks_is_not_missed_while_idle(first: int) -> None:
     three_nodes = ThreeNodes()
