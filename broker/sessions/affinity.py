@@ -9,6 +9,9 @@ from broker.sessions.sessions import LocalSession
 
 MOST = (2, 3)
 """The fraction of a client's operations that must go to one other node before the client moves."""
+WRITE_US_MAX = 500_000
+"""No client moves if a write takes so long. It would leave a node that serves it, and could lose
+its session while it waits for the writes that let it in at the next one."""
 
 
 class Affinity:
@@ -50,4 +53,6 @@ class Affinity:
 
     def _takes_clients(self, peer: RemoteNode) -> bool:
         cluster = self._cluster
-        return not peer.unlisted and cluster.can_lead(peer) and not cluster.is_spared(peer.node)
+        if peer.unlisted or not cluster.can_lead(peer) or cluster.is_spared(peer.node):
+            return False
+        return max(peer.write_us, cluster.majority_write_us(cluster.shard_zero.raft)) < WRITE_US_MAX

@@ -17,7 +17,7 @@ from tests.broker.cluster.test_drain import choose, spread
 from tests.broker.cluster.test_leaving import SHARDS, led_by
 from tests.broker.cluster.test_membership import ask, is_settled, promote, start_new
 from tests.broker.cluster.test_slow_disk import TICKS_PER_S, cluster, elections, write
-from tests.broker.server.test_during_writes import Publisher
+from tests.broker.server.test_during_writes import Publisher, beats
 from tests.broker.three_nodes import ThreeNodes, hello
 
 
@@ -90,6 +90,20 @@ def test_the_only_node_does_not_collect_requests_for_sessions_without_end() -> N
     del alone.write_ms["n1"]
     alone.run(TICKS_PER_S)
     assert any(isinstance(each, p.Welcome) for each in alone.told)
+
+
+@pytest.mark.parametrize("hanging", [("n1", "n2"), ("n1", "n2", "n3")])
+def test_no_client_is_sent_to_a_node_that_could_not_let_it_in(hanging: tuple[str, ...]) -> None:
+    three_nodes = cluster()
+    client = Publisher(three_nodes)
+    three_nodes.write_ms = dict.fromkeys(hanging, math.inf)
+    client.publish("n3")
+    three_nodes.run(TICKS_PER_S)
+    for _ in range(3):
+        for _ in range(three_nodes.configs["n1"].move_client_uses_min):
+            client.publish("n3")
+        three_nodes.run(TICKS_PER_S)
+        assert [beat.nearer for beat in beats(three_nodes)] == [""]
 
 
 def test_leaders_stay_if_each_majority_needs_a_disk_that_takes_seconds() -> None:
