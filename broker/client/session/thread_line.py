@@ -24,9 +24,10 @@ AT_ONCE: Final = 3
 """So many threads take their turns at a time. While one is in a system call, another one runs."""
 STUCK_S: Final = 0.5
 """If no turn begins for this long, the present turns wait for something, and count no longer."""
-LOOKERS: Final = 20
-"""So many threads at the head of the line look every `STUCK_S` whether it moves. The next so many
-look half as often, and so on: each look needs the GIL."""
+LOOK_S_MAX: Final = 30.0
+"""A thread looks whether the line moves when it joins it. Then the first looks every `STUCK_S`, the
+second half as often, and so on up to this time. Each look needs the GIL: on a busy machine frequent
+looks would keep the line from moving."""
 
 
 class ThreadLine:
@@ -41,13 +42,14 @@ class ThreadLine:
 
     def wait(self, place: Place) -> None:
         """Wait until it is the turn of this place."""
-        look_s = self._stuck_s * (1 + len(self.waiting) // LOOKERS)
+        look_s = min(self._stuck_s * (1 + len(self.waiting)), LOOK_S_MAX)
         self.waiting.append(place)
-        self.move()
-        while not place.called.acquire(timeout=look_s):
+        while True:
             if time.monotonic() - self._moved >= self._stuck_s:
                 self.running.clear()
-                self.move()
+            self.move()
+            if place.called.acquire(timeout=look_s):
+                return
 
     def move(self) -> None:
         """Call the next threads, if there is room for them."""
