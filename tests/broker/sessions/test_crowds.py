@@ -281,7 +281,7 @@ def lines_run(work: Callable[[], object]) -> int:
 
 def cost_among(count: int) -> list[int]:
     """What a worker costs the nodes that comes, comes over, and goes, while so many are there."""
-    cluster = Workers(sessions_max=count + 20)
+    cluster = Workers()
     names = [cluster.worker(cluster.near) for _ in range(count)]
     for name in names[5:]:
         cluster.come_over(cluster.far, name)
