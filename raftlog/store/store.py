@@ -284,16 +284,28 @@ class LmdbStore:
         the node must stop.
         """
         self._refuse_after_failure()
-        if batch:
-            self.start(batch).run()
+        if not batch:
+            return
+        plans = self._plan(batch)
+        if puts := self._for_journal(plans):  # the hot path does without a `PendingWrite`
+            turn = self.journal.encoded(puts)
+            self._sync_journal(turn)
+            self._appended(turn, puts, plans)
+        else:
+            self._start_plans(plans).run()
 
     def start(self, batch: Sequence[GroupWrite]) -> PendingWrite:
         """Start what `write` does. The batch must not be empty."""
         self._refuse_after_failure()
-        assert len({write.group for write in batch}) == len(batch), "a group twice in one turn"
-        plans = [self.storages[write.group].plan(write) for write in batch]
-        return self._start_append(plans) or self._start_commit(
-            lambda txn: self._put(txn, plans), lambda: self._remember(plans)
+        plans = self._plan(batch)
+        puts = self._for_journal(plans)
+        if not puts:
+            return self._start_plans(plans)
+        turn, self._is_writing = self.journal.encoded(puts), True
+        return PendingWrite(
+            lambda filled: self._sync_journal(turn),
+            lambda: self._appended(turn, puts, plans),
+            fills=False,
         )
 
     def write_meta(self, name: str, value: bytes) -> None:
@@ -371,33 +383,36 @@ class LmdbStore:
         assert self._journal is not None
         return self._journal
 
-    def _start_append(self, plans: list[Plan]) -> PendingWrite | None:
-        """Start a write to the journal; None if the turn does not belong there."""
+    def _plan(self, batch: Sequence[GroupWrite]) -> list[Plan]:
+        assert not self._is_writing, "two writes at once"
+        assert len({write.group for write in batch}) == len(batch), "a group twice in one turn"
+        return [self.storages[write.group].plan(write) for write in batch]
+
+    def _for_journal(self, plans: list[Plan]) -> list[Put]:
+        """Return what the journal gets of a turn; [] if the turn does not belong there."""
         # If there is garbage, each turn deletes some of it, and only LMDB can do that.
         if self._garbage or not self._spacious or not all(plan.only_appends for plan in plans):
-            return None
-        journal, puts = self.journal, [put for plan in plans for put in plan.puts()]
-        if not journal.has_room(puts):
-            return None
-        turn = journal.encoded(puts)
+            return []
+        puts = [put for plan in plans for put in plan.puts()]
+        return puts if self.journal.has_room(puts) else []
 
-        def sync(filled: Callable[[], None]) -> None:
-            try:
-                journal.sync(turn)
-            except OSError as error:
-                self._failure = explained(self._env, self.path, error)
-                raise StoreFailed(self._failure) from error
+    def _sync_journal(self, turn: bytes) -> None:
+        try:
+            self.journal.sync(turn)
+        except OSError as error:
+            self._failure = explained(self._env, self.path, error)
+            raise StoreFailed(self._failure) from error
 
-        def end() -> None:
-            self._is_writing = False
-            journal.appended(turn, puts)
-            self.journaled += 1
-            for plan in plans:
-                plan.group.remember(plan)
+    def _appended(self, turn: bytes, puts: list[Put], plans: list[Plan]) -> None:
+        """Update the data in memory, because the journal has these plans."""
+        self._is_writing = False
+        self.journal.appended(turn, puts)
+        self.journaled += 1
+        for plan in plans:
+            plan.group.remember(plan)
 
-        assert not self._is_writing, "two writes at once"
-        self._is_writing = True
-        return PendingWrite(sync, end, fills=False)
+    def _start_plans(self, plans: list[Plan]) -> PendingWrite:
+        return self._start_commit(lambda txn: self._put(txn, plans), lambda: self._remember(plans))
 
     def _remember(self, plans: list[Plan]) -> None:
         """Update the data in memory, because LMDB has these plans."""
