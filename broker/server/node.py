@@ -525,6 +525,7 @@ class Node:
         with self._guard:
             self._end_round()
             if self._is_of_turn:
+                self.engine.counters.thread_commits += 1
                 self._count_write(taken_s)
             self._exposure.look()  # under load, each tick may find the disk busy
         self._turn()

@@ -50,6 +50,7 @@ def test_a_client_of_the_slow_node_stops_waiting_for_its_disk(tmp_path: Path) ->
             assert cluster.leader_of_queue("work") is not slow
             traffic.wait_more(200, timeout_s=200 * SYNC_MS / 4000)
         assert "so other nodes take over its shards" in slow.log()
+        assert slow.metric("raftmq_thread_commits_total") > 0
 
 
 @pytest.mark.slow
