@@ -240,7 +240,7 @@ def _lock(broker: Peer) -> Iterator[float]:
             pair = redis_pair(stack.enter_context(redis_client(broker.target.url)))
         else:
             return
-        pair()
+        broker.target.warm_up(pair)
         yield statistics.median(timed(pair) for _ in range(200))
 
 

@@ -16,6 +16,9 @@ from tests.cluster import Cluster
 
 SHARDS = 8
 
+WARM_S = 2.0
+"""For each second that is timed. A node names a better one with its heartbeat, once a second."""
+
 
 @dataclass(frozen=True, slots=True)
 class Peer:
@@ -34,7 +37,7 @@ def running(
     peers: list[Peer] = []
 
     def add(name: str, url: str, pids: list[int], results: str) -> None:
-        peers.append(Peer(name, Target(url, pids, seconds, messages), results))
+        peers.append(Peer(name, Target(url, pids, seconds, messages, WARM_S * seconds), results))
 
     with ExitStack() as stack:
         for nodes in (3, 1):

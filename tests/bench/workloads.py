@@ -43,6 +43,15 @@ class Target:
     pids: list[int]
     seconds: float
     messages: int
+    warm_s: float = 0.0  #: a client that waits for each answer works so long before it is timed
+
+    def warm_up(self, call: Callable[[], object]) -> None:
+        """Call at least once. Meanwhile a client of RaftMQ moves to its leader, where that of a
+        quorum queue is from the start."""
+        ends = time.monotonic() + self.warm_s
+        call()
+        while time.monotonic() < ends:
+            call()
 
     def connect(self, *, confirm: bool = True) -> Connection:
         return Connection(self.url, transport_options={"confirm_publish": confirm})
@@ -110,7 +119,7 @@ def publish_threads(target: Target, workload: str, *, threads: int) -> Sample:
         try:
             with target.connect() as connection:
                 producer = Producer(connection.channel(), queue.exchange, queue.name)
-                producer.publish(body(n=0))
+                target.warm_up(lambda: producer.publish(body(n=0)))
                 ready.wait(READY_S)
                 _publish_loop(target, producer, mine, target.messages // threads)
                 done.wait(target.seconds + SETTLE_S)
