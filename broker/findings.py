@@ -47,6 +47,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 COMMIT_MS: Final = 20.0
+WRITE_MS: Final = 50.0
+"""A disk is slow if the mean of 5 minutes is above `COMMIT_MS`, or its last writes above this."""
 ELECTIONS: Final = 3
 LAPSES: Final = 10
 WAITERS: Final = 20
@@ -105,6 +107,11 @@ class Evidence(NamedTuple):
         """What the shards know of tasks. One node may not keep all of them."""
         every = (*self.measured.nodes.values(), self.status)
         return {number: shard for each in every for number, shard in each.tasks.items()}
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether `status` is from a node whose disk hangs: it learns of no leader or session."""
+        return bool(self.status.signs.stalled_s)
 
 
 Found = Iterator[tuple[Severity, str, str] | tuple[Severity, str, str, dict[str, str]]]
@@ -316,7 +323,7 @@ def _workers_died(seen: Evidence) -> Found:
 )
 def _leaderless(seen: Evidence) -> Found:
     shards = [str(shard.shard) for shard in seen.status.shards if not shard.leader]
-    if shards:
+    if shards and not seen.is_outdated:
         yield CRITICAL, f"No node leads {_listed('shard', shards)}.", "/status"
 
 
@@ -356,18 +363,28 @@ def _away(seen: Evidence) -> Found:
 def _slow_disk(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         if signs.stalled_s:
-            if node != seen.status.node:  # otherwise it is the reason why the node is not ready
-                text = f"The disk of node {node} has not finished a write for {signs.stalled_s} s"
-                yield CRITICAL, f"{text}, so the node counts as down.", "/status"
-        elif signs.slow_write_ms > COMMIT_MS:
+            continue
+        if signs.slow_write_ms > COMMIT_MS:
             text = f"The disk of node {node} takes {signs.slow_write_ms:.0f} ms for a write"
             yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
         elif signs.slow_write_ms:
             text = f"The disk of node {node} was slow. If it stays quick, the node leads again."
             yield WARNING, text, "/status"
-        elif signs.commit_ms > COMMIT_MS:
-            text = f"The disk of node {node} takes {signs.commit_ms:.0f} ms for a write."
+        elif signs.write_ms > (COMMIT_MS if signs.commit_ms > COMMIT_MS else WRITE_MS):
+            text = f"The disk of node {node} takes {signs.write_ms:.0f} ms for a write."
             yield WARNING, text, "/status"
+        elif signs.commit_ms > COMMIT_MS:
+            text = f"The disk of node {node} took {signs.commit_ms:.0f} ms for a write"
+            yield WARNING, f"{text}, on average in the last 5 minutes.", "/status"
+
+
+@rule("runbook.md#a-node-is-not-ready", "Check the disk and the kernel's log.")
+def _hanging_disk(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        # The node that was asked has it as the reason why it is not ready.
+        if signs.stalled_s and node != seen.status.node:
+            text = f"The disk of node {node} has not finished a write for {signs.stalled_s} s"
+            yield CRITICAL, f"{text}, so the node counts as down.", "/status"
 
 
 @rule(
@@ -572,7 +589,7 @@ def _dead(seen: Evidence) -> Found:
 )
 def _departing(seen: Evidence) -> Found:
     queues = [queue for queue in seen.status.queues if queue.departing]
-    if queues and any(not shard.leader for shard in seen.status.shards):
+    if queues and not seen.is_outdated and any(not shard.leader for shard in seen.status.shards):
         count = _count(sum(queue.departing for queue in queues), "message")
         yield WARNING, f"{count} cannot leave {_queues(queues)} now.", _link(queues)
 
@@ -589,7 +606,7 @@ def _departing(seen: Evidence) -> Found:
 def _lost(seen: Evidence) -> Found:
     sessions = seen.status.sessions
     lost = sum(not session.connected for session in sessions)
-    if lost > 1 and lost > LOST * len(sessions):
+    if lost > 1 and lost > LOST * len(sessions) and not seen.is_outdated:
         text = f"{lost} of {_count(len(sessions), 'client')} have lost their connection."
         yield WARNING, text, "/sessions"
 

@@ -169,7 +169,7 @@ def describe(seen: Examined) -> str:
         (
             name,
             status.version,
-            f"{status.signs.commit_ms:.1f}" if status.signs.commit_ms else None,
+            f"{_sync_ms(status):.1f}" if _sync_ms(status) else None,
             None if status.signs.disk_free is None else f"{status.signs.disk_free:.0%}",
             status.signs.files_open or None,
             status.signs.files_max or None,
@@ -200,12 +200,17 @@ def describe(seen: Examined) -> str:
     return "\n\n".join(parts)
 
 
+def _sync_ms(status: NodeStatus) -> float:
+    """Return what a write takes now. Nodes of earlier versions tell only the mean of 5 minutes."""
+    return status.signs.write_ms or status.signs.commit_ms
+
+
 def _plain(seen: Examined) -> dict[str, object]:
     return {
         "nodes": {
             name: {
                 "version": status.version,
-                "disk_sync_ms": status.signs.commit_ms,
+                "disk_sync_ms": _sync_ms(status),
                 "disk_free": status.signs.disk_free,
                 "files_open": status.signs.files_open,
                 "files_max": status.signs.files_max,

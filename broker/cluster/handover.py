@@ -48,7 +48,8 @@ class Leaving:
         isolated = cluster.now_ms - self._led_ms >= cluster.config.link_lost_ms
         if isolated is not cluster.isolated:
             cluster.isolated = isolated
-            cluster.log(f"node {cluster.node} {_ISOLATED if isolated else _FOUND}")
+            if not cluster.disk_speed.is_stalled:  # the log has named that cause
+                cluster.log(f"node {cluster.node} {_ISOLATED if isolated else _FOUND}")
             self._leadership.announce()
         self._judge_disk()
         if self._must_go() or cluster.is_spared(cluster.node):

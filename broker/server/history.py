@@ -149,6 +149,7 @@ class HistoryService(Service):
             },
             slow_write_ms=max(0.1, round(disk.write_us / 1000, 1)) if disk.is_slow else 0.0,
             stalled_s=disk.writing_ms // 1000 if disk.is_stalled else 0,
+            write_ms=round(disk.write_us / 1000, 1),
             files_open=files_open,
             files_max=files_max,
             tasks_lost=history.lately("tasks_lost", ROWS),

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from broker.cluster.disk_speed import STALLED_MS_MIN
 from broker.cluster.members.identity import (
     JOIN_BYTE,
     ClusterIdentity,
@@ -497,7 +498,14 @@ class Node:
                 return True
             start = time.perf_counter()
             self._store.write(writes)
-            self._count_write(time.perf_counter() - start)
+            taken_s = time.perf_counter() - start
+            self._count_write(taken_s)
+            if 1000 * taken_s >= STALLED_MS_MIN:
+                log.warning(
+                    "node %s stood still for %.0f s in a write to its disk",
+                    self.config.node_id,
+                    taken_s,
+                )
         self._end_round()
         return not engine.is_idle and engine.has_work()
 

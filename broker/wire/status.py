@@ -230,6 +230,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     lost_workers: list[LostWorker] = []  #: of the last day, the newest first
     slow_write_ms: float = 0.0  #: what a write takes, while others lead in its place; else 0
     stalled_s: int = 0  #: how long a write has hung, if that keeps the node out of service; else 0
+    write_ms: float = 0.0  #: median of the last writes, or the longer one under way; 0: not known
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

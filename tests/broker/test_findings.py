@@ -110,7 +110,10 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         ),
         (replace(WELL, shards=[replace(SHARD, results=950)]), "There are 950 results in one shard"),
         (replace(WELL, open_to_everybody="set a password"), "Security is off on node n1"),
-        (replace(WELL, signs=Signs(commit_ms=31.2)), "takes 31 ms for a write"),
+        (replace(WELL, signs=Signs(commit_ms=31.2)), "took 31 ms for a write, on average"),
+        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=2.0)), "took 31 ms for a write"),
+        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=25.0)), "takes 25 ms for a write."),
+        (replace(WELL, signs=Signs(commit_ms=6.0, write_ms=103.0)), "takes 103 ms for a write."),
         (replace(WELL, signs=Signs(elections=9)), "changed their leader 9 times"),
         (replace(WELL, signs=Signs(damaged_records=1)), "has found 1 damaged record."),
         (replace(WELL, signs=Signs(audits_different=1)), "Replicas differ"),
@@ -153,6 +156,26 @@ def test_signs_of_all_nodes_count() -> None:
     assert [(each.severity, each.text) for each in found] == [
         (Severity.CRITICAL, "The disk of node n2 has 1% free.")
     ]
+
+
+def test_a_few_long_writes_are_no_fault() -> None:
+    assert findings(replace(WELL, signs=Signs(commit_ms=2.0, write_ms=30.0))) == []
+
+
+def test_a_node_whose_disk_hangs_names_no_other_cause() -> None:
+    hanging = Signs(stalled_s=7, write_ms=7000.0)
+    status = replace(
+        with_queue(departing=1),
+        ready=False,
+        reason="the disk of node n1 has not finished a write for 7 s",
+        signs=hanging,
+        shards=[replace(SHARD, role="follower", leader="")],
+        sessions=[replace(SESSION, connected=False)] * 9,
+    )
+    (own,) = findings(status)
+    assert status.reason in own.text
+    (other,) = findings(WELL, {"n1": Signs(), "n2": hanging})
+    assert "n2 has not finished a write for 7 s" in other.text and "kernel" in other.advice
 
 
 def test_a_link_leads_to_the_queue_whatever_its_name() -> None:

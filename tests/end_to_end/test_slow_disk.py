@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from pathlib import Path
 
@@ -33,7 +34,9 @@ def test_doctor_names_the_slow_disk_and_no_wrong_cause(tmp_path: Path) -> None:
                 assert "HTTP" not in examined.stdout
                 return "The disk of node n2 takes" in examined.stdout
 
-            eventually(is_found, 60.0, "the slow disk to be found")  # a node counts for 10 s
+            eventually(is_found, 60.0, "the slow disk to be found")
+            examined = raftmq("doctor", "--json", "--url", cluster.url, cwd=tmp_path)
+            assert json.loads(examined.stdout)["nodes"]["n2"]["disk_sync_ms"] >= SYNC_MS
 
 
 @pytest.mark.slow

@@ -91,6 +91,8 @@ def test_a_leader_that_stands_still_is_replaced_and_wakes_harmlessly(
     assert not told, "it told of a queue that was deleted while it slept"
     assert set(refused.values()) <= {404}
     assert f"no longer leads shard {shard}" in before.log()
+    if stop is _stall:  # a thread has waited for the write, or the loop
+        assert "has not finished a write" in before.log() or "a write to its disk" in before.log()
     cluster.wait_level()
     assert before.running
     received = receive(cluster.url, "work", publisher.confirmed + confirmed)
