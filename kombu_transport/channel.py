@@ -35,7 +35,7 @@ from kombu_transport.batch import PublishBatch
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translated
 from kombu_transport.message import Message, encode_message, to_content
 from kombu_transport.missing_queues import MissingQueues, needs_queue
-from kombu_transport.options import Options
+from kombu_transport.options import BEYOND_GRACE_S, Options
 from kombu_transport.revocation import is_control, revoked_tasks
 from kombu_transport.stream import BLOCK, Sent, Stream
 from kombu_transport.worker_shutdown import is_handling_signal
@@ -49,9 +49,8 @@ CANCEL_TIMEOUT_S = 5.0
 """Longest time that the broker may take to cancel one consumer, or all of them when the channel
 closes."""
 
-LOCKED_S = 8.0
-"""A session without a client may live this much longer than its grace, if its node has stopped too.
-"""
+LOCKED_S = BEYOND_GRACE_S
+"""The exclusive queue of a dead client may last this much longer than its grace."""
 
 LOCKED_AGAIN_S = 0.25
 

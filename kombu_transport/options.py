@@ -23,6 +23,10 @@ logger = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 4.0
 """Longest time for connecting, unless the program sets another."""
 
+BEYOND_GRACE_S = 20.0
+"""A session without a client may live this much longer than its grace: the cluster must notice that
+its node has stopped too and elect a leader, and then the grace pauses for that node's clients."""
+
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The options of one connection. Durations are in seconds."""

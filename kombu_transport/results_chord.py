@@ -27,6 +27,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
 from kombu_transport.follow_ups import send_follow_up
+from kombu_transport.options import BEYOND_GRACE_S
 from kombu_transport.results_unconfirmed import Unconfirmed
 
 logger = logging.getLogger(__name__)
@@ -34,9 +35,8 @@ logger = logging.getLogger(__name__)
 CLAIM_AGAIN_S = 0.5
 """Seconds between two attempts to get the claim of a dead worker."""
 
-CLAIM_BEYOND_S = 20.0
-"""The claim of a dead worker may last this much longer than its session's grace, if its node has
-stopped too and the grace pauses for that node's other clients."""
+CLAIM_BEYOND_S = BEYOND_GRACE_S
+"""The claim of a dead worker may last this much longer than its grace."""
 
 T = TypeVar("T")
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
+from broker.config import Config
 from broker.metadata.machine import MetadataMachine
 from broker.metadata.sessions import Registry
 from broker.sessions.grace_clock import CROWD
@@ -19,6 +20,9 @@ from broker.sessions.handshake import ASK_AGAIN_MS
 from broker.sessions.heartbeats import BEATS_AT_ONCE
 from broker.sessions.logins import ClientAuth
 from broker.wire.locks import LockOutcome
+from kombu_transport.channel import LOCKED_S
+from kombu_transport.options import Options
+from kombu_transport.results_chord import CLAIM_BEYOND_S
 from tests.broker.parties import Locking
 from tests.broker.three_nodes import NODES
 
@@ -148,6 +152,16 @@ def test_a_crowd_without_end_keeps_a_dead_worker_only_up_to_the_limit(with_its_n
     )
     noticed_ms = 3000 if with_its_node else 0
     assert 0 <= taken_ms - GRACE_MS - PAUSE_MS_MAX <= LOOK_MS + noticed_ms
+
+
+def test_a_restarted_worker_waits_until_its_old_session_has_ended() -> None:
+    """The worst case with the default times: a crowd, and the old node has gone silent too."""
+    cluster = Workers(grace_ms=Config().grace_ms, grace_pause_ms_max=Config().grace_pause_ms_max)
+    dead = cluster.worker(cluster.near)
+    cluster.handshakes[cluster.far] = CROWD
+    del cluster.engines[cluster.near]
+    taken_s = cluster.ms_until_ended(dead, lambda: None) / 1000
+    assert 15 < taken_s < Options().session_grace + min(LOCKED_S, CLAIM_BEYOND_S)
 
 
 @pytest.mark.parametrize("where", ["near", "far"])
