@@ -366,7 +366,10 @@ def _slow_disk(seen: Evidence) -> Found:
             continue
         if signs.slow_write_ms > COMMIT_MS:
             text = f"The disk of node {node} takes {signs.slow_write_ms:.0f} ms for a write"
-            yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
+            if led := len(signs.behind):  # it has an entry for each shard that the node leads
+                yield WARNING, f"{text}, and the node leads {_count(led, 'shard')}.", "/status"
+            else:
+                yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
         elif signs.slow_write_ms:
             text = f"The disk of node {node} was slow. If it stays quick, the node leads again."
             yield WARNING, text, "/status"

@@ -63,15 +63,24 @@ class Leaving:
             if peer.write_us and cluster.can_lead(peer) and not cluster.is_drained(peer.node)
         ]
         if disk.judge(cluster.now_ms, others_us):
-            then = "other nodes take over its shards" if disk.is_slow else "it leads shards again"
             takes = f"takes {disk.write_us / 1000:.0f} ms for a write"
-            cluster.log(f"the disk of node {cluster.node} {takes}, so {then}")
+            cluster.log(f"the disk of node {cluster.node} {takes}, {self._what_follows()}")
             self._leadership.announce()
         if disk.writing_ms and disk.judge_stall(
             max(cluster.majority_write_us(shard.raft) for shard in cluster.shards.values())
         ):
             cluster.log(f"{cluster.why_not_serving()}, so the node waits and serves nobody")
             self._leadership.announce()
+
+    def _what_follows(self) -> str:
+        """Return what this node does about the speed of its disk, for the log."""
+        cluster = self._cluster
+        if not cluster.disk_speed.is_slow:
+            return "so it leads shards again"
+        led = [shard.raft for shard in cluster.shards.values() if shard.raft.role is Role.LEADER]
+        if all(map(self._hands_over, led)):
+            return "so other nodes take over its shards"
+        return "but it keeps the shards whose other disks are slow too"
 
     def _must_go(self) -> bool:
         """Return whether any other leader is better than this node."""
@@ -86,18 +95,19 @@ class Leaving:
 
     def go_on(self) -> None:
         """Hand over the shards still led here. A transfer may fail, so call this again."""
-        cluster = self._cluster
-        at_any_price = self._must_go() or cluster.is_drained(cluster.node)
-        for shard in cluster.shards.values():
+        for shard in self._cluster.shards.values():
             raft = shard.raft
-            if raft.role is not Role.LEADER or not (at_any_price or self._is_worth_it(raft)):
+            if raft.role is not Role.LEADER or not self._hands_over(raft):
                 continue
             if successors := self._successors(shard):
                 raft.transfer_leader(successors[0].raft_id)
 
-    def _is_worth_it(self, raft: RawNode) -> bool:
-        """Return whether the election would be quick, or the next leader much quicker."""
+    def _hands_over(self, raft: RawNode) -> bool:
+        """Return whether to give a shard away. For a slow disk alone the election must be quick, or
+        the next leader much quicker."""
         cluster = self._cluster
+        if self._must_go() or cluster.is_drained(cluster.node):
+            return True
         gains = cluster.disk_speed.write_us > 2 * cluster.majority_write_us(raft)
         return gains or not timeouts_for_votes(cluster, raft)
 

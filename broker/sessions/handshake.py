@@ -7,6 +7,7 @@ served here --> moved to another link or node, or gone
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,7 +17,7 @@ from broker.cluster.cluster import Cluster
 from broker.config import join_address
 from broker.errors import Code
 from broker.metadata.sessions import SessionRecord
-from broker.protocol import VERSION, Denied, Hello, Welcome, encode_answer, join_answers
+from broker.protocol import VERSION, Beat, Denied, Hello, Welcome, encode_answer, join_answers
 from broker.sessions.audit_log import AuditLog
 from broker.sessions.logins import (
     IN_CLEAR,
@@ -57,6 +58,8 @@ node keeps the secret as long as the session lives."""
 ASK_AGAIN_MS = 1000
 """After so long a request goes to the same leader of shard 0 again. Each copy of a resume is done
 and answered, so earlier copies would add work just when the leader has too much."""
+SLOW_WRITE_US = 500_000
+"""If a write takes so long, a client might leave for the next node before it has its session."""
 
 
 @dataclass(slots=True)
@@ -166,16 +169,28 @@ class Handshakes:
             elif asked.term != term or now_ms - asked.sent_ms >= ASK_AGAIN_MS:
                 self._ask(asked)
 
-    def tell_waiting(self, beat: bytes, *, serving: bool) -> None:
-        """Send an encoded beat to all clients whose session shard 0 has not opened yet.
+    def tell_waiting(self, beat: Beat) -> None:
+        """Send a beat to all clients whose session shard 0 has not opened yet.
 
         If this node serves, the beat makes them wait on. So they get it only while others are let
-        in: then their turn will come, and at another node they would begin again.
+        in or the disks are slow: then their turn will come, and at another node they would begin
+        again.
         """
         has_welcomed, self._has_welcomed = self._has_welcomed, False
-        if has_welcomed or not serving:
-            frame = join_answers([beat])
+        if not self._asked:
+            return
+        why = beat.why or self._why_slow()
+        if has_welcomed or why:
+            frame = join_answers([encode_answer(replace(beat, why=why))])
             self.denied += [(asked.link.identity, frame) for asked in self._still_asking()]
+
+    def _why_slow(self) -> str:
+        """Return why shard 0 takes long to let a client in; "" if it does not, or only here."""
+        cluster = self._cluster
+        write_us = cluster.majority_write_us(cluster.shard_zero.raft)
+        if not SLOW_WRITE_US <= write_us < math.inf or cluster.disk_speed.write_us > 2 * write_us:
+            return ""
+        return f"the disks take {write_us / 1_000_000:.1f} s for a write"
 
     def tell_undecided(self, answer: bytes) -> None:
         """Send an encoded answer to all clients whose password is being checked."""

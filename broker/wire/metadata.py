@@ -121,7 +121,7 @@ class Beat(Answer, frozen=True, tag=10):
     is as good.
 
     why: the reason why the node does not serve. In this case clients whose session is not open yet
-    get a `Beat` too.
+    get a `Beat` too. They also get one that says why they must wait at a node that serves.
 
     nodes: host:port of every node, if they have changed since the `Welcome`, or since the last
     `Beat` that had them.

@@ -228,7 +228,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     files_max: int = 0  #: so many may be; 0: not known, or there is no limit
     tasks_lost: int = 0  #: running tasks whose worker went away, in the last hour
     lost_workers: list[LostWorker] = []  #: of the last day, the newest first
-    slow_write_ms: float = 0.0  #: what a write takes, while others lead in its place; else 0
+    slow_write_ms: float = 0.0  #: what a write takes, while the disk counts as slow; else 0
     stalled_s: int = 0  #: how long a write has hung, if that keeps the node out of service; else 0
     write_ms: float = 0.0  #: median of the last writes, or the longer one under way; 0: not known
 

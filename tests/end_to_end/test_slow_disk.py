@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client, Pending
-from broker.errors import NO_ROOM, ResourceExhausted
+from broker.errors import NO_ROOM, ConnectFailed, ResourceExhausted
 from tests.cluster import eventually
 from tests.end_to_end.stalls import slow_down, stall, stalling_cluster, unstall
 from tests.end_to_end.test_cli import raftmq
@@ -54,6 +54,26 @@ def test_a_client_of_the_slow_node_stops_waiting_for_its_disk(tmp_path: Path) ->
             traffic.wait_more(200, timeout_s=200 * SYNC_MS / 4000)
         assert "so other nodes take over its shards" in slow.log()
         assert slow.metric("raftmq_thread_commits_total") > 0
+
+
+@pytest.mark.long
+def test_a_client_gets_in_although_all_disks_take_seconds(tmp_path: Path) -> None:
+    with stalling_cluster(tmp_path, RAFTMQ_WRITE_THREAD_US="0") as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url, timeout=30.0) as first:
+            first.declare_queue("work")
+            try:
+                for node in cluster.nodes:
+                    slow_down(node, 2500)
+                for _ in range(3):
+                    first.publish(b"", routing_key="work")
+                with pytest.raises(ConnectFailed, match=r"the disks take .* s for a write"):
+                    Client(cluster.url, connect_timeout=2.0).open()
+                with Client(cluster.url, connect_timeout=15.0) as late:
+                    assert late.is_linked
+            finally:
+                for node in cluster.nodes:
+                    slow_down(node, 0)
 
 
 @pytest.mark.slow

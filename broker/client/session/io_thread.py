@@ -462,7 +462,7 @@ class IoThread:
             if core.in_service and not was_in_service:
                 self._welcomed(link)
             elif not core.in_service and core.serving:
-                self._attempt_ends = now + WELCOME_MS  # it checks the password, or lets others in
+                self._attempt_ends = now + WELCOME_MS  # the node asks the client to wait on
         if core.error is not None:
             return
         if core.in_service:

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
+from broker.client.session.io_thread import WELCOME_MS
 from broker.cluster.cluster import STALLED_BYTES_MAX
 from broker.cluster.members.changes import OK
 from broker.config import raft_id
@@ -106,6 +107,20 @@ def test_no_client_is_sent_to_a_node_that_could_not_let_it_in(hanging: tuple[str
         assert [beat.nearer for beat in beats(three_nodes)] == [""]
 
 
+@pytest.mark.parametrize("slow", [("n1", "n2", "n3"), ("n2", "n3"), ("n1",)])
+def test_a_new_client_is_asked_to_wait_if_no_other_node_would_be_quicker(
+    slow: tuple[str, ...],
+) -> None:
+    three_nodes = cluster()
+    three_nodes.write_ms = dict.fromkeys(slow, 2500)
+    write(three_nodes, 5, **dict.fromkeys(slow, 2500))
+    three_nodes.say(hello())
+    three_nodes.run(WELCOME_MS * TICKS_PER_S // 1000 - 1)
+    said = {(beat.serving, beat.why) for beat in beats(three_nodes)}
+    assert said == ({(True, "the disks take 2.5 s for a write")} if len(slow) > 1 else set())
+    three_nodes.run_until(lambda: any(isinstance(each, p.Welcome) for each in three_nodes.told))
+
+
 def test_leaders_stay_if_each_majority_needs_a_disk_that_takes_seconds() -> None:
     three_nodes = cluster()
     three_nodes.write_ms = {"n2": 2500, "n3": 2500}
@@ -113,6 +128,10 @@ def test_leaders_stay_if_each_majority_needs_a_disk_that_takes_seconds() -> None
     for _ in range(10):
         three_nodes.run(TICKS_PER_S)
         assert spread(three_nodes) == [2, 2, 2]
+    (told,) = [line for line in three_nodes.logs if "the disk of node n2 takes" in line]
+    assert told.endswith("but it keeps the shards whose other disks are slow too")
+    (finding,) = findings(three_nodes.engines["n2"].status())
+    assert finding.text.startswith("The disk of node n2 takes 2500 ms for a write, and the node")
     three_nodes.write_ms["n2"] = 600
     write(three_nodes, 10, n2=600)
     assert spread(three_nodes) == [4, 2, 0]
