@@ -14,7 +14,7 @@ from tests.cluster import eventually, python_environment
 
 
 def test_who_calls_just_before_the_thread_sleeps_is_not_overheard() -> None:
-    """Otherwise somebody who waits for room to publish could wait for half a second."""
+    """Otherwise somebody who waits for room to publish could wait for a second."""
     seen = []
     with Loopback() as node, Client(node.url) as client:
         io = client.io_thread()
