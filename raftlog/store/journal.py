@@ -91,6 +91,12 @@ class Journal:
         most = max(self.size // TURNS_MIN, PAGE_BYTES)
         return size <= most and self._at + size <= self.size
 
+    def append(self, puts: Sequence[Put]) -> None:
+        """Make a turn durable, by the next three steps."""
+        turn = self.encoded(puts)
+        self.sync(turn)
+        self.appended(turn, puts)
+
     def encoded(self, puts: Sequence[Put]) -> bytes:
         """Return the next turn, for `sync` and then for `appended`."""
         return encode_turn(self._seed, self._base, self._number + 1, puts)
