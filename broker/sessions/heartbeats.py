@@ -40,9 +40,7 @@ class Heartbeats:
         self._send_next(len(self._left))
         config, beat = self._cluster.config, self._beat()
         self._handshake.tell_waiting(beat)
-        self._handshake.tell_undecided(
-            p.encode_answer(beat)
-        )  # so that they do not try the next node
+        self._handshake.tell_undecided(p.encode_answer(beat))  # or they try the next node
         self._left = list(reversed(self._sessions.by_session.values()))
         self._each_tick = max(BEATS_AT_ONCE, len(self._left) * config.tick_ms // config.beat_ms + 1)
         self._send_next(self._each_tick)

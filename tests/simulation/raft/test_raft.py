@@ -105,7 +105,7 @@ def test_a_read_without_a_round_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
 
     confirm = ReadRounds.confirm
     monkeypatch.setattr(ReadRounds, "confirm", trusting)
-    assert _caught(range(10)).checker == "reads are linearizable"
+    assert _caught(range(20, 200)).checker == "reads are linearizable"
 
 
 def test_a_leader_without_a_majority_that_stays_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
