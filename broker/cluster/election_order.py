@@ -41,12 +41,13 @@ def waits(cluster: Cluster, dead: str) -> dict[int, int]:
 def waits_for_disks(cluster: Cluster, raft: RawNode) -> bool:
     """Return whether this tick does not count for an election, because disks write its votes.
 
-    Otherwise no election would end where a write takes longer than the election timeout.
+    Otherwise no election would end where a write takes longer than the election timeout. Voters
+    wait as long as the candidate, or they would overtake it.
     """
     if not raft.is_term_durable:
         return cluster.disk_speed.is_writing
-    if raft.role is not Role.CANDIDATE:
-        return False
+    if raft.role is Role.PRE_CANDIDATE:
+        return False  # pre-votes need no disk
     return not cluster.is_turn_of(1 + timeouts_for_votes(cluster, raft))
 
 

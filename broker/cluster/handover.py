@@ -45,7 +45,7 @@ class Leaving:
         cluster = self._cluster
         if cluster.shard_zero.raft.leader:
             self._led_ms = cluster.now_ms
-        isolated = cluster.now_ms - self._led_ms >= cluster.config.link_lost_ms
+        isolated = self._is_isolated()
         if isolated is not cluster.isolated:
             cluster.isolated = isolated
             if not cluster.disk_speed.is_stalled:  # the log has named that cause
@@ -54,6 +54,12 @@ class Leaving:
         self._judge_disk()
         if self._must_go() or cluster.is_spared(cluster.node):
             self.go_on()
+
+    def _is_isolated(self) -> bool:
+        """Return whether shard 0 has had no leader for longer than its disks need to elect one."""
+        cluster = self._cluster
+        times = (cluster.now_ms - self._led_ms) // cluster.config.link_lost_ms
+        return times > 0 and times > timeouts_for_votes(cluster, cluster.shard_zero.raft)
 
     def _judge_disk(self) -> None:
         cluster, disk = self._cluster, self._cluster.disk_speed

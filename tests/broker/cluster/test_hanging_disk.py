@@ -150,3 +150,15 @@ def test_a_shard_elects_with_two_slow_disks_although_most_nodes_are_quick(write_
     nodes.engines[leader].shards[1].raft.transfer_leader(raft_id(quick))
     nodes.run_until(lambda: 1 in led_by(nodes, quick), ticks=3 * write_ms * TICKS_PER_S // 1000)
     assert not [line for line in nodes.logs if "has not finished a write" in line]
+
+
+def test_one_election_on_slow_disks_is_enough_and_moves_no_other_shard() -> None:
+    three_nodes = cluster()
+    three_nodes.write_ms = dict.fromkeys(three_nodes.engines, 2500)
+    write(three_nodes, 1, n1=2500, n2=2500, n3=2500)
+    before, zero = elections(three_nodes), three_nodes.led(0).raft
+    term, other = zero.term, "n1" if three_nodes.leader_of(0) != "n1" else "n2"
+    zero.transfer_leader(raft_id(other))
+    three_nodes.run_until(lambda: 0 in led_by(three_nodes, other), ticks=11 * TICKS_PER_S)
+    assert three_nodes.led(0).raft.term == term + 1 and elections(three_nodes) == before + 1
+    assert not [line for line in three_nodes.logs if "has lost the leader" in line]
