@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import Cluster, eventually, python_environment
+from tests.end_to_end.test_members import wait_settled
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +33,7 @@ def raftmq(cluster: Cluster, *words: str) -> str:
 def test_a_longer_list_adds_a_node_that_the_cluster_knows(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
+        wait_settled(cluster)
         new = cluster.join("n4")
         cluster.founders.append(new)  # all that start from here on name it
         raftmq(cluster, "cluster", "add", "n4", f"127.0.0.1:{new.peer_port}")

@@ -78,8 +78,12 @@ def test_queues_go_on_and_lose_nothing_when_a_zone_dies(tmp_path: Path) -> None:
         with Publisher(cluster.url, QUEUE) as traffic:
             traffic.wait_more(50)
             dying = [node for node in cluster.nodes if cluster.zone_of(node) == "z1"]
-            leads = [node.leads for node in members(cluster).nodes if node.zone == "z1"]
-            assert (len(dying), any(leads)) == (2, True)
+            assert len(dying) == 2
+            eventually(  # the first election may have gone to others
+                lambda: any(node.leads for node in members(cluster).nodes if node.zone == "z1"),
+                30,
+                "a leader in the zone",
+            )
             for node in dying:
                 assert node.process is not None
                 node.process.kill()
