@@ -81,14 +81,15 @@ class DiskSpeed:
             self.writing_ms += passed_ms
         self._ticked = self.is_writing
 
+    @property
+    def may_stall(self) -> bool:
+        """Whether the write under way is old enough to stall, and has not stalled yet."""
+        return not self.is_stalled and self.writing_ms >= STALLED_MS_MIN
+
     def judge_stall(self, majority_us: float) -> bool:
-        """Compare the write under way with what a majority needs. Return whether it has stalled
-        now."""
-        limit_ms = min(max(STALLED_MS_MIN, SLOWER * majority_us / 1000), STALLED_MS_MAX)
-        if self.is_stalled or self.writing_ms < limit_ms:
-            return False
-        self.is_stalled = True
-        return True
+        """Compare a write that `may_stall` with what a majority needs. Return `is_stalled`."""
+        self.is_stalled = self.writing_ms >= min(SLOWER * majority_us / 1000, STALLED_MS_MAX)
+        return self.is_stalled
 
     def judge(self, now_ms: int, others_us: list[int]) -> bool:
         """Compare with the nodes that could lead. Return whether `is_slow` has changed."""

@@ -72,7 +72,7 @@ class Leaving:
             takes = f"takes {disk.write_us / 1000:.0f} ms for a write"
             cluster.log(f"the disk of node {cluster.node} {takes}, {self._what_follows()}")
             self._leadership.announce()
-        if disk.writing_ms and disk.judge_stall(
+        if disk.may_stall and disk.judge_stall(
             max(cluster.majority_write_us(shard.raft) for shard in cluster.shards.values())
         ):
             cluster.log(f"{cluster.why_not_serving()}, so the node waits and serves nobody")
