@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.peers import RemoteNode
+from broker.sessions.handshake import SLOW_WRITE_US
 from broker.sessions.service import Services
 from broker.sessions.sessions import LocalSession
 
 MOST = (2, 3)
 """The fraction of a client's operations that must go to one other node before the client moves."""
-WRITE_US_MAX = 500_000
-"""No client moves if a write takes so long. It would leave a node that serves it, and could lose
-its session while it waits for the writes that let it in at the next one."""
 
 
 class Affinity:
@@ -55,4 +53,6 @@ class Affinity:
         cluster = self._cluster
         if peer.unlisted or not cluster.can_lead(peer) or cluster.is_spared(peer.node):
             return False
-        return max(peer.write_us, cluster.majority_write_us(cluster.shard_zero.raft)) < WRITE_US_MAX
+        # The client could lose its session while it waits for the writes that let it in there.
+        write_us = max(peer.write_us, cluster.majority_write_us(cluster.shard_zero.raft))
+        return write_us < SLOW_WRITE_US
