@@ -27,6 +27,7 @@ from broker.wire.locks import LockOutcome
 from tests.broker.locks.lock_model import P, S, X
 from tests.broker.locks.lock_walk import LockWalk, machine
 from tests.simulation.slices import SLICES
+from tests.traced import events_of
 
 ROOT = Path(__file__).resolve().parents[3]
 HELD_BYTES_MAX = 500
@@ -323,20 +324,7 @@ def _filled(held: int, waiting: int) -> Locker:
 
 def _lines(act: Callable[[], object]) -> int:
     """How many lines of Python run: what it costs, whatever else this machine does."""
-    count = 0
-
-    def trace(frame: object, event: str, arg: object) -> Any:
-        nonlocal count
-        count += event == "line"
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        act()
-    finally:
-        sys.settrace(before)
-    return count
+    return events_of(act)["line"]
 
 
 def _turnover(locker: Locker) -> None:

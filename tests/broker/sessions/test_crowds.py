@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import sys
 from collections import defaultdict
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
 import pytest
@@ -25,6 +23,7 @@ from kombu_transport.options import Options
 from kombu_transport.results_chord import CLAIM_BEYOND_S
 from tests.broker.parties import Locking
 from tests.broker.three_nodes import NODES
+from tests.traced import events_of
 
 GRACE_MS = 2000
 PAUSE_MS_MAX = 6000
@@ -276,21 +275,8 @@ def test_each_of_many_clients_gets_one_beat_a_second_and_few_in_one_tick() -> No
 
 
 def lines_run(work: Callable[[], object]) -> int:
-    """How many lines of Python the work takes."""
-    count = 0
-
-    def trace(frame: FrameType, event: str, argument: object) -> Any:
-        nonlocal count
-        count += 1
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        work()
-    finally:
-        sys.settrace(before)
-    return count
+    """How many lines, calls and returns of Python the work takes."""
+    return events_of(work).total()
 
 
 def cost_among(count: int) -> list[int]:
