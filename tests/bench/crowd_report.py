@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from tests.bench import blocks
-from tests.bench.crowd import Crowd
+from tests.bench.crowd import CONNECTING, PROCESSES, Crowd
 
 CLIENTS = 1000
 ROWS: dict[str, Callable[[Crowd], str]] = {
@@ -22,7 +22,8 @@ def block(crowds: Sequence[Crowd], command: str, machine: str) -> str:
     lines = [["", *("TLS and passwords" if seen.tls else "clear text" for seen in crowds)]]
     lines += [[what, *map(figure, crowds)] for what, figure in ROWS.items()]
     return (
-        f"`{command}` on {machine}. {crowds[0].clients:,} clients connect at once to the node that "
-        "leads shard 0, and each takes a message. Then this node gets `kill -9`.\n\n"
+        f"`{command}` on {machine}. {crowds[0].clients:,} clients connect to the node that leads "
+        f"shard 0, {PROCESSES * CONNECTING} at a time, and each takes a message. Then this node "
+        "gets `kill -9`, and all move at once.\n\n"
         f"{blocks.markdown(lines)}"
     )
