@@ -27,6 +27,7 @@ from tests.bench import profile, report
 from tests.bench.failover import failover, histogram, rolling, summary
 from tests.bench.fairness import fairness
 from tests.bench.meter import Meter, Sample, resident_mb
+from tests.bench.quiet_cluster import pids_of
 from tests.bench.workloads import IN_MEMORY, WORKLOADS, Target
 from tests.cluster import Cluster
 
@@ -57,7 +58,7 @@ def _measure(
 ) -> None:
     with tempfile.TemporaryDirectory(prefix="raftmq-bench-") as folder:
         with _cluster(Path(folder), given, notes) as cluster:
-            pids = [node.process.pid for node in cluster.nodes if node.process is not None]
+            pids = pids_of(cluster)
             target = Target(cluster.url, pids, given.seconds, given.messages)
             if "idle" in names:
                 notes.append(_idle(pids))

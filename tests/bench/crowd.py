@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import io
 import multiprocessing
 import tempfile
 import time
@@ -26,6 +25,7 @@ from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.server.file_limit import raise_limit
 from tests.bench.meter import Meter
 from tests.bench.optimized_python import described, run_optimized
+from tests.bench.quiet_cluster import pids_of, quietly_running
 from tests.certificates import PASSWORD, Authority, secured_by
 from tests.cluster import Cluster, ClusterError, ClusterNode, die_with_parent
 
@@ -73,9 +73,7 @@ def measure(clients: int, tls: bool = False) -> Crowd:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-crowd-")))
         trust = Authority(folder / "ca").issue("nodes", "127.0.0.1") if tls else None
         cluster = Cluster(folder, shards=8, settings=secured_by(trust) if trust else None)
-        stack.callback(_stop_quietly, cluster)
-        cluster.start()
-        cluster.wait_ready()
+        stack.enter_context(quietly_running(cluster))
 
         def url(user: str, node: ClusterNode) -> str:
             if trust is None:
@@ -91,9 +89,9 @@ def measure(clients: int, tls: bool = False) -> Crowd:
                 admin.publish_nowait(b"task", routing_key=QUEUE)
             admin.flush()
         pids, pipes = stack.enter_context(_processes(url(USER, victim), clients))
-        with Meter(_pids(cluster)) as nodes_before, Meter(pids) as clients_before:
+        with Meter(pids_of(cluster)) as nodes_before, Meter(pids) as clients_before:
             failed = _ask_all(pipes)
-        survivors = [pid for pid in _pids(cluster) if victim.process and pid != victim.process.pid]
+        survivors = [p for p in pids_of(cluster) if victim.process and p != victim.process.pid]
         with Meter(survivors) as nodes, Meter(pids) as moved:
             cluster.kill(victim)
             lost = _ask_all(pipes)
@@ -111,15 +109,6 @@ def measure(clients: int, tls: bool = False) -> Crowd:
             node_ms=nodes.server_cpu_s * each,
             client_ms=moved.server_cpu_s * each,
         )
-
-
-def _pids(cluster: Cluster) -> list[int]:
-    return [node.process.pid for node in cluster.running if node.process is not None]
-
-
-def _stop_quietly(cluster: Cluster) -> None:
-    with contextlib.redirect_stdout(io.StringIO()):
-        cluster.stop()
 
 
 @contextlib.contextmanager

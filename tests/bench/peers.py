@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tests.bench.contest import redis_client
 from tests.bench.optimized_python import check_same_python
+from tests.bench.quiet_cluster import pids_of
 from tests.bench.rabbitmq_server import rabbitmq_is_here, rabbitmq_server
 from tests.bench.redis_server import redis_is_here, redis_server
 from tests.bench.workloads import Target
@@ -46,7 +47,7 @@ def running(
             stack.callback(_end, cluster)
             cluster.start()
             cluster.wait_ready()
-            pids = [node.process.pid for node in cluster.nodes if node.process is not None]
+            pids = pids_of(cluster)
             check_same_python(pids)
             add(f"RaftMQ, {nodes} node{'s' if nodes > 1 else ''}", cluster.url, pids, cluster.url)
         stored = ""

@@ -19,6 +19,7 @@ from pathlib import Path
 from broker.client import Client, Delivery
 from tests.bench.depth import memory
 from tests.bench.meter import Meter
+from tests.bench.quiet_cluster import pids_of
 from tests.cluster import Cluster
 
 DEEP, DUE, BUSY = "deep", "due", "busy"
@@ -125,7 +126,7 @@ def _idle_consumers(cluster: Cluster, client: Client, count: int) -> None:
 
 
 def _throughput(cluster: Cluster, client: Client, count: int = 20_000) -> float:
-    pids = [node.process.pid for node in cluster.running if node.process is not None]
+    pids = pids_of(cluster)
     channel = client.channel()
     channel.set_prefetch(500)
     channel.consume(BUSY)

@@ -9,7 +9,6 @@ the slow disk.
 
 from __future__ import annotations
 
-import shutil
 import statistics
 import tempfile
 import time
@@ -26,7 +25,7 @@ from tests.bench import blocks, plots
 from tests.bench.optimized_python import check_same_python, run_optimized
 from tests.bench.quiet_cluster import pids_of, quietly_running
 from tests.cluster import ClusterNode, eventually
-from tests.end_to_end.stalls import slow_down, stalling_cluster
+from tests.end_to_end.stalls import c_compiler, slow_down, stalling_cluster
 
 SYNC_MS = 300
 PACE_S = 0.02
@@ -61,7 +60,7 @@ class SlowDisk:
 
 def can_run() -> bool:
     """Whether there is a C compiler."""
-    return bool(shutil.which("cc") or shutil.which("gcc"))
+    return c_compiler() is not None
 
 
 def measure() -> SlowDisk:

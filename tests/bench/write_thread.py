@@ -15,6 +15,7 @@ from pathlib import Path
 
 from broker.client import Client
 from tests.bench.optimized_python import run_optimized
+from tests.bench.quiet_cluster import quietly_running
 from tests.end_to_end.stalls import slow_down, stalling_cluster
 
 THREAD_US = {"loop": "1000000000", "thread": "0"}
@@ -42,7 +43,7 @@ def main() -> None:
         for name, thread_us in THREAD_US.items():
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-")))
             cluster = stalling_cluster(folder, RAFTMQ_WRITE_THREAD_US=thread_us)
-            stack.enter_context(cluster).wait_ready()
+            stack.enter_context(quietly_running(cluster))
             with Client(cluster.url) as client:
                 for queue in queues:
                     client.declare_queue(queue)

@@ -13,12 +13,17 @@ from tests.cluster import Cluster, ClusterNode
 SOURCE = Path(__file__).with_name("stalling_disk.c")
 
 
+def c_compiler() -> str | None:
+    """The path of one, if this machine has any."""
+    return shutil.which("cc") or shutil.which("gcc")
+
+
 def stalling_cluster(directory: Path, nodes: int = 3, /, **settings: str) -> Cluster:
     """Nodes with such disks. Skips the test where there is no C compiler.
 
     settings: more RAFTMQ_ environment variables for every node.
     """
-    compiler = shutil.which("cc") or shutil.which("gcc")
+    compiler = c_compiler()
     if compiler is None:
         pytest.skip("no C compiler to build the stalling disk with")
     library = directory / "stalling_disk.so"

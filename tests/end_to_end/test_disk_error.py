@@ -7,13 +7,13 @@ it, and with having lost what the failed call was about: so it must not try.
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.cluster import Cluster, ClusterNode, eventually
+from tests.end_to_end.stalls import c_compiler
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The failing disk, compiled."""
-    compiler = shutil.which("cc") or shutil.which("gcc")
+    compiler = c_compiler()
     if compiler is None:
         pytest.skip("no C compiler to build the failing disk with")
     built = tmp_path_factory.mktemp("failing_disk") / "failing_disk.so"
