@@ -162,23 +162,25 @@ def test_bash_completes_queues_nodes_and_contexts(
     contexts.parent.mkdir(parents=True)
     contexts.write_text(json.dumps({"contexts": {"prod": calm_cluster.url}}))
     environment = python_environment(
-        XDG_CONFIG_HOME=str(tmp_path / "settings"), PATH=f"{tmp_path}:{os.environ['PATH']}"
+        XDG_CONFIG_HOME=str(tmp_path / "settings"),
+        PATH=f"{tmp_path}:{os.environ['PATH']}",
+        TERM="xterm",
     )
     with Terminal(["bash", "--norc", "--noprofile", "-i"], environment) as terminal:
         terminal.type("bind 'set show-all-if-ambiguous on'; PS1=; echo b'e'gun\n", "begun")
         terminal.type('eval "$(raftmq completion bash)"; echo loa"d"ed\n', "loaded")
-        for typed, rest in (
-            ("raftmq --context pr", "od "),
-            ("raftmq --context prod queue purge sh", "op:pay "),
-            ("raftmq queue purge --context=prod shop:p", "ay "),
-            (f"raftmq cluster drain --url {calm_cluster.url} ", "n1  n2  n3"),
+        for typed, wanted in (
+            ("raftmq --context pr", "--context prod "),
+            ("raftmq --context prod queue purge sh", "purge shop:pay "),
+            ("raftmq queue purge --context=prod shop:p", "=prod shop:pay "),
+            (f"raftmq cluster drain --url {calm_cluster.url} ", "\nn1  n2  n3"),
         ):
 
-            def completed(typed: str = typed, rest: str = rest) -> bool:
+            def completed(typed: str = typed, wanted: str = wanted) -> bool:
                 """The cluster may take too long for somebody who has pressed a key."""
-                return rest in terminal.type(f"{CLEAR}{typed}\t", rest, 4.0).split(typed)[-1]
+                return wanted in terminal.type(f"{CLEAR}{typed}\t", wanted, 4.0)
 
-            eventually(completed, LIMIT_S, f"{typed}{rest}")
+            eventually(completed, LIMIT_S, f"{wanted!r} after {typed!r}")
     for queue in ("shop:pay", "shop:$(date)"):
         client.delete_queue(queue)
 
