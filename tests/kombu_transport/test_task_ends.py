@@ -34,11 +34,15 @@ def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         yield app
 
 
-def begun(cluster: Cluster, queue: str) -> int:
-    """How many tasks run, as the cluster knows."""
+def running(cluster: Cluster, queue: str) -> list[str]:
+    """The names of the tasks that run, as the cluster knows."""
     with Client(cluster.url) as client:
         held = client.browse(queue, state="checked_out").messages
-    return sum(each.running for each in held)
+    return [each.task for each in held if each.running]
+
+
+def begun(cluster: Cluster, queue: str) -> int:
+    return len(running(cluster, queue))
 
 
 @pytest.mark.parametrize(("pool", "size"), POOLS)
@@ -74,7 +78,8 @@ def test_a_chord_fails_if_one_of_its_tasks_lost_its_worker(
         worker.wait_ready()
         parts = [tasks.add.s(1, 1), tasks.hold.s(str(path), 1, str(gate))]
         result = chord(parts, tasks.total.s())()
-        eventually(lambda: begun(single, "lost-chord") == 1, 20, "a running task")
+        # Not the first task: then the heir would get the second one, and run it for ever.
+        eventually(lambda: running(single, "lost-chord") == [tasks.hold.name], 20, "the second")
         worker.kill()
     (tmp_path / "heir").mkdir()
     with early(single, tmp_path / "heir", app, "lost-chord") as heir:
