@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import gc
 import logging
+import os
 import random
 import signal
 import socket
@@ -22,7 +23,7 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import islice
 from pathlib import Path
 from types import ModuleType, TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -83,6 +84,9 @@ RESIDENCE_TICKS = 2
 """How often, in ticks, the mapped pages of the store are counted."""
 DISK_TICKS = 200
 """How often, in ticks, the free space of the disk is looked at."""
+LAST_WRITE_S = 5.0
+"""How long a node that stops waits for the write under way. With `leave_ms`, that is less than the
+10 s after which Docker kills."""
 DIFFERED = "differed"
 """The key in the store for the reason why this node must not be started again."""
 RESTORED = "restored"
@@ -208,9 +212,20 @@ class Node:
             if web is not None:
                 await web.cleanup()
             self._transport.close()
-            self._thread.close()
+            if not self._thread.close(LAST_WRITE_S):
+                self._end_without_disk()
             self._store.close()
             self._audit.close()
+
+    def _end_without_disk(self) -> NoReturn:
+        """End the process. The store cannot be closed, because a write still uses it."""
+        log.error(
+            "node %s ends although its disk has not finished a write; nothing in that write was "
+            "confirmed by this node. Repair the disk, and start the node on the same directory",
+            self.config.node_id,
+        )
+        self._audit.close()
+        os._exit(1)
 
     async def _look_for_other_cluster(self) -> None:
         exists = self.engine.cluster_exists()
@@ -502,7 +517,8 @@ class Node:
             self._count_write(taken_s)
             if 1000 * taken_s >= STALLED_MS_MIN:
                 log.warning(
-                    "node %s stood still for %.0f s in a write to its disk",
+                    "node %s stood still for %.0f s in a write: its disk hung, or the process or "
+                    "its machine was paused",
                     self.config.node_id,
                     taken_s,
                 )

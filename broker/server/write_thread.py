@@ -46,16 +46,21 @@ class WriteThread:
         if write.fills:
             self._filled.get()
 
-    def close(self) -> None:
-        """Wait for the write under way and end it, without a call of `done`. Then the store may be
-        written or closed."""
+    def close(self, timeout_s: float | None = None) -> bool:
+        """Wait for the write under way and end it, without a call of `done`.
+
+        Return whether it has ended in time. Only then may the store be written or closed.
+        """
         thread, self._thread = self._thread, None
         if thread is not None:
             self._writes.put(None)
-            thread.join()
+            thread.join(timeout_s)
+            if thread.is_alive():
+                return False
         write, self._pending = self._pending, None
         if write is not None and self._error is None:
             write.end()
+        return True
 
     def _run(self) -> None:
         while (write := self._writes.get()) is not None:

@@ -106,6 +106,31 @@ def test_a_node_answers_while_its_disk_hangs_and_ends_cleanly_afterwards(tmp_pat
 
 
 @pytest.mark.slow
+def test_a_node_ends_at_sigterm_although_its_write_does_not(tmp_path: Path) -> None:
+    with stalling_cluster(tmp_path, 1, RAFTMQ_WRITE_THREAD_US="0") as cluster:
+        cluster.wait_ready()
+        (node,) = cluster.nodes
+        with Client(cluster.url) as client:
+            client.declare_queue("work")
+            client.publish(b"confirmed", routing_key="work")
+            stall(node)
+            waiting = client.publish_nowait(b"not yet", "", "work")
+
+            def write_ms() -> float:
+                return json.loads(node.http("/cluster/nodes")[1])["nodes"][node.id]["write_ms"]
+
+            eventually(lambda: write_ms() >= 1000, 20.0, "the write to hang")
+            assert node.process is not None
+            node.process.terminate()
+            assert node.process.wait(20) == 1
+            assert "its disk has not finished a write; nothing" in node.log()
+            unstall(node)
+            cluster.restart(node)
+            waiting.wait(30)
+            assert cluster.queue("work").ready == 2
+
+
+@pytest.mark.slow
 def test_the_only_node_takes_no_more_during_a_write_than_it_has_room_for(tmp_path: Path) -> None:
     settings = {"RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES), "RAFTMQ_WRITE_THREAD_US": "0"}
     with stalling_cluster(tmp_path, 1, **settings) as cluster:
