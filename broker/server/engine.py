@@ -16,7 +16,7 @@ The engine takes frames and ticks, and returns frames to send and data to write:
       peer_frames(), part_frames(), client_frames()          -> leave after that
 
 If `is_short` is true after `begin`, nothing leaves before `promise`, and nothing after `end`.
-`node.py` and the simulation call the engine in the same way.
+`turns.py` has these steps. `node.py` and the simulation call the engine in the same way.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from broker.queues.machine import QueueMachine
 from broker.server.peer_frames import PeerRecords
 from broker.server.services import MACHINES, OBSERVERS, SERVICES
 from broker.server.short_turns import ShortTurns
+from broker.server.turns import Turns
 from broker.server.upkeep import Upkeep
 from broker.sessions.audit_log import AuditLog
 from broker.sessions.clients import Clients
@@ -56,23 +57,17 @@ from broker.shard.opening import new_machine, open_shard, open_shards
 from broker.shard.shard import Shard
 from broker.wire.access import PasswordHash
 from broker.wire.features import Feature
-from broker.wire.peers import Leads, RaftRecord
+from broker.wire.peers import Leads
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import ClusterStatus, NodeStatus
 from raftlog.chance import Chance
-from raftlog.messages import Entry, EntryKind, Membership, Snapshot, SnapshotRequest, encode_message
-from raftlog.node import RawNode
-from raftlog.ready import Ready, Role
+from raftlog.messages import Membership
 from raftlog.storage import GroupStore
-from raftlog.write import GroupWrite, Mark
 
 IDLE_HEARTBEAT_TICKS = 16
 """How often, in ticks, leaders send a heartbeat for shards in which nothing happens."""
 TICKS_AT_ONCE = 4
 """How many ticks an idle node may pass at once."""
-
-AHEAD_ENTRIES = 32
-"""During a write, a leader proposes nothing more while its own disk lacks so many entries."""
 
 STOPPED_CHARACTERS_MAX = 300
 LARGE_BYTES = 1 << 20
@@ -140,7 +135,6 @@ class Engine:
         self.wrote = self.disk.wrote
         """Call this after each write, with the microseconds that it has taken."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
-        self._services, self._questions = clients.services, clients.questions
         self.backups = BackupQuestions(clients.questions, config.shards, wake)
         self._peers = peers = PeerRecords(cluster, clients, self._open_group)
         self._sender, self._receiver = peers.sender, peers.receiver
@@ -153,11 +147,23 @@ class Engine:
         self._upkeep = Upkeep(cluster, clients, peers, self._leadership, limiter)
         self._housekeeping = Maintenance(config, self.shards)
         self._clock = Clock(cluster)
-        self._readies: list[tuple[Shard, Ready]] = []
         self._short_turns = ShortTurns(cluster)
-        self.is_short = False  #: the present turn has nothing to send before its write, or to apply
-        self._keeps_house_later = False  #: a tick came during the write
-        self._promised = False  #: the data of `_readies` is on disk; entries are applied only then
+        self._turns = turns = Turns(
+            cluster,
+            store,
+            clients,
+            peers,
+            clock=self._clock,
+            housekeeping=self._housekeeping,
+            leadership=self._leadership,
+            metadata=self._metadata,
+            short_turns=self._short_turns,
+        )
+        # The steps of a turn. Methods that only passed them on would cost a call in every turn.
+        self.has_work, self.begin = turns.has_work, turns.begin
+        self.apply_durable = turns.apply_durable
+        self.wait_for_disk, self.meanwhile = turns.wait_for_disk, turns.meanwhile
+        self.promise, self.end = turns.promise, turns.end
         self._metadata.restored()
 
     @property
@@ -257,9 +263,9 @@ class Engine:
         self.flush()
         self._clock.look(unix_ms)
         self.disk.tick(ticks * self._config.tick_ms)
-        is_writing = self._keeps_house_later = self.disk.is_writing
+        is_writing = self._turns.keeps_house_later = self.disk.is_writing
         if not is_writing:
-            self._drop_groups()
+            self._turns.drop_groups()
         self._leadership.excuse_busy_peers()
         may_be_idle = self._pass_ticks(ticks)
         for shard in self.shards.values():
@@ -353,8 +359,6 @@ class Engine:
         """Return whether other nodes lead all shards, or no other node can take over."""
         return self._leaving.is_done()
 
-    # --- groups that come and go ----------------------------------------------------------
-
     def _open_group(self, number: int) -> Shard:
         """Create a group that this node must keep. The group's leader sends the data."""
         self._cluster.log(f"node {self._cluster.node} starts a replica of shard {number}")
@@ -363,269 +367,17 @@ class Engine:
         self.shards[number] = shard
         return shard
 
-    def _drop_groups(self) -> None:
-        """Drop the groups that other nodes keep now.
-
-        This happens between two turns, because then no work on these groups is under way.
-        """
-        assert not self._readies
-        for number in sorted(self._peers.mover.given_up):
-            self._cluster.log(f"node {self._cluster.node} removes its replica of shard {number}")
-            del self.shards[number]
-            for follow in self._services.follow:
-                follow(number)
-            self._store.drop_group(number)
-        self._peers.mover.given_up.clear()
-
-    # --- a turn ---------------------------------------------------------------------------
-
-    def has_work(self) -> bool:
-        """Return whether a turn would do anything. Do not ask during a write."""
-        if self._housekeeping.due or self._receiver.has_work() or self._questions.has_work():
-            return True
-        cluster = self._cluster
-        if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
-            return True
-        if self._keeps_house_later or cluster.after_write:
-            return True
-        topology = cluster.shard_zero.applied
-        for shard in self.shards.values():
-            raft = shard.raft
-            if not raft.quiet and raft.has_ready():
-                return True
-            if shard.inbox.size and shard.can_propose(topology):
-                return True
-        cluster.idle = True
-        return False
+    # --- what goes out --------------------------------------------------------------------
 
     @property
     def is_idle(self) -> bool:
         """Return whether the last turn was short and has left nothing to do."""
         return self._cluster.idle
 
-    def begin(self, unix_ms: int) -> list[GroupWrite]:
-        """Begin a turn: propose the waiting commands, and return what must be written.
-
-        unix_ms: the time of day for the new entries.
-        """
-        if self._keeps_house_later or self._cluster.after_write:
-            self._catch_up()
-        if readies := self._short_turns.begin():
-            self._readies, self.is_short = readies, True
-            self.counters.turns += 1
-            return [write for shard, ready in readies if (write := self._appends(shard, ready))]
-        unix_ms = self._prepare(unix_ms)
-        housekeeping, writes, lazy = self._housekeeping, [], []
-        due = housekeeping.due
-        for number, shard in self.shards.items():
-            raft = shard.raft
-            if shard.inbox.size or (shard.serving_term and not raft.quiet):
-                self._propose(shard, unix_ms)
-            news = not raft.quiet and raft.has_ready()
-            if not (news or shard.receiving or number in due):
-                continue  # true for nearly every shard in nearly every turn
-            write, needed, ready = GroupWrite(number), False, None
-            if news:
-                ready = raft.ready()
-                if raft.low_priority:
-                    self._cluster.low_priority = True
-                self._readies.append((shard, ready))
-                self._post_first(shard, ready)
-                write, needed = GroupWrite(number, ready.hard_state, ready.entries), ready.must_sync
-                if ready.snapshot is not None:
-                    write = self._install(shard, ready.snapshot, write)
-            installs = ready is not None and ready.snapshot is not None
-            if shard.receiving and (part := self._receiver.write(shard, installs=installs)):
-                write, needed = write._replace(bodies=part.bodies, chunks=part.chunks), True
-            elif number in due and (more := housekeeping.add_to(write)) is not None:
-                write, needed = more, True
-            if needed:
-                writes.append(write)
-            elif write.hard_state is not None:
-                lazy.append(write)
-        housekeeping.rest()
-        self._receiver.pull()
-        if self._readies:
-            self.counters.turns += 1
-        return writes + lazy if writes else writes
-
-    def _prepare(self, unix_ms: int) -> int:
-        """Do what comes before the proposals of a turn. Return the time for its entries."""
-        unix_ms, memory = self._clock.look(unix_ms), self._cluster.memory
-        self._questions.begin()
-        if memory.waiting:
-            self._apply_in_memory()
-        if self._cluster.leaders.resynced:
-            resynced = self._cluster.leaders.take_resynced()
-            for repeat in self._services.resynced:
-                for number in resynced:
-                    repeat(number)
-        if self._cluster.deferred:
-            self._cluster.run_deferred()
-        if memory.waiting:
-            self._apply_in_memory()
-        return unix_ms
-
-    def _post_first(self, shard: Shard, ready: Ready) -> None:
-        """Send the messages that promise nothing."""
-        for message in ready.messages:
-            if type(message) is SnapshotRequest:
-                self._sender.offered(shard, message)
-            self._post(shard.number, message.target, encode_message(message))
-
-    def _appends(self, shard: Shard, ready: Ready) -> GroupWrite | None:
-        """Return what a short turn writes for a shard."""
-        self._post_first(shard, ready)
-        if not ready.must_sync:
-            return None
-        return GroupWrite(shard.number, ready.hard_state, ready.entries)
-
-    def apply_durable(self) -> bool:
-        """Apply committed entries that are on this disk already, for shards that this node leads.
-
-        Return whether there were any. This comes before the write, so that answers to earlier
-        commands need not wait for later ones. In the other shards no client waits for this node's
-        answer. Their leaders wait only for the acknowledgement after the write.
-        """
-        applied = False
-        for shard, ready in self._readies:
-            if not ready.committed or shard is self._cluster.shard_zero or not shard.in_service:
-                continue
-            stable = shard.raft.stable
-            for entry in ready.committed:
-                if entry.index > stable or entry.kind != EntryKind.NORMAL:
-                    break
-                self._apply(shard, entry)
-                applied = True
-        return applied
-
-    def wait_for_disk(self) -> None:
-        """Note that a thread waits for a write. Until `promise`, call `meanwhile` for each turn.
-
-        It may be a write of the store itself, without `begin`.
-        """
-        assert not self.disk.is_writing, "two writes at once"
-        self.disk.is_writing = True
-        for _, ready in self._readies:
-            self._grant(ready)
-            ready.read_states.clear()
-
-    def meanwhile(self, unix_ms: int) -> bool:
-        """Do a turn during a write: all that promises nothing, and needs no entry that this disk
-        lacks. Return whether another such turn should follow at once.
-
-        Leaders propose and send the entries of the next write.
-        """
-        cluster = self._cluster
-        if cluster.idle and cluster.appended:
-            return False  # only entries have come, and they wait for the next write
-        cluster.appended.clear()
-        self._short_turns.flush()
-        unix_ms, applied = self._prepare(unix_ms), False
-        for shard in self.shards.values():
-            raft = shard.raft
-            if not (shard.in_service and _is_far_ahead(raft)):
-                self._propose(shard, unix_ms)
-            if raft.quiet:
-                continue
-            ready = raft.ready_without_write()
-            if raft.low_priority:
-                cluster.low_priority = True
-            self._post_first(shard, ready)
-            self._grant(ready)
-            for entry in ready.committed:
-                applied = True
-                if entry.index > shard.applied:
-                    self._apply(shard, entry)
-        self._answer()
-        return applied or self._has_work_meanwhile()
-
-    def _has_work_meanwhile(self) -> bool:
-        cluster = self._cluster
-        if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
-            return True
-        topology = cluster.shard_zero.applied
-        return self._questions.has_work() or any(
-            shard.raft.has_messages()
-            or (shard.inbox.size and shard.can_propose(topology) and not _is_far_ahead(shard.raft))
-            for shard in self.shards.values()
-        )
-
-    def promise(self) -> bool:
-        """Acknowledge the writes of `begin()`, which are on disk now.
-
-        Return whether there is anything to send. This is a step of its own, because a leader waits
-        for the acknowledgement. No node waits until a follower has applied the entries.
-        """
-        assert not self._promised
-        self._promised, promised = True, False
-        if self.disk.is_writing:
-            if self.disk.is_stalled:
-                self._cluster.log(f"the disk of node {self.node} has finished its write")
-            self.disk.end_wait()
-        for shard, ready in self._readies:
-            for message in ready.messages_after:
-                self._post(shard.number, message.target, encode_message(message))
-                promised = True
-        return promised
-
-    def end(self) -> None:
-        """End a turn: apply the committed entries, and carry out their effects."""
-        assert self._promised
-        self._promised = False
-        readies, self._readies = self._readies, []
-        if self.is_short:
-            self.is_short = False
-            self._short_turns.end(readies)
-        else:
-            self._end(readies)
-
-    def _end(self, readies: list[tuple[Shard, Ready]]) -> None:
-        for shard, ready in readies:
-            if ready.read_states:
-                self._grant(ready)
-            if ready.snapshot is not None:
-                self._restore(shard, ready.snapshot)
-            for entry in ready.committed:
-                if entry.index > shard.applied:
-                    self._apply(shard, entry)
-            shard.raft.advance(ready)
-            if ready.snapshot is not None:
-                self._receiver.installed(shard)
-        self._receiver.written()
-        self._answer()
-
-    def _grant(self, ready: Ready) -> None:
-        for read in ready.read_states:
-            if isinstance(read.context, bytes):
-                self._questions.grant(read.context, read.index)
-            else:
-                self._clients.reads.grant(read.context, read.index)
-
-    def _answer(self) -> None:
-        """Do what has waited for entries to be applied."""
-        cluster = self._cluster
-        self._clients.answers.release()
-        if cluster.memory.waiting:
-            self._apply_in_memory()
-        self._questions.serve()
-        if cluster.deferred:
-            cluster.run_deferred()
-        if self._clients.reads:
-            self._clients.operations.read_topology()
-
-    def _catch_up(self) -> None:
-        """Do what could not be done during the last write: it builds on the data on disk."""
-        cluster = self._cluster
-        cluster.idle = False
-        waited, cluster.after_write = cluster.after_write, []
-        for work in waited:
-            work()
-        if self._keeps_house_later:
-            self._keeps_house_later = False
-            self._drop_groups()
-            self._housekeeping.tick(cluster.now_ms)
-            self._receiver.tick()
+    @property
+    def is_short(self) -> bool:
+        """See `Turns.is_short`."""
+        return self._turns.is_short
 
     def peer_frames(self) -> list[tuple[str, bytes]]:
         """Return one frame for each peer that has records waiting."""
@@ -663,68 +415,6 @@ class Engine:
     def client_frames(self) -> list[tuple[bytes, bytes]]:
         """Return (identity, frame) for each client that has answers waiting."""
         return self._clients.frames()
-
-    def _propose(self, shard: Shard, unix_ms: int) -> None:
-        cluster = self._cluster
-        if shard.in_service:
-            topology = cluster.shard_zero.applied
-            if shard.can_propose(topology):
-                shard.propose(unix_ms, topology, cluster.is_open)
-        elif shard.serving_term:
-            shard.retire()
-            for follow in self._services.follow:
-                follow(shard.number)
-            cluster.log(f"node {cluster.node} no longer leads shard {shard.number}")
-        elif shard.inbox and shard.raft.role is not Role.LEADER:
-            shard.inbox.clear()
-
-    def _apply(self, shard: Shard, entry: Entry) -> None:
-        raft = shard.raft
-        applied = shard.apply(entry)
-        if shard is self._cluster.shard_zero:
-            self._metadata.learn(applied)
-        if applied.in_service:
-            self._clients.effects.carry_out(applied)
-        elif not entry.data and entry.term == raft.term and raft.role is Role.LEADER:
-            self._leadership.enter_service(shard)  # the entry is this node's own no-op
-        if shard.machine.audited == entry.index:
-            self._peers.auditor.applied(shard)
-
-    def _apply_in_memory(self) -> None:
-        """Apply the commands for the memory queues, and carry out their effects."""
-        cluster, memory = self._cluster, self._cluster.memory
-        while memory.waiting:
-            self._clients.effects.carry_out(memory.apply_next(cluster.unix_ms, cluster.boot))
-
-    def _install(self, shard: Shard, snapshot: Snapshot, write: GroupWrite) -> GroupWrite:
-        """Return a write that replaces all data of a group by a leader's snapshot.
-
-        The chunks and bodies of the snapshot are on disk already. A snapshot with index 0 only says
-        who founded the group, and has nothing to restore.
-        """
-        index, chunks = snapshot.index, shard.storage.chunks_of(snapshot.index)
-        assert chunks or not index, f"a snapshot of shard {shard.number} without its chunks"
-        self._housekeeping.installed(shard)
-        mark = Mark(index, snapshot.term, snapshot.membership, chunks if index else 0)
-        return write._replace(install=mark)
-
-    def _restore(self, shard: Shard, snapshot: Snapshot) -> None:
-        """Load the state of an installed snapshot, which is on disk now."""
-        if not snapshot.index:
-            return
-        shard.restore(snapshot.index)
-        self._cluster.log(
-            f"node {self._cluster.node} has shard {shard.number} up to entry {snapshot.index} "
-            f"from a snapshot"
-        )
-        if shard is self._cluster.shard_zero:
-            self._metadata.restored()
-
-    def _post(self, group: int, target: int, message: bytes) -> None:
-        peer = self._cluster.peers.get(self._cluster.names.get(target, ""))
-        if peer is not None:
-            incarnation = self.shards[group].storage.incarnation
-            peer.records.append(RaftRecord(group, incarnation, memoryview(message)))
 
     # --- the cluster's nodes --------------------------------------------------------------
 
@@ -804,7 +494,3 @@ class Engine:
         """Return a function that makes the same status as `status`, in any thread."""
         make, open_to = self._clients.status.look(), self._open_to_everybody()
         return lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)
-
-
-def _is_far_ahead(raft: RawNode) -> bool:
-    return raft.last_index - raft.stable >= AHEAD_ENTRIES

@@ -134,7 +134,7 @@ def cluster(folder: Path, given: argparse.Namespace, *, low_priority: bool) -> t
     for node in nodes.values():
         node.start()
         if not low_priority:
-            del node.engine._services.before_log[tag_of(Settle)]
+            del node.engine._clients.services.before_log[tag_of(Settle)]
     world.run_until(WARM_UP_MS / 2)
     history = History()
     for number in range(6):

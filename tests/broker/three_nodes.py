@@ -237,7 +237,7 @@ class ThreeNodes:
 
 def service_of(engine: Engine, kind: type[S]) -> S:
     """The service of this class at a node."""
-    (service,) = [each for each in engine._services.all if isinstance(each, kind)]
+    (service,) = [each for each in engine._clients.services.all if isinstance(each, kind)]
     return service
 
 

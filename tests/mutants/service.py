@@ -6,7 +6,7 @@ import pytest
 
 from broker.client.queues.consuming import Consuming
 from broker.metadata import sessions
-from broker.server.engine import Engine
+from broker.server.turns import Turns
 from broker.sessions.answers import ShardAnswers
 from broker.sessions.effects import Effects
 from broker.sessions.operations import Operations
@@ -22,9 +22,9 @@ from tests.mutants.mutant import mutant
 @mutant(CLUSTER)
 def promises_before_the_write(patch: pytest.MonkeyPatch) -> None:
     """A node sends its votes and acknowledgements, then writes, and dies in between."""
-    begin = Engine.begin
+    begin = Turns.begin
 
-    def hasty(self: Engine, unix_ms: int) -> list[GroupWrite]:
+    def hasty(self: Turns, unix_ms: int) -> list[GroupWrite]:
         writes = begin(self, unix_ms)
         for shard, ready in self._readies:
             for message in ready.messages_after:
@@ -32,7 +32,7 @@ def promises_before_the_write(patch: pytest.MonkeyPatch) -> None:
             ready.messages_after.clear()
         return writes
 
-    patch.setattr(Engine, "begin", hasty)
+    patch.setattr(Turns, "begin", hasty)
 
 
 @mutant(CLUSTER)
@@ -45,7 +45,7 @@ def confirm_before_commit(patch: pytest.MonkeyPatch) -> None:
 @mutant(CLUSTER)
 def effects_of_followers(patch: pytest.MonkeyPatch) -> None:
     """Followers carry out effects too: everything is delivered as often as there are nodes."""
-    edit(patch, Engine, "_apply", "applied.in_service", "applied.effects")
+    edit(patch, Turns, "_apply", "applied.in_service", "applied.effects")
 
 
 @mutant(CLUSTER)

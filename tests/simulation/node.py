@@ -269,7 +269,7 @@ class SimNode:
                 return
             writes = engine.begin(self._unix_ms())
             # What a turn changes of a shard, its Ready says.
-            self._touched = [shard for shard, _ in engine._readies]
+            self._touched = [shard for shard, _ in engine._turns._readies]
             self._send(engine)
             if not writes:
                 self._finish_turn(engine)

@@ -319,7 +319,7 @@ def test_a_leader_that_was_deposed_before_it_got_round_to_it_says_neither_yes_no
     leader = cluster.leader_of(SHARD)
     other = next(name for name in NODES if name != leader)
     cluster.transfer(other)
-    questions = cluster.engines[leader]._questions
+    questions = cluster.engines[leader]._clients.questions
     renew = questions._kinds["lease.renew"]
     asked = renew.decoder.decode(encode_question(ann.session, 1, 7))
     assert renew.handler(questions._view(SHARD), asked) == [None, None]

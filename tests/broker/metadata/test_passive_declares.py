@@ -149,5 +149,5 @@ def test_a_policy_lets_no_queue_expire_that_was_just_declared_again(cluster: Loo
 def test_a_leader_that_does_not_know_the_question_is_asked_by_a_command(cluster: Looking) -> None:
     """One of an earlier version, during an upgrade."""
     for engine in cluster.engines.values():
-        del engine._questions._kinds[COUNT]
+        del engine._clients.questions._kinds[COUNT]
     assert cluster.declare("q", passive=True) == ["q", 0, 0]

@@ -182,7 +182,7 @@ def test_to_watch_takes_no_round_of_heartbeats_and_to_read_takes_one(
 ) -> None:
     shard = shard_of(three_nodes, "a")
     lead(three_nodes, shard, "n2")
-    questions = three_nodes.engines["n2"]._questions
+    questions = three_nodes.engines["n2"]._clients.questions
     client.watch("a")
     client.core.watches.discard(client.mail, ("a",))
     client.go_on(2)

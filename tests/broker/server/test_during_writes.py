@@ -7,7 +7,7 @@ import math
 from broker import protocol as p
 from broker.cluster.disk_speed import HICCUP_US, WARY_MS, WRITES, DiskSpeed
 from broker.findings import findings
-from broker.server.engine import AHEAD_ENTRIES
+from broker.server.turns import AHEAD_ENTRIES
 from tests.broker.cluster.test_drain import spread
 from tests.broker.cluster.test_slow_disk import TICKS_PER_S, cluster, elections
 from tests.broker.three_nodes import NODES, ThreeNodes, hello

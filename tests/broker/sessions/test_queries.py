@@ -40,7 +40,7 @@ class Wanting(ThreeNodes):
                 for queue in view.machine[QueueMachine].queues()
             )
 
-        engine._questions.register("waits", str, count)
+        engine._clients.questions.register("waits", str, count)
         return engine
 
     def publish(self, seq: int) -> None:
@@ -51,7 +51,7 @@ class Wanting(ThreeNodes):
             plain = answer if isinstance(answer, Refusal) else msgspec.msgpack.decode(answer)
             self.answers.append(plain)
 
-        self.engines[name]._questions.ask(0, seq, query, told)
+        self.engines[name]._clients.questions.ask(0, seq, query, told)
         self._rest()
 
     def leader(self) -> str:
@@ -147,7 +147,7 @@ def test_a_leader_answers_when_it_has_applied_what_was_committed_before() -> Non
     leader = three_nodes.leader()
     shard, questions = (
         three_nodes.engines[leader].shards[SHARD],
-        three_nodes.engines[leader]._questions,
+        three_nodes.engines[leader]._clients.questions,
     )
     three_nodes.on_frame = lambda source, target, frame: (
         b""
@@ -166,10 +166,12 @@ def test_all_questions_of_a_turn_share_one_read() -> None:
     three_nodes = Wanting()
     engine = three_nodes.engines[three_nodes.leader()]
     for seq in range(500):
-        engine._questions.ask(0, seq, WAITS, lambda answer: three_nodes.answers.append(answer))
+        engine._clients.questions.ask(
+            0, seq, WAITS, lambda answer: three_nodes.answers.append(answer)
+        )
     three_nodes._rest()
     assert len(three_nodes.answers) == 500
-    assert engine._questions._rounds == 1
+    assert engine._clients.questions._rounds == 1
 
 
 def test_no_more_wait_than_the_limits_allow() -> None:

@@ -1,0 +1,377 @@
+"""The steps of a node's turn: propose, collect the writes, promise, apply.
+
+`engine.py` shows the order in which they are called.
+"""
+
+from __future__ import annotations
+
+from broker.cluster.clock import Clock
+from broker.cluster.cluster import Cluster
+from broker.cluster.leadership import ShardLeadership
+from broker.server.peer_frames import PeerRecords
+from broker.server.short_turns import ShortTurns
+from broker.sessions.clients import Clients
+from broker.sessions.metadata_changes import MetadataChanges
+from broker.shard.maintenance import Maintenance
+from broker.shard.shard import Shard
+from broker.wire.peers import RaftRecord
+from raftlog.messages import Entry, EntryKind, Snapshot, SnapshotRequest, encode_message
+from raftlog.node import RawNode
+from raftlog.ready import Ready, Role
+from raftlog.storage import GroupStore
+from raftlog.write import GroupWrite, Mark
+
+AHEAD_ENTRIES = 32
+"""During a write, a leader proposes nothing more while its own disk lacks so many entries."""
+
+
+class Turns:
+    """Takes all shards of a node through one turn after the other."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        store: GroupStore,
+        clients: Clients,
+        peers: PeerRecords,
+        *,
+        clock: Clock,
+        housekeeping: Maintenance,
+        leadership: ShardLeadership,
+        metadata: MetadataChanges,
+        short_turns: ShortTurns,
+    ) -> None:
+        self._cluster, self._store, self._clients, self._peers = cluster, store, clients, peers
+        self._clock, self._housekeeping, self._leadership = clock, housekeeping, leadership
+        self._metadata, self._short_turns = metadata, short_turns
+        self._shards, self._counters = cluster.shards, cluster.counters
+        self._disk = cluster.disk_speed
+        self._services, self._questions = clients.services, clients.questions
+        self._sender, self._receiver = peers.sender, peers.receiver
+        self._readies: list[tuple[Shard, Ready]] = []
+        self._promised = False  #: the data of `_readies` is on disk; entries are applied only then
+        self.is_short = False  #: the present turn has nothing to send before its write, or to apply
+        self.keeps_house_later = False  #: a tick came during the write
+
+    def has_work(self) -> bool:
+        """Return whether a turn would do anything. Do not ask during a write."""
+        if self._housekeeping.due or self._receiver.has_work() or self._questions.has_work():
+            return True
+        cluster = self._cluster
+        if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
+            return True
+        if self.keeps_house_later or cluster.after_write:
+            return True
+        topology = cluster.shard_zero.applied
+        for shard in self._shards.values():
+            raft = shard.raft
+            if not raft.quiet and raft.has_ready():
+                return True
+            if shard.inbox.size and shard.can_propose(topology):
+                return True
+        cluster.idle = True
+        return False
+
+    def begin(self, unix_ms: int) -> list[GroupWrite]:
+        """Begin a turn: propose the waiting commands, and return what must be written.
+
+        unix_ms: the time of day for the new entries.
+        """
+        if self.keeps_house_later or self._cluster.after_write:
+            self._catch_up()
+        if readies := self._short_turns.begin():
+            self._readies, self.is_short = readies, True
+            self._counters.turns += 1
+            return [write for shard, ready in readies if (write := self._appends(shard, ready))]
+        unix_ms = self._prepare(unix_ms)
+        housekeeping, writes, lazy = self._housekeeping, [], []
+        due = housekeeping.due
+        for number, shard in self._shards.items():
+            raft = shard.raft
+            if shard.inbox.size or (shard.serving_term and not raft.quiet):
+                self._propose(shard, unix_ms)
+            news = not raft.quiet and raft.has_ready()
+            if not (news or shard.receiving or number in due):
+                continue  # true for nearly every shard in nearly every turn
+            write, needed, ready = GroupWrite(number), False, None
+            if news:
+                ready = raft.ready()
+                if raft.low_priority:
+                    self._cluster.low_priority = True
+                self._readies.append((shard, ready))
+                self._post_first(shard, ready)
+                write, needed = GroupWrite(number, ready.hard_state, ready.entries), ready.must_sync
+                if ready.snapshot is not None:
+                    write = self._install(shard, ready.snapshot, write)
+            installs = ready is not None and ready.snapshot is not None
+            if shard.receiving and (part := self._receiver.write(shard, installs=installs)):
+                write, needed = write._replace(bodies=part.bodies, chunks=part.chunks), True
+            elif number in due and (more := housekeeping.add_to(write)) is not None:
+                write, needed = more, True
+            if needed:
+                writes.append(write)
+            elif write.hard_state is not None:
+                lazy.append(write)
+        housekeeping.rest()
+        self._receiver.pull()
+        if self._readies:
+            self._counters.turns += 1
+        return writes + lazy if writes else writes
+
+    def _prepare(self, unix_ms: int) -> int:
+        """Do what comes before the proposals of a turn. Return the time for its entries."""
+        unix_ms, memory = self._clock.look(unix_ms), self._cluster.memory
+        self._questions.begin()
+        if memory.waiting:
+            self._apply_in_memory()
+        if self._cluster.leaders.resynced:
+            resynced = self._cluster.leaders.take_resynced()
+            for repeat in self._services.resynced:
+                for number in resynced:
+                    repeat(number)
+        if self._cluster.deferred:
+            self._cluster.run_deferred()
+        if memory.waiting:
+            self._apply_in_memory()
+        return unix_ms
+
+    def _post_first(self, shard: Shard, ready: Ready) -> None:
+        """Send the messages that promise nothing."""
+        for message in ready.messages:
+            if type(message) is SnapshotRequest:
+                self._sender.offered(shard, message)
+            self._post(shard.number, message.target, encode_message(message))
+
+    def _appends(self, shard: Shard, ready: Ready) -> GroupWrite | None:
+        """Return what a short turn writes for a shard."""
+        self._post_first(shard, ready)
+        if not ready.must_sync:
+            return None
+        return GroupWrite(shard.number, ready.hard_state, ready.entries)
+
+    def apply_durable(self) -> bool:
+        """Apply committed entries that are on this disk already, for shards that this node leads.
+
+        Return whether there were any. This comes before the write, so that answers to earlier
+        commands need not wait for later ones. In the other shards no client waits for this node's
+        answer. Their leaders wait only for the acknowledgement after the write.
+        """
+        applied = False
+        for shard, ready in self._readies:
+            if not ready.committed or shard is self._cluster.shard_zero or not shard.in_service:
+                continue
+            stable = shard.raft.stable
+            for entry in ready.committed:
+                if entry.index > stable or entry.kind != EntryKind.NORMAL:
+                    break
+                self._apply(shard, entry)
+                applied = True
+        return applied
+
+    def wait_for_disk(self) -> None:
+        """Note that a thread waits for a write. Until `promise`, call `meanwhile` for each turn.
+
+        It may be a write of the store itself, without `begin`.
+        """
+        assert not self._disk.is_writing, "two writes at once"
+        self._disk.is_writing = True
+        for _, ready in self._readies:
+            self._grant(ready)
+            ready.read_states.clear()
+
+    def meanwhile(self, unix_ms: int) -> bool:
+        """Do a turn during a write: all that promises nothing, and needs no entry that this disk
+        lacks. Return whether another such turn should follow at once.
+
+        Leaders propose and send the entries of the next write.
+        """
+        cluster = self._cluster
+        if cluster.idle and cluster.appended:
+            return False  # only entries have come, and they wait for the next write
+        cluster.appended.clear()
+        self._short_turns.flush()
+        unix_ms, applied = self._prepare(unix_ms), False
+        for shard in self._shards.values():
+            raft = shard.raft
+            if not (shard.in_service and _is_far_ahead(raft)):
+                self._propose(shard, unix_ms)
+            if raft.quiet:
+                continue
+            ready = raft.ready_without_write()
+            if raft.low_priority:
+                cluster.low_priority = True
+            self._post_first(shard, ready)
+            self._grant(ready)
+            for entry in ready.committed:
+                applied = True
+                if entry.index > shard.applied:
+                    self._apply(shard, entry)
+        self._answer()
+        return applied or self._has_work_meanwhile()
+
+    def _has_work_meanwhile(self) -> bool:
+        cluster = self._cluster
+        if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
+            return True
+        topology = cluster.shard_zero.applied
+        return self._questions.has_work() or any(
+            shard.raft.has_messages()
+            or (shard.inbox.size and shard.can_propose(topology) and not _is_far_ahead(shard.raft))
+            for shard in self._shards.values()
+        )
+
+    def promise(self) -> bool:
+        """Acknowledge the writes of `begin()`, which are on disk now.
+
+        Return whether there is anything to send. This is a step of its own, because a leader waits
+        for the acknowledgement. No node waits until a follower has applied the entries.
+        """
+        assert not self._promised
+        self._promised, promised = True, False
+        if self._disk.is_writing:
+            if self._disk.is_stalled:
+                self._cluster.log(f"the disk of node {self._cluster.node} has finished its write")
+            self._disk.end_wait()
+        for shard, ready in self._readies:
+            for message in ready.messages_after:
+                self._post(shard.number, message.target, encode_message(message))
+                promised = True
+        return promised
+
+    def end(self) -> None:
+        """End a turn: apply the committed entries, and carry out their effects."""
+        assert self._promised
+        self._promised = False
+        readies, self._readies = self._readies, []
+        if self.is_short:
+            self.is_short = False
+            self._short_turns.end(readies)
+        else:
+            self._end(readies)
+
+    def _end(self, readies: list[tuple[Shard, Ready]]) -> None:
+        for shard, ready in readies:
+            if ready.read_states:
+                self._grant(ready)
+            if ready.snapshot is not None:
+                self._restore(shard, ready.snapshot)
+            for entry in ready.committed:
+                if entry.index > shard.applied:
+                    self._apply(shard, entry)
+            shard.raft.advance(ready)
+            if ready.snapshot is not None:
+                self._receiver.installed(shard)
+        self._receiver.written()
+        self._answer()
+
+    def _grant(self, ready: Ready) -> None:
+        for read in ready.read_states:
+            if isinstance(read.context, bytes):
+                self._questions.grant(read.context, read.index)
+            else:
+                self._clients.reads.grant(read.context, read.index)
+
+    def _answer(self) -> None:
+        """Do what has waited for entries to be applied."""
+        cluster = self._cluster
+        self._clients.answers.release()
+        if cluster.memory.waiting:
+            self._apply_in_memory()
+        self._questions.serve()
+        if cluster.deferred:
+            cluster.run_deferred()
+        if self._clients.reads:
+            self._clients.operations.read_topology()
+
+    def _catch_up(self) -> None:
+        """Do what could not be done during the last write: it builds on the data on disk."""
+        cluster = self._cluster
+        cluster.idle = False
+        waited, cluster.after_write = cluster.after_write, []
+        for work in waited:
+            work()
+        if self.keeps_house_later:
+            self.keeps_house_later = False
+            self.drop_groups()
+            self._housekeeping.tick(cluster.now_ms)
+            self._receiver.tick()
+
+    def drop_groups(self) -> None:
+        """Drop the groups that other nodes keep now.
+
+        This happens between two turns, because then no work on these groups is under way.
+        """
+        assert not self._readies
+        for number in sorted(self._peers.mover.given_up):
+            self._cluster.log(f"node {self._cluster.node} removes its replica of shard {number}")
+            del self._shards[number]
+            for follow in self._services.follow:
+                follow(number)
+            self._store.drop_group(number)
+        self._peers.mover.given_up.clear()
+
+    def _propose(self, shard: Shard, unix_ms: int) -> None:
+        cluster = self._cluster
+        if shard.in_service:
+            topology = cluster.shard_zero.applied
+            if shard.can_propose(topology):
+                shard.propose(unix_ms, topology, cluster.is_open)
+        elif shard.serving_term:
+            shard.retire()
+            for follow in self._services.follow:
+                follow(shard.number)
+            cluster.log(f"node {cluster.node} no longer leads shard {shard.number}")
+        elif shard.inbox and shard.raft.role is not Role.LEADER:
+            shard.inbox.clear()
+
+    def _apply(self, shard: Shard, entry: Entry) -> None:
+        raft = shard.raft
+        applied = shard.apply(entry)
+        if shard is self._cluster.shard_zero:
+            self._metadata.learn(applied)
+        if applied.in_service:
+            self._clients.effects.carry_out(applied)
+        elif not entry.data and entry.term == raft.term and raft.role is Role.LEADER:
+            self._leadership.enter_service(shard)  # the entry is this node's own no-op
+        if shard.machine.audited == entry.index:
+            self._peers.auditor.applied(shard)
+
+    def _apply_in_memory(self) -> None:
+        """Apply the commands for the memory queues, and carry out their effects."""
+        cluster, memory = self._cluster, self._cluster.memory
+        while memory.waiting:
+            self._clients.effects.carry_out(memory.apply_next(cluster.unix_ms, cluster.boot))
+
+    def _install(self, shard: Shard, snapshot: Snapshot, write: GroupWrite) -> GroupWrite:
+        """Return a write that replaces all data of a group by a leader's snapshot.
+
+        The chunks and bodies of the snapshot are on disk already. A snapshot with index 0 only says
+        who founded the group, and has nothing to restore.
+        """
+        index, chunks = snapshot.index, shard.storage.chunks_of(snapshot.index)
+        assert chunks or not index, f"a snapshot of shard {shard.number} without its chunks"
+        self._housekeeping.installed(shard)
+        mark = Mark(index, snapshot.term, snapshot.membership, chunks if index else 0)
+        return write._replace(install=mark)
+
+    def _restore(self, shard: Shard, snapshot: Snapshot) -> None:
+        """Load the state of an installed snapshot, which is on disk now."""
+        if not snapshot.index:
+            return
+        shard.restore(snapshot.index)
+        self._cluster.log(
+            f"node {self._cluster.node} has shard {shard.number} up to entry {snapshot.index} "
+            f"from a snapshot"
+        )
+        if shard is self._cluster.shard_zero:
+            self._metadata.restored()
+
+    def _post(self, group: int, target: int, message: bytes) -> None:
+        peer = self._cluster.peers.get(self._cluster.names.get(target, ""))
+        if peer is not None:
+            incarnation = self._shards[group].storage.incarnation
+            peer.records.append(RaftRecord(group, incarnation, memoryview(message)))
+
+
+def _is_far_ahead(raft: RawNode) -> bool:
+    return raft.last_index - raft.stable >= AHEAD_ENTRIES
