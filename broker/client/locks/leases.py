@@ -99,6 +99,14 @@ class Leases:
             self._end(lease)
             self._listener.lease_gone(lease)
 
+    def await_back(self, lease: Lease) -> None:
+        """The lease is past its deadline: renew it, and tell the listener when it is back.
+
+        It counts as late from now on, because an earlier renewal may be answered before `beat`.
+        """
+        self._notice(lease, self._sender.lease_clock())
+        self.renew_soon(lease)
+
     def renew_soon(self, lease: Lease) -> None:
         """Renew the lease in the next turn."""
         now = self._sender.lease_clock()

@@ -62,6 +62,19 @@ class _Place:
         is_busy = bool(self.requests) and self.requests[0].stage is not Stage.QUEUED
         self.requests.insert(1 if is_busy else 0, request)
 
+    def next_to_begin(self) -> LockRequest | Release | None:
+        """The request that may begin now; None: there is none, or one is under way.
+
+        Releases go first: the other requests may wait for them (`Releases`), so a release behind
+        such a request would never be sent.
+        """
+        if not self.requests or self.requests[0].stage is not Stage.QUEUED:
+            return None
+        for request in self.requests:
+            if isinstance(request, Release):
+                return request
+        return self.requests[0]
+
 
 class LockRequests(Part):
     """The part of a session that acquires, keeps and releases locks."""
@@ -275,9 +288,9 @@ class LockRequests(Part):
     def _begin_next(self, place: _Place) -> None:
         """Begin the owner's next requests for a lock, as far as they need not wait."""
         requests = place.requests
-        while requests and (request := requests[0]).stage is Stage.QUEUED:
+        while (request := place.next_to_begin()) is not None:
             if isinstance(request, Release):
-                del requests[0]
+                requests.remove(request)
                 self._release(request)
             elif self._releases.hold_up(request):
                 return
@@ -385,6 +398,9 @@ class LockRequests(Part):
         if request.lease is None or request.lease.gone:
             self._lease_ended(request)
             return
+        if isinstance(request, Convert) and request.hold.lost:
+            self._settle(request, errors.lost(request.hold))  # the loss is newer than this outcome
+            return
         match outcome:
             case LockOutcome.WAITING:
                 if request.stage is Stage.SENT:
@@ -424,7 +440,7 @@ class LockRequests(Part):
             self._settle(request)
         else:
             request.stage = Stage.LATE
-            self.leases.renew_soon(hold.lease)
+            self.leases.await_back(hold.lease)
 
     def _hold_for(self, request: Acquire, token: int) -> Hold:
         """The hold for a grant: a new one, or the one that the owner has already."""

@@ -567,6 +567,52 @@ def test_an_upgrade_that_nobody_wants_any_more_is_taken_back(scene: LockScene) -
     assert hold.mode is Mode.SHARED
 
 
+def test_a_release_is_sent_if_an_upgrade_is_granted_after_its_caller_gave_up(
+    scene: LockScene,
+) -> None:
+    ask, hold = scene.held(mode=Mode.SHARED)
+    upgrade = scene.convert(hold, Mode.EXCLUSIVE)
+    convert = scene.one(ConvertLock)
+    scene.part.drop(upgrade)
+    scene.release(ask)
+    scene.ask("b")
+    scene.answer(convert, granted(101))
+    release = scene.one(ReleaseLock)
+    assert release.token == 101
+    scene.answer(release, (0, Mode.EXCLUSIVE))
+    assert scene.one(AcquireLock).name == "b" and len(scene.part) == 1
+
+
+def test_an_unwanted_upgrade_is_taken_back_after_a_release_that_is_not_the_last(
+    scene: LockScene,
+) -> None:
+    _, hold = scene.held(mode=Mode.SHARED)
+    inner, op = scene.asked(mode=Mode.SHARED)
+    scene.answer(op, granted(100, 2))
+    upgrade = scene.convert(hold, Mode.EXCLUSIVE)
+    convert = scene.one(ConvertLock)
+    scene.part.drop(upgrade)
+    scene.release(inner)
+    scene.answer(convert, granted(101, 2))
+    scene.answer(scene.one(ReleaseLock), (1, Mode.EXCLUSIVE))
+    scene.answer(scene.one(ConvertLock), granted(101))
+    assert hold.mode is Mode.SHARED and hold.state(scene.now_ms) is LockState.VALID
+
+
+def test_a_request_that_is_tried_again_does_not_wait_for_a_release_behind_it(
+    scene: LockScene,
+) -> None:
+    """Two threads are one owner: one releases the lock while the other acquires it."""
+    first, _ = scene.held()
+    second, op = scene.asked(mode=Mode.SHARED)
+    release = scene.release(first)
+    scene.refuse(op, NotFound("there is no lease"))
+    assert isinstance(failure(release), LockLost)
+    scene.answer(scene.one(OpenLease), SHARD)
+    scene.answer(scene.one(AcquireLock), granted(101))
+    assert second.value.token == 101
+
+
 def test_an_upgrade_of_which_the_cluster_knows_nothing_any_more_is_sought_again(
     scene: LockScene,
 ) -> None:
@@ -590,6 +636,20 @@ def test_an_upgrade_whose_hold_is_lost_meanwhile_says_so(scene: LockScene) -> No
     assert isinstance(failure(upgrade), LockLost)
     scene.news(convert.seq, LockOutcome.LOST)
     assert len(scene.part) == 0
+
+
+@pytest.mark.parametrize("after_ms", [0, TTL_MS])
+def test_an_upgrade_that_is_answered_after_the_loss_of_its_hold_says_so(
+    scene: LockScene, after_ms: int
+) -> None:
+    _, hold = scene.held(mode=Mode.SHARED)
+    upgrade = scene.convert(hold, Mode.EXCLUSIVE)
+    convert = scene.one(ConvertLock)
+    scene.now_ms += after_ms
+    scene.news(hold.seq, LockOutcome.LOST)
+    scene.answer(convert, granted(101))
+    assert isinstance(failure(upgrade), LockLost)
+    assert AskLocks not in map(type, scene.said(60_000))
 
 
 # --- time -------------------------------------------------------------------------------------
@@ -711,6 +771,18 @@ def test_a_grant_past_the_deadline_counts_when_the_lease_is_back(scene: LockScen
     assert renewal.seq not in scene.open, "its answer would say what was"
     scene.answer(rushed, [True])
     assert ask.value.token == 9
+
+
+def test_a_grant_past_the_deadline_counts_if_a_renewal_is_answered_in_the_same_turn(
+    scene: LockScene,
+) -> None:
+    ask, op = scene.waiting()
+    renewal = scene.of(RenewLeases, BEAT_MS)
+    scene.now_ms += LASTS_MS - BEAT_MS  # the process has stood still
+    scene.news(op.seq, LockOutcome.GRANTED, 9)
+    assert not ask.done
+    scene.answer(renewal, [True])
+    assert ask.done and ask.value.token == 9
 
 
 @pytest.mark.parametrize("goes", [True, False])
