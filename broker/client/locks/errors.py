@@ -26,7 +26,7 @@ BROKEN = "an operator released it"
 FORGOTTEN = "the cluster does not know this hold any more"
 CLOSED = "the client was closed, which released the lock"
 INHERITED = "the parent process holds it, and this process is a fork"
-_LATE = "its lease was not renewed in time, so another client may get it soon"
+_LATE = "its lease was not renewed in time, so another client may hold it now or get it soon"
 _REASONS = {LockOutcome.LOST: LEASE_RAN_OUT, LockOutcome.BROKEN: BROKEN}
 
 

@@ -180,7 +180,7 @@ def test_past_the_deadline_check_raises_and_the_release_says_how_it_was(
                 broker.client.locks.base_lock, "lease_clock", lambda late=now + 9_891: late
             )
             assert lock.state is LockState.JEOPARDY and not lock.held
-            with pytest.raises(LockLost, match="its lease was not renewed"):
+            with pytest.raises(LockLost, match=r"not renewed .* may hold it now or get it"):
                 lock.check()
             town.busy = is_busy
             if is_busy:
