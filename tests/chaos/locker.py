@@ -21,6 +21,7 @@ from broker.client.locks.lock import Lock
 from broker.errors import LockError, RaftMQError
 from tests.chaos.log import now_ms, write_to
 from tests.chaos.resource import RemoteRegister
+from tests.chaos.stacks import tell_on_signal
 
 PERMITS = 3
 OTHERS_S = 0.2
@@ -54,7 +55,7 @@ class _Driver:
         self._orders = orders
         self._random = Random(f"{orders.seed}/{orders.name}/{number}")
         self._register = RemoteRegister(orders.register)
-        self._client = Client(orders.url, name=f"{orders.name}/{number}")
+        self.client = Client(orders.url, name=f"{orders.name}/{number}")
         self._taken: list[_Taken] = []
 
     def run(self) -> None:
@@ -67,13 +68,13 @@ class _Driver:
                 pass  # the history says what became of it
             finally:
                 self._release()
-        self._client.close()
+        self.client.close()
 
     def _some(self) -> None:
         orders, random = self._orders, self._random
         if random.random() < 0.15:
             domain, name = random.choice(orders.semaphores)
-            semaphore = self._client.semaphore(name, PERMITS, ttl=orders.ttl_s, domain=domain)
+            semaphore = self.client.semaphore(name, PERMITS, ttl=orders.ttl_s, domain=domain)
             self._take(semaphore, domain, name)
             self._hold()
             return
@@ -88,11 +89,11 @@ class _Driver:
     def _take_one(self, domain: str, name: str) -> None:
         random, ttl_s = self._random, self._orders.ttl_s
         mode = random.choice(["shared", "exclusive", "exclusive"])
-        lock = self._client.lock(name, mode, ttl=ttl_s, domain=domain)
+        lock = self.client.lock(name, mode, ttl=ttl_s, domain=domain)
         self._take(lock, domain, name)
         self._hold()
         if random.random() < 0.1:
-            again = self._client.lock(name, mode, ttl=ttl_s, domain=domain)
+            again = self.client.lock(name, mode, ttl=ttl_s, domain=domain)
             self._take(again, domain, name)
         if mode == "shared" and random.random() < 0.2:
             lock.upgrade(random.choice([0.0, 1.0, 5.0]))
@@ -129,6 +130,7 @@ def main() -> None:
     orders = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Orders)
     write_to(Path(orders.log))
     drivers = [_Driver(orders, number) for number in range(orders.clients)]
+    tell_on_signal([driver.client for driver in drivers])
     threads = [threading.Thread(target=driver.run) for driver in drivers]
     for thread in threads:
         thread.start()

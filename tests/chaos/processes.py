@@ -11,11 +11,13 @@ from typing import TypeAlias
 
 import msgspec
 
+from broker.errors import RaftMQError
+from tests.chaos import stacks
 from tests.chaos.log import now_ms
 from tests.cluster import ROOT, python_environment
 from tests.warm_start import Process, Starter
 
-CLIENTS = Starter("broker.client", "tests.chaos.log")
+CLIENTS = Starter("broker.client", "tests.chaos.log", "tests.chaos.stacks")
 AnyProcess: TypeAlias = "Process | subprocess.Popen[bytes]"
 
 
@@ -36,6 +38,7 @@ class Processes:
         self._directory, self._module, self._orders = directory, module, orders
         self._end_ms = end_ms
         self._born = 0
+        self._names: dict[int, str] = {}  #: by process id
         self._living = [self._spawn() for _ in range(count)]
 
     def living(self) -> list[AnyProcess]:
@@ -54,19 +57,27 @@ class Processes:
             self._living[place] = self._spawn()
         return wrong
 
-    def await_end(self, timeout_s: float) -> list[str]:
-        """What is wrong with how they end."""
-        deadline, wrong = time.monotonic() + timeout_s, []
+    def await_end(self, timeout_s: float, seen: Callable[[], list[str]]) -> list[str]:
+        """What is wrong with how they end; those that do not are described, and killed.
+
+        seen: returns what the cluster says of the things that they use.
+        """
+        deadline, wrong, late = time.monotonic() + timeout_s, [], []
         for process in self._living:
             try:
                 code = process.wait(max(0.1, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
-                wrong.append(f"liveness: a {self._kind} still waits {timeout_s:g} s after the end")
-                process.kill()
-                process.wait(10)
+                late.append(process)
             else:
                 if code not in (0, -9):
                     wrong.append(f"a {self._kind} ended with code {code}; see {self._directory}")
+        said = _said(seen) if late else []  # first: a signal may let a process go on
+        for process in late:
+            name = self._names[process.pid]
+            lines = [*stacks.ask(process, self._directory / f"{name}.out"), *said]
+            head = f"liveness: {name} still waits {timeout_s:g} s after the end"
+            wrong.append("\n      ".join([head, *lines]))
+        self.kill()
         return wrong
 
     def kill(self) -> None:
@@ -82,9 +93,18 @@ class Processes:
         log.touch()
         file.write_bytes(msgspec.json.encode(self._orders(name, str(log))))
         with (self._directory / f"{name}.out").open("wb") as out:
-            return CLIENTS.start(
+            process = CLIENTS.start(
                 [sys.executable, "-m", self._module, str(file)],
                 cwd=ROOT,
                 env=python_environment(),
                 output=out,
             )
+        self._names[process.pid] = name
+        return process
+
+
+def _said(seen: Callable[[], list[str]]) -> list[str]:
+    try:
+        return ["the cluster says:", *(f"  {line}" for line in seen() or ["nothing is in use"])]
+    except RaftMQError as error:
+        return [f"the cluster gives no answer: {error}"]

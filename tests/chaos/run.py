@@ -9,6 +9,7 @@ import msgspec
 
 from broker.client import Client
 from broker.config import Config
+from broker.locks.graph import lock_text, party_text
 from broker.locks.routes import lock_shard
 from tests.chaos.faults import Faults
 from tests.chaos.judge import history_of
@@ -75,7 +76,7 @@ def run(
                 lambda: wrong.extend(lockers.replace_dead()),
             )
             faults.run(orders.end_ms)
-            wrong += lockers.await_end(GRACE_S)
+            wrong += lockers.await_end(GRACE_S, lambda: holders_and_waiters(cluster))
             wrong += _left(cluster)
         finally:
             lockers.kill()
@@ -91,6 +92,23 @@ def run(
 def _shards(cluster: Cluster) -> list[int]:
     config = Config(node_id="n1", shards=cluster.shards)
     return sorted({lock_shard("/", domain, config) for domain in DOMAINS})
+
+
+def holders_and_waiters(cluster: Cluster) -> list[str]:
+    """A line for each holder and each waiter of a lock."""
+    with Client(cluster.url) as client:
+        views = list(client.locks.all())
+    lines = []
+    for view in views:
+        lock = f"{lock_text(view.domain, view.name)} ({view.mode})"
+        lines += [
+            f"{lock}: held by {party_text(each.by)} for {each.held_ms} ms" for each in view.holders
+        ]
+        lines += [
+            f"{lock}: awaited ({each.mode}) by {party_text(each.by)} for {each.waited_ms} ms"
+            for each in view.waiters
+        ]
+    return lines
 
 
 def _left(cluster: Cluster) -> list[str]:

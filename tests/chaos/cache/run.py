@@ -70,7 +70,7 @@ def run(
             faults.rest(min(CALM_S, seconds / 4))
             calm_ms, fencings = now_ms(), _fencings(cluster)
             faults.run(orders.end_ms)
-            wrong += callers.await_end(GRACE_S)
+            wrong += callers.await_end(GRACE_S, lambda: copies(cluster))
             wrong += _left(cluster)
         finally:
             callers.kill()
@@ -123,22 +123,28 @@ def _tally(logs: list[Path]) -> Tally:
     return Tally(hits, misses)
 
 
+def copies(cluster: Cluster) -> list[str]:
+    """A line for each key of which somebody has a copy, or for which somebody waits."""
+    with Client(cluster.url) as client:
+        return _copies(client)
+
+
+def _copies(client: Client) -> list[str]:
+    found = []
+    for key in KEYS:
+        cache, _, name = key.partition("/")
+        view = client.caches.show(name, cache)
+        if view is not None and (view.shared or view.owner or view.waiting):
+            found.append(f"{key}: {view}")
+    return found
+
+
 def _left(cluster: Cluster) -> list[str]:
     """Copies that somebody is thought to have though everybody has gone."""
     cluster.wait_ready(60.0)
     with Client(cluster.url) as client:
-
-        def holders() -> list[str]:
-            found = []
-            for key in KEYS:
-                cache, _, name = key.partition("/")
-                view = client.caches.show(name, cache)
-                if view is not None and (view.shared or view.owner or view.waiting):
-                    found.append(f"{key}: {view}")
-            return found
-
         try:
-            eventually(lambda: not holders(), LEFT_S, "no copies are left")
+            eventually(lambda: not _copies(client), LEFT_S, "no copies are left")
         except ClusterError as error:
-            return [f"leaks: {error}: {holders()}"]
+            return [f"leaks: {error}: {_copies(client)}"]
     return []

@@ -1,0 +1,75 @@
+"""Shows where a process is that does not end: its state, the stacks of its threads, its calls."""
+
+from __future__ import annotations
+
+import faulthandler
+import signal
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from broker.client import Client
+from broker.client.locks.requests import LockRequests
+from tests.cluster import ClusterError, eventually
+
+if TYPE_CHECKING:
+    from tests.chaos.processes import AnyProcess
+
+SIGNAL = signal.SIGUSR1
+ANSWER_S = 5.0
+LAST_LINE = "end of the clients"
+LINES_MAX = 400
+
+
+def tell_on_signal(clients: Iterable[Client]) -> None:
+    """In the main thread of the process: print the stacks and these clients at each `SIGNAL`.
+
+    The stacks need no Python code to run, so they also come if the main thread hangs in C.
+    """
+
+    def tell(*_: object) -> None:
+        lines = [line for client in clients for line in _lines_of(client)]
+        print(*lines, LAST_LINE, sep="\n", file=sys.stderr, flush=True)
+
+    signal.signal(SIGNAL, tell)
+    faulthandler.register(SIGNAL, chain=True)
+
+
+def _lines_of(client: Client) -> list[str]:
+    lines = [f"client {client.name}: session {client.session} at node {client.node}"]
+    if not client.is_open:
+        return [*lines, f"  not open: {client.error}"]
+    io = client.io_thread()
+    if not io.core.in_service:
+        lines.append(f"  no link: {io.why_silent}")
+    lines += [f"  unanswered: {operation}" for operation in io.core.sender.operations()]
+    lines += [
+        f"  {type(call).__name__} of {call.key}: {call.stage.value}"
+        for call in io.part(LockRequests).calls()
+    ]
+    return lines
+
+
+def ask(process: AnyProcess, output: Path) -> list[str]:
+    """The state of a process, and the end of its output after `SIGNAL`. It is continued."""
+    lines = [f"process {process.pid}, state {_state(process.pid)}"]
+    process.send_signal(SIGNAL)
+    process.send_signal(signal.SIGCONT)
+
+    def said() -> list[str]:
+        return output.read_text(errors="replace").splitlines()
+
+    with suppress(ClusterError):
+        eventually(lambda: LAST_LINE in said() or process.poll() is not None, ANSWER_S, "stacks")
+    return [*lines, *said()[-LINES_MAX:]]
+
+
+def _state(pid: int) -> str:
+    """As the kernel names it, such as "T (stopped)"."""
+    with suppress(OSError):
+        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
+            if line.startswith("State:"):
+                return line.removeprefix("State:").strip()
+    return "unknown"
