@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field, fields
 from hashlib import blake2b
+from ipaddress import ip_address
 from itertools import combinations
 from typing import TypeVar
 
@@ -593,6 +594,14 @@ def split_address(text: str) -> tuple[str, int]:
     host = host.removeprefix("[").removesuffix("]")
     number = _port(port)
     return (host, number) if number and HOST_NAME.fullmatch(host) else ("", 0)
+
+
+def is_here(host: str) -> bool:
+    """Whether a host is this machine, by its name or address."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _port(text: str) -> int:

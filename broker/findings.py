@@ -19,6 +19,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
+from broker.config import is_here, split_address
 from broker.task_findings import failing_tasks, gone_workers, slow_tasks
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.status import NodeStatus, QueueStatus, ShardTasks, Signs, age_text, excerpt
@@ -49,6 +50,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 COMMIT_MS: Final = 20.0
 WRITE_MS: Final = 50.0
 """A disk is slow if the mean of 5 minutes is above `COMMIT_MS`, or its last writes above this."""
+ONE_MACHINE_MS: Final = 100.0
+"""Replaces both if all nodes run on one machine. That is often a laptop, whose healthy disk may
+take tens of milliseconds for a sync."""
 ELECTIONS: Final = 3
 LAPSES: Final = 10
 WAITERS: Final = 20
@@ -112,6 +116,14 @@ class Evidence(NamedTuple):
     def is_outdated(self) -> bool:
         """Whether `status` is from a node whose disk hangs: it learns of no leader or session."""
         return bool(self.status.signs.stalled_s)
+
+    @property
+    def is_on_one_machine(self) -> bool:
+        """Whether there is only one node, or all serve clients at loopback addresses."""
+        peers = self.status.peers
+        # A node that was never heard has not told its address.
+        addresses = [self.status.client_address, *filter(None, (p.client_address for p in peers))]
+        return not peers or all(is_here(split_address(each)[0]) for each in addresses)
 
 
 Found = Iterator[tuple[Severity, str, str] | tuple[Severity, str, str, dict[str, str]]]
@@ -229,6 +241,20 @@ def _not_ready(seen: Evidence) -> Found:
     if not seen.status.ready:
         text = f"Node {seen.status.node} serves no clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"
+
+
+@rule(
+    "runbook.md#a-disk-is-full",
+    "Find the queue that grew with `raftmq queue list --all`.",
+    "RaftMQNoRoom",
+    "max_over_time(raftmq_no_room[2m])",  # at the limit, a node refuses and takes them in turns
+    "== 1",
+    "{{ $labels.instance }} has no room and refuses new messages; `raftmq status` names the limit.",
+    severity=CRITICAL,
+)
+def _no_room(seen: Evidence) -> Found:
+    if why := seen.status.signs.no_room:  # only a node without others refuses
+        yield CRITICAL, f"N{why[1:]}.", "/queues"
 
 
 @rule(
@@ -361,6 +387,7 @@ def _away(seen: Evidence) -> Found:
     lasts="5m",
 )
 def _slow_disk(seen: Evidence) -> Found:
+    mean_ms, last_ms = (ONE_MACHINE_MS,) * 2 if seen.is_on_one_machine else (COMMIT_MS, WRITE_MS)
     for node, signs in seen.signs.items():
         if signs.stalled_s:
             continue
@@ -373,15 +400,24 @@ def _slow_disk(seen: Evidence) -> Found:
         elif signs.slow_write_ms:
             text = f"The disk of node {node} was slow. If it stays quick, the node leads again."
             yield WARNING, text, "/status"
-        elif signs.write_ms > (COMMIT_MS if signs.commit_ms > COMMIT_MS else WRITE_MS):
+        elif signs.write_ms > (mean_ms if signs.commit_ms > mean_ms else last_ms):
             text = f"The disk of node {node} takes {signs.write_ms:.0f} ms for a write."
             yield WARNING, text, "/status"
-        elif signs.commit_ms > COMMIT_MS:
+        elif signs.commit_ms > mean_ms:
             text = f"The disk of node {node} took {signs.commit_ms:.0f} ms for a write"
             yield WARNING, f"{text}, on average in the last 5 minutes.", "/status"
 
 
-@rule("runbook.md#a-node-is-not-ready", "Check the disk and the kernel's log.")
+@rule(
+    "runbook.md#a-node-is-not-ready",
+    "Check the disk and the kernel's log.",
+    "RaftMQDiskStalled",
+    "raftmq_disk_stalled_seconds",
+    "> 0",
+    "A write to the disk of {{ $labels.instance }} does not end, so the node counts as down.",
+    lasts="10s",
+    severity=CRITICAL,
+)
 def _hanging_disk(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         # The node that was asked has it as the reason why it is not ready.
@@ -454,6 +490,23 @@ def _disks(seen: Evidence) -> Found:
         if signs.disk_free is not None and signs.disk_free < DISK_FREE:
             text = f"The disk of node {node} has {signs.disk_free:.0%} free."
             yield WARNING if signs.disk_free > DISK_FREE / 4 else CRITICAL, text, "/status"
+
+
+@rule(
+    "runbook.md#a-disk-is-full",
+    "Consume or delete messages, or restart one node after the other with a higher limit.",
+    "RaftMQStoreFills",
+    "raftmq_store_free_ratio",
+    f"< {DISK_FREE:g}",
+    "The data file of {{ $labels.instance }} has nearly reached `--store-bytes-max`.",
+    lasts="5m",
+)
+def _stores(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        free = signs.store_free
+        if free is not None and free < DISK_FREE and not signs.no_room:
+            text = f"The data file of node {node} has {free:.0%} of store_bytes_max free."
+            yield WARNING if free > DISK_FREE / 4 else CRITICAL, text, "/status"
 
 
 @rule(

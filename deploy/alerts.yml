@@ -33,6 +33,14 @@ groups:
           advice: Do not restart it, because a restart does not help.
           runbook: docs/runbook.md#a-node-is-not-ready
 
+      - alert: RaftMQNoRoom
+        expr: max_over_time(raftmq_no_room[2m]) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no room and refuses new messages; `raftmq status` names the limit."
+          advice: Find the queue that grew with `raftmq queue list --all`.
+          runbook: docs/runbook.md#a-disk-is-full
+
       - alert: RaftMQTasksFail
         expr: max by (job, vhost, task) (raftmq_task_failing_ratio) > 0
         for: 1m
@@ -94,6 +102,15 @@ groups:
           advice: Move other work away from this disk.
           runbook: docs/runbook.md#publishing-is-slow
 
+      - alert: RaftMQDiskStalled
+        expr: raftmq_disk_stalled_seconds > 0
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: A write to the disk of {{ $labels.instance }} does not end, so the node counts as down.
+          advice: Check the disk and the kernel's log.
+          runbook: docs/runbook.md#a-node-is-not-ready
+
       - alert: RaftMQLeadersChange
         expr: sum by (job) (increase(raftmq_elections_total[5m]) - increase(raftmq_handovers_total[5m])) >= 3 + count by (job) (max by (job, shard) (raftmq_raft_has_leader)) and on (job) min by (job) (raftmq_peer_connected) == 1
         labels: {severity: warning}
@@ -125,6 +142,15 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is nearly full; a node without free space stops.
           advice: Free some space, and check the disks of the other nodes.
+          runbook: docs/runbook.md#a-disk-is-full
+
+      - alert: RaftMQStoreFills
+        expr: raftmq_store_free_ratio < 0.2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The data file of {{ $labels.instance }} has nearly reached `--store-bytes-max`.
+          advice: Consume or delete messages, or restart one node after the other with a higher limit.
           runbook: docs/runbook.md#a-disk-is-full
 
       - alert: RaftMQFilesRunOut

@@ -18,8 +18,8 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from broker.cli.http_view import TIMEOUT_S, NoHttp, NoTls, fetch, is_here, is_http_url, refusal_of
-from broker.config import WILDCARDS, split_address
+from broker.cli.http_view import TIMEOUT_S, NoHttp, NoTls, fetch, is_http_url, refusal_of
+from broker.config import WILDCARDS, is_here, split_address
 from broker.errors import ConfigError, RaftMQError
 from broker.host_names import NAMES
 from broker.tls import Trust
@@ -93,6 +93,7 @@ class NodeSearch:
         self._urls, self._told_s = split_urls(texts), told_s
         self._silent: list[str] = []
         self._reasons: list[str] = []
+        self.asked: HttpSide | None = None  #: the node that got the last request
 
     def sides(self) -> Iterator[HttpSide]:
         """Yield the HTTP port of each node, without connecting to any."""
@@ -116,6 +117,7 @@ class NodeSearch:
         """Yield (HTTP status, body) of each node that answers. A node gets the request only if the
         caller asks for the next answer."""
         for side in self.sides():
+            self.asked = side
             try:
                 yield side.ask(path, timeout_s, body, method)
             except (NotReachable, NoTls) as why:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from itertools import combinations
 from statistics import median
 from typing import TYPE_CHECKING, Final
@@ -30,7 +29,7 @@ from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
 from broker.cli.python_build import tell_slow_build
 from broker.cli.status import line
-from broker.errors import AccessRefused
+from broker.errors import AccessRefused, ResourceExhausted
 from broker.findings import Finding, Measured, Pair, findings
 from broker.tables import table
 from broker.wire.status import ClusterStatus, NodeStatus, decode_cluster, decode_status
@@ -67,11 +66,9 @@ def doctor(url: str, as_json: bool) -> None:
     """
     url = client_url(url)
     members = [each.node for each in members_at(url).nodes if each.state == "member"]
-    write_ms = None
     with ProgressLine() as say:
         say("measuring how long a write takes")
-        with suppress(NoAnswer), connected(url) as client:  # the findings below have the reason
-            write_ms = _write_ms(client)
+        write_ms = _write_ms_at(url)
         say("asking all nodes")
         nodes, silent = nodes_at(url)
     first = next(iter(nodes.values()))
@@ -107,6 +104,17 @@ def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[Pair]:
 
 
 # --- measure ------------------------------------------------------------------------------
+
+
+def _write_ms_at(url: str) -> float | None:
+    """Return None if the cluster does not answer or is at a limit: findings have the reason."""
+    try:
+        with connected(url) as client:
+            return _write_ms(client)
+    except click.ClickException as error:
+        if isinstance(error, NoAnswer) or isinstance(error.__cause__, ResourceExhausted):
+            return None
+        raise
 
 
 def _write_ms(client: Client) -> float | None:

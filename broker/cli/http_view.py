@@ -7,11 +7,11 @@ import ssl
 import urllib.error
 import urllib.request
 from base64 import b64encode
-from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 import msgspec
 
+from broker.config import is_here
 from broker.credentials import own_cluster_secret, own_nodes, own_password, own_user
 from broker.host_names import NAMES, Names
 from broker.http.cookies import COOKIE, for_node
@@ -101,14 +101,6 @@ def fetch(
         if isinstance(reason, ConnectionResetError | BrokenPipeError):
             raise NoHttp(f"{url} does not speak HTTP: {error}") from error
         raise
-
-
-def is_here(host: str) -> bool:
-    """Whether a host is this machine, by its name or address."""
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _authorization(host: str, login: tuple[str, bytes] | None) -> dict[str, str]:

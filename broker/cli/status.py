@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 
 import click
 import msgspec
 
-from broker.cli.addresses import NodeSearch
+from broker.cli.addresses import HttpSide, NodeSearch, NotReachable
 from broker.cli.connection import NoAnswer
 from broker.cli.contexts import address_option
 from broker.cli.http_view import refusal_of
 from broker.cli.output import RepeatableCommand, json_option, tell
 from broker.findings import Finding, findings
 from broker.tables import table
-from broker.wire.status import NodeStatus, ShardStatus, decode_status, printable
+from broker.wire.status import NodeStatus, ShardStatus, Signs, decode_status, printable
 
 DEFAULT_URLS = ("http://127.0.0.1:7652", "http://127.0.0.1:7850")
 """The default HTTP ports of `raftmq node` and of the first node of `raftmq dev`."""
@@ -25,11 +26,17 @@ ADDRESSES_HELP = (
 )
 
 
+class _Nodes(msgspec.Struct, frozen=True):
+    """The part of /cluster/nodes that findings need."""
+
+    nodes: dict[str, Signs]
+
+
 @click.command("status", cls=RepeatableCommand)
 @address_option(DEFAULT_URLS, ("RAFTMQ_HTTP_URL", "RAFTMQ_URL"), ADDRESSES_HELP, multiple=True)
 @json_option
 def status(urls: tuple[str, ...], as_json: bool) -> None:
-    """Show a node, its connections and its shards.
+    """Show a node, its connections, its shards, and the problems of its cluster.
 
     Exit code 1 if the node serves no clients.
     """
@@ -41,7 +48,7 @@ def status(urls: tuple[str, ...], as_json: bool) -> None:
             break
     if seen is None:
         raise click.ClickException(refused) if refused else NoAnswer(search.fault)
-    tell(seen, as_json, lambda: describe(seen))
+    tell(seen, as_json, lambda: describe(seen, _signs_at(search.asked) if seen.peers else {}))
     sys.exit(0 if seen.ready else 1)
 
 
@@ -53,13 +60,25 @@ def _decoded(code: int, answer: bytes) -> NodeStatus | None:
         return None
 
 
-def describe(seen: NodeStatus) -> str:
-    """Return the text for a terminal."""
+def _signs_at(node: HttpSide | None) -> dict[str, Signs]:
+    """Have a node ask all nodes for their signs. Return {} if it is too old or too slow for it."""
+    assert node is not None
+    try:
+        return msgspec.json.decode(node.ask("/cluster/nodes")[1], type=_Nodes).nodes
+    except (OSError, NotReachable, msgspec.DecodeError):
+        return {}
+
+
+def describe(seen: NodeStatus, signs: Mapping[str, Signs]) -> str:
+    """Return the text for a terminal. signs: of the other nodes."""
+    found = findings(seen, {**signs, seen.node: seen.signs})
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
+    if seen.ready and seen.signs.no_room:
+        state = "ready, but refuses new messages"
     sessions = f"{sum(s.connected for s in seen.sessions)} of {len(seen.sessions)} connected"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
-        "\n".join(map(line, findings(seen))) or "this node has found no problems",
+        "\n".join(map(line, found)) or "this node has found no problems",
         f"sessions: {sessions}   queues: {len(seen.queues)}",
         table(
             ("PEER", "CONNECTED", "HEARD MS AGO", "CLIENT ADDRESS"),

@@ -49,6 +49,8 @@ class Counters:
     """Seconds until the node's certificate expires; None: it has none."""
     disk_free: float | None = None
     """Share of the data directory's disk that is free, 0 to 1; None: not known."""
+    store_free: float | None = None
+    """The same of `store_bytes_max`."""
     services: dict[type, Any] = field(default_factory=dict)
     """The counters of each service, by their class; see `of`."""
 

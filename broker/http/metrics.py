@@ -148,7 +148,7 @@ def paused_exposition(measurement: Measurement, rest: Callable[[], None]) -> byt
     return generate_latest(_PausedCollector(NodeCollector(measurement), rest))
 
 
-_NO_COUNTERS: Final = ("services", "certificate_left_s", "disk_free")
+_NO_COUNTERS: Final = ("services", "certificate_left_s", "disk_free", "store_free")
 """Fields of `Counters` that have families of their own."""
 
 
@@ -177,6 +177,8 @@ def _machine_families(counters: Counters) -> Iterator[Metric]:
     yield _gauge("certificate_expires_seconds", text, counters.certificate_left_s)
     text = "Share of the data directory's disk that is free, 0 to 1."
     yield _gauge("disk_free_ratio", text, counters.disk_free)
+    text = "Share of `--store-bytes-max` that is free, 0 to 1."
+    yield _gauge("store_free_ratio", text, counters.store_free)
 
 
 def _node_families(status: NodeStatus) -> Iterator[Metric]:
@@ -186,11 +188,15 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     info.add_metric([status.version, status.node, status.cluster], 1)
     yield info
     yield _gauge("ready", "1 while this node serves clients.", status.ready)
-    files = status.signs
+    signs = status.signs
+    text = "1 while the only node refuses new messages, because its disk or data file is too full."
+    yield _gauge("no_room", text, bool(signs.no_room))
+    text = "How long a write has hung, if that keeps this node out of service; otherwise 0."
+    yield _gauge("disk_stalled_seconds", text, signs.stalled_s)
     text = "Files and connections that this node has open."
-    yield _gauge("open_files", text, files.files_open or None)
+    yield _gauge("open_files", text, signs.files_open or None)
     text = "Limit for the files and connections that this node may open; no series without a limit."
-    yield _gauge("open_files_max", text, files.files_max or None)
+    yield _gauge("open_files_max", text, signs.files_max or None)
     text = "1 while anyone who can reach this node can use it, because security is off."
     yield _gauge("open_to_everybody", text, bool(status.open_to_everybody))
     text = "Limits of the whole cluster."

@@ -345,10 +345,7 @@ class Engine:
 
     def refuse_messages(self, why: str) -> None:
         """Refuse new messages from now on. why: what clients are told; "": take them again."""
-        cluster = self._cluster
-        if bool(why) != bool(cluster.no_room):
-            cluster.log(why or f"node {cluster.node} has room for new messages again")
-        cluster.no_room, self._housekeeping.makes_room = why, bool(why)
+        self._cluster.no_room, self._housekeeping.makes_room = why, bool(why)
 
     def leave(self) -> None:
         """Begin to stop: hand over all shards led here. Continue to tick until `has_left`."""

@@ -154,6 +154,8 @@ class HistoryService(Service):
             files_max=files_max,
             tasks_lost=history.lately("tasks_lost", ROWS),
             lost_workers=[each for each in counters.of(LostWorkers).last if each.at_ms > since_ms],
+            no_room=self._cluster.no_room,
+            store_free=counters.store_free,
         )
 
     def _lacks(self, led: Status) -> dict[str, int]:
@@ -185,15 +187,6 @@ def _totals(cluster: Cluster) -> dict[str, int]:
         ),
         "lock_waiters": sum(machine.sizes().get("lock_waiters", 0) for machine in led),
     }
-
-
-def disk_free(folder: str) -> float | None:
-    """Return which share of a folder's disk is free, 0 to 1; None if the system does not tell."""
-    try:
-        disk = os.statvfs(folder)
-    except OSError:
-        return None
-    return round(disk.f_bavail / disk.f_blocks, 3) if disk.f_blocks else None
 
 
 def files(folder: str = "/proc/self/fd") -> tuple[int, int]:

@@ -46,7 +46,6 @@ from broker.server.disk_room import DiskRoom
 from broker.server.engine import Engine
 from broker.server.exposure import Exposure, refuse_open
 from broker.server.founding import found
-from broker.server.history import disk_free
 from broker.server.joining import join, stored_owner
 from broker.server.log_lines import SESSIONS, LimitedLog
 from broker.server.net.certificates import LOOK_S, Certificates
@@ -82,8 +81,6 @@ ABSORB_TICKS = 20
 """After so many ticks without a write, the store absorbs its journal: the node has time."""
 RESIDENCE_TICKS = 2
 """How often, in ticks, the mapped pages of the store are counted."""
-DISK_TICKS = 200
-"""How often, in ticks, the free space of the disk is looked at."""
 LAST_WRITE_S = 5.0
 """How long a node that stops waits for the write under way. With `leave_ms`, that is less than the
 10 s after which Docker kills."""
@@ -329,9 +326,7 @@ class Node:
                 self._loop.call_later((due_ms + 1) / 1000, self._pass_time)  # timers are rounded
         self._follow()
         self._ticks += 1
-        if self._ticks % DISK_TICKS == 1:
-            self.engine.counters.disk_free = disk_free(self.config.data_dir)
-        self._disk_room.look()
+        self._disk_room.look(now)
         if self._ticks % RESIDENCE_TICKS == 0:
             self._resident_memory.limit()
         self._turn()

@@ -231,6 +231,8 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     slow_write_ms: float = 0.0  #: what a write takes, while the disk counts as slow; else 0
     stalled_s: int = 0  #: how long a write has hung, if that keeps the node out of service; else 0
     write_ms: float = 0.0  #: median of the last writes, or the longer one under way; 0: not known
+    no_room: str = ""  #: why the only node refuses new messages, and what to do; "": it takes them
+    store_free: float | None = None  #: share of `store_bytes_max`, 0 to 1; None: not known
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

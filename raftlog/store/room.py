@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import NamedTuple
 
 import lmdb
 
@@ -10,8 +11,15 @@ from raftlog.store.environment import free_bytes, room_in_map
 from raftlog.store.records import DATABASES, Records
 
 
-def room_bytes(env: lmdb.Environment, records: Records, path: Path) -> int:
-    """Return the size of the pages that are free in the file, and of what the file can grow by.
+class Room(NamedTuple):
+    """How many more bytes each limit allows. The lower one counts."""
+
+    in_file: int  #: until the file has its largest size
+    on_disk: int  #: until the disk is full
+
+
+def room(env: lmdb.Environment, records: Records, path: Path) -> Room:
+    """Add the size of the pages that are free in the file to what the file can grow by.
 
     The file never shrinks: after a backlog it has much room, however full the disk is.
     """
@@ -21,4 +29,4 @@ def room_bytes(env: lmdb.Environment, records: Records, path: Path) -> int:
         stats = [env.stat(), *(txn.stat(tree) for tree in trees if tree is not None)]
     used = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
     free_inside = (env.info()["last_pgno"] + 1 - used) * page_bytes
-    return int(free_inside + min(room_in_map(env), free_bytes(path)))
+    return Room(free_inside + room_in_map(env), free_inside + free_bytes(path))

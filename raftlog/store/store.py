@@ -74,7 +74,7 @@ from raftlog.store.records import (
     Txn,
     of_node,
 )
-from raftlog.store.room import room_bytes
+from raftlog.store.room import Room, room
 from raftlog.store.verify import count_and_verify
 from raftlog.store_errors import (
     CorruptRecord,
@@ -271,9 +271,9 @@ class LmdbStore:
             with reading(self._env, self.path) as txn:
                 yield txn
 
-    def room_bytes(self) -> int:
+    def room(self) -> Room:
         """Return about how much more the store can take."""
-        return room_bytes(self._env, self.records, self.path)
+        return room(self._env, self.records, self.path)
 
     # --- writing -------------------------------------------------------------------------
 

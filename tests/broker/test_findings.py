@@ -120,6 +120,8 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         (replace(WELL, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
         (replace(WELL, signs=Signs(certificate_left_s=-1.0)), "has expired"),
         (replace(WELL, signs=Signs(disk_free=0.125)), "has 12% free"),
+        (replace(WELL, signs=Signs(store_free=0.125)), "has 12% of store_bytes_max free"),
+        (replace(WELL, signs=Signs(store_free=0.0, no_room="node n1 is full")), "Node n1 is full"),
         (
             replace(WELL, signs=Signs(files_open=901, files_max=1024)),
             "has 901 of at most 1,024 files",
@@ -160,6 +162,28 @@ def test_signs_of_all_nodes_count() -> None:
 
 def test_a_few_long_writes_are_no_fault() -> None:
     assert findings(replace(WELL, signs=Signs(commit_ms=2.0, write_ms=30.0))) == []
+
+
+@pytest.mark.parametrize(
+    ("addresses", "is_one_machine"),
+    [
+        (["192.0.2.1:7650"], True),
+        (["127.0.0.1:7650", "localhost:7651", "[::1]:7652"], True),
+        (["127.0.0.1:7650", "127.0.0.1:7651", ""], True),
+        (["127.0.0.1:7650", "192.0.2.2:7650", "192.0.2.3:7650"], False),
+        (["192.0.2.1:7650", "", ""], False),
+    ],
+)
+def test_a_disk_may_take_longer_if_all_nodes_run_on_one_machine(
+    addresses: list[str], is_one_machine: bool
+) -> None:
+    own, *others = addresses
+    peers = [PeerStatus(node=each, connected=True, client_address=each) for each in others]
+    status = replace(WELL, client_address=own, peers=peers)
+    for signs in (Signs(commit_ms=90.0), Signs(write_ms=90.0)):
+        assert bool(findings(status, {"n1": signs})) is not is_one_machine
+    for signs in (Signs(commit_ms=110.0), Signs(write_ms=110.0), Signs(slow_write_ms=60.0)):
+        assert findings(status, {"n1": signs})
 
 
 def test_a_node_whose_disk_hangs_names_no_other_cause() -> None:

@@ -1,7 +1,8 @@
-"""A disk that is full stops its node, with a clear message, and nobody else."""
+"""A disk that is full stops its node and nobody else. Operators learn which limit is near."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -15,10 +16,12 @@ import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
 from broker.client import Client
 from broker.errors import ResourceExhausted
 from tests.cluster import Cluster, eventually
+from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import queue_named
 
 DISK_BYTES = 8 << 20
 DISK_OF_ONE_BYTES = 64 << 20
+STORE_BYTES = 32 << 20
 BODY_BYTES = 128 << 10
 MESSAGES = 100  # more than the small disk holds
 
@@ -86,8 +89,10 @@ def test_the_only_node_refuses_messages_before_its_disk_is_full(
                 for _ in range(DISK_OF_ONE_BYTES // BODY_BYTES):
                     client.publish(body, "", "work")
 
-            with pytest.raises(ResourceExhausted, match="no room for new messages"):
+            with pytest.raises(ResourceExhausted, match="no room for new messages") as refused:
                 fill()
+            assert "its disk is nearly full" in str(refused.value)
+            assert "store_bytes_max" not in str(refused.value)
             assert cluster.running
             assert client.purge_queue("work") > MESSAGES
 
@@ -99,3 +104,72 @@ def test_the_only_node_refuses_messages_before_its_disk_is_full(
 
             eventually(takes_more, 30.0, "room for new messages")
             assert cluster.running
+
+
+def small_stores(directory: Path, nodes: int) -> Cluster:
+    settings = {"RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES)}
+    return Cluster(directory, nodes=nodes, shards=2, settings=settings)
+
+
+def on_the_page(cluster: Cluster) -> list[str]:
+    """The names of the findings about room."""
+    found = json.loads(cluster.nodes[0].http("/overview")[1])["findings"]
+    return [each["name"] for each in found if each["name"] in ("RaftMQNoRoom", "RaftMQStoreFills")]
+
+
+def test_operators_see_that_the_only_node_refuses_messages_and_why(tmp_path: Path) -> None:
+    with small_stores(tmp_path, 1) as cluster:
+        cluster.wait_ready()
+        (node,) = cluster.nodes
+        with Client(cluster.url) as client:
+            client.declare_queue("work")
+
+            def fill() -> None:
+                for _ in range(STORE_BYTES // BODY_BYTES):
+                    client.publish(bytes(BODY_BYTES), "", "work")
+
+            def stays_full() -> bool:
+                """Commands that wait for a write count too, so the first refusal may not last."""
+                with pytest.raises(ResourceExhausted, match=why):
+                    fill()
+                return "refuses new" in raftmq("status", "--url", cluster.url, cwd=tmp_path).stdout
+
+            why = "has no room for new messages, because its data file is near store_bytes_max"
+            eventually(stays_full, 20.0, "the node to refuse messages")
+            assert f"WARNING raftmq.node: node n1 {why}" in node.log()
+            for command, code in (("status", 0), ("doctor", 1)):
+                done = raftmq(command, "--url", cluster.url, cwd=tmp_path)
+                assert done.returncode == code and f"critical: Node n1 {why}" in done.stdout
+            assert on_the_page(cluster) == ["RaftMQNoRoom"]
+            assert node.metric("raftmq_no_room") == 1
+            assert node.http("/ready")[0] == 200, "consumers must get in, to make room"
+
+            client.purge_queue("work")
+            eventually(lambda: not on_the_page(cluster), 30.0, "room for new messages")
+            assert node.metric("raftmq_no_room") == 0
+            assert "has room for new messages again" in node.log()
+            assert "room" not in raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
+
+
+def test_a_cluster_warns_before_its_data_files_stop_all_nodes(tmp_path: Path) -> None:
+    with small_stores(tmp_path, 3) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            client.declare_queue("work")
+            assert on_the_page(cluster) == []
+            for _ in range(int(0.85 * STORE_BYTES) // BODY_BYTES):
+                client.publish(bytes(BODY_BYTES), "", "work")
+            eventually(lambda: on_the_page(cluster) == ["RaftMQStoreFills"] * 3, 20.0, "warnings")
+            assert 0 < cluster.nodes[0].metric("raftmq_store_free_ratio") < 0.2
+
+
+@pytest.mark.parametrize("limit", ["sessions_max", "results_per_shard_max"])
+def test_doctor_names_a_limit_that_refuses_its_own_writes(tmp_path: Path, limit: str) -> None:
+    with Cluster(tmp_path, nodes=1, shards=2) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            client.results.put("kept", b"", ttl=600)
+            words = ("cluster", "limits", "--set", f"{limit}=1", "--url", cluster.url)
+            assert raftmq(*words, cwd=tmp_path).returncode == 0
+            examined = raftmq("doctor", "--url", cluster.url, cwd=tmp_path)
+            assert examined.returncode == 1 and f"{limit} is 1." in examined.stdout

@@ -10,12 +10,13 @@ import pytest
 
 from broker.client import Client, Pending
 from broker.errors import NO_ROOM, ConnectFailed, ResourceExhausted
-from tests.cluster import eventually
+from tests.cluster import ClusterNode, eventually
 from tests.end_to_end.stalls import slow_down, stall, stalling_cluster, unstall
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 
 SYNC_MS = 400
+STALLED = "raftmq_disk_stalled_seconds"
 STORE_BYTES = 48 << 20
 BODY = bytes(128 << 10)
 
@@ -37,6 +38,48 @@ def test_doctor_names_the_slow_disk_and_no_wrong_cause(tmp_path: Path) -> None:
             eventually(is_found, 60.0, "the slow disk to be found")
             examined = raftmq("doctor", "--json", "--url", cluster.url, cwd=tmp_path)
             assert json.loads(examined.stdout)["nodes"]["n2"]["disk_sync_ms"] >= SYNC_MS
+
+
+@pytest.mark.slow
+def test_status_and_metrics_show_the_slow_and_then_stalled_disk_of_a_node(tmp_path: Path) -> None:
+    with stalling_cluster(tmp_path) as cluster:
+        cluster.wait_ready()
+        asked, slow = cluster.node("n1"), cluster.node("n2")
+
+        def said(node: ClusterNode = asked) -> str:
+            return raftmq("status", "--url", node.address, cwd=tmp_path).stdout
+
+        with Publisher(cluster.url, "work") as traffic:
+            traffic.wait_more(20)
+            slow_down(slow, SYNC_MS)
+            eventually(lambda: "The disk of node n2 takes" in said(), 30.0, "the slow disk")
+            assert slow.metric(STALLED) == 0
+            stall(slow)
+            try:
+                text = "critical: The disk of node n2 has not finished a write"
+                eventually(lambda: text in said(), 30.0, "the stalled disk")
+                assert slow.metric(STALLED) >= 3 and asked.metric(STALLED) == 0
+                assert said(slow).count("critical:") == 1
+            finally:
+                slow_down(slow, 0)
+                unstall(slow)
+            eventually(lambda: slow.metric(STALLED) == 0, 10.0, "the write to end")
+            assert "critical:" not in said()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_doctor_accepts_the_disk_of_a_laptop_but_no_slow_one(tmp_path: Path, nodes: int) -> None:
+    with stalling_cluster(tmp_path, nodes) as cluster:
+        cluster.wait_ready()
+        for sync_ms, is_slow in ((55, False), (130, True)):
+            for node in cluster.nodes:
+                slow_down(node, sync_ms)
+            examined = raftmq("doctor", "--json", "--url", cluster.url, cwd=tmp_path)
+            seen = json.loads(examined.stdout)
+            assert seen["nodes"]["n1"]["disk_sync_ms"] >= sync_ms
+            names = {each["name"] for each in seen["findings"]}
+            assert ("RaftMQDiskSlow" in names) is is_slow, seen
 
 
 @pytest.mark.slow

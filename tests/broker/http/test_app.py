@@ -245,7 +245,7 @@ def test_a_page_that_fails_does_not_show_its_inside() -> None:
 
 def test_every_counter_is_a_series_with_its_value() -> None:
     view = View()
-    apart = ("dead_lettered", "services", "certificate_left_s", "disk_free")
+    apart = ("dead_lettered", "services", "certificate_left_s", "disk_free", "store_free")
     plain = [name.name for name in fields(Counters) if name.name not in apart]
     for number, name in enumerate(plain, start=1):
         setattr(view.counters, name, number)
@@ -295,6 +295,7 @@ def test_series_that_operators_are_to_watch_are_there(page: str) -> None:
     )
     view = View(shown=shown)
     view.counters.certificate_left_s, view.counters.disk_free = 86_400.0, 0.5
+    view.counters.store_free = 0.5
     seen = {name.removesuffix("_bucket") for name, _ in scrape(view)}
     assert len(wanted) > 5
     assert wanted <= seen

@@ -62,3 +62,21 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{queue="mail", key="acme"}', value: 1}
+
+  - name: a write hangs, a node refuses messages now and then, and a data file fills; then all is well
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_ready{job="a",instance="n1"}', values: "1x30"}
+      - {series: 'raftmq_disk_stalled_seconds{job="a",instance="n1"}', values: "0x30"}
+      - {series: 'raftmq_disk_stalled_seconds{job="a",instance="n2"}', values: "0x5 20+60x5 0x18"}
+      - {series: 'raftmq_store_free_ratio{job="a",instance="n3"}', values: "0.5x2 0.1x9 0.9x17"}
+      - {series: 'raftmq_no_room{job="b",instance="n4"}', values: "0x6 1 0 1 0 1 0x18"}
+    promql_expr_test:
+      - {expr: count(ALERTS), eval_time: 2m}
+      - expr: sum by (alertname, instance, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="RaftMQDiskStalled", instance="n2", severity="critical"}', value: 1}
+          - {labels: '{alertname="RaftMQStoreFills", instance="n3", severity="warning"}', value: 1}
+          - {labels: '{alertname="RaftMQNoRoom", instance="n4", severity="critical"}', value: 1}
+      - {expr: count(ALERTS), eval_time: 15m}
