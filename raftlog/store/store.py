@@ -275,6 +275,10 @@ class LmdbStore:
         """Return about how much more the store can take."""
         return room(self._env, self.records, self.path)
 
+    def room_bytes(self) -> int:
+        """Return the lower limit of `room`."""
+        return min(self.room())
+
     # --- writing -------------------------------------------------------------------------
 
     def write(self, batch: Sequence[GroupWrite]) -> None:

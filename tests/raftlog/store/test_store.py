@@ -128,6 +128,15 @@ def test_a_new_group_is_empty_and_knows_its_voters(opened: Open) -> None:
     assert storage.checkpoint is None
 
 
+def test_the_room_shrinks_by_what_is_written(opened: Open) -> None:
+    store = opened(map_bytes=8 << 20, journal_bytes=0)
+    before = store.room()
+    fill(store, 0, 100, size=10_000)
+    after = store.room()
+    assert 1_000_000 < before.in_file - after.in_file < 2_000_000
+    assert store.room_bytes() == after.in_file < after.on_disk
+
+
 def test_who_knows_no_members_has_no_snapshot(opened: Open) -> None:
     with pytest.raises(SnapshotUnavailable):
         opened(groups={9: ()}).group(9).snapshot()
