@@ -78,7 +78,7 @@ QUESTIONS = Judge(
 """Three engines that are asked what is in queues, while leaders die and frames are lost."""
 
 GRACES = Judge("graces", lambda seed: _run_tests("tests/broker/sessions/test_crowds.py"), seeds=1)
-"""Three engines whose clients come in crowds."""
+"""Three engines whose clients come in crowds, or just when their grace ends."""
 
 TASK_ENDS = Judge(
     "task ends",

@@ -16,7 +16,7 @@ from broker.shard import machine, sessions
 from broker.shard.machine import ShardMachine
 from broker.shard.sessions import DoneOperations
 from tests.mutants.edit import edit
-from tests.mutants.judges import CLUSTER, MACHINES
+from tests.mutants.judges import CLUSTER, GRACES, MACHINES
 from tests.mutants.mutant import mutant
 
 
@@ -83,7 +83,7 @@ def chance_in_apply(patch: pytest.MonkeyPatch) -> None:
     edit(patch, Queue, "settle", moody, f"{moody} or __import__('random').random() < 0.01")
 
 
-@mutant(CLUSTER)
+@mutant(GRACES)
 def expiry_of_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
     """A stalled node ends sessions that have been resumed elsewhere since (etcd#15247)."""
     edit(

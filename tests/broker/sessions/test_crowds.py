@@ -123,6 +123,32 @@ def test_the_last_of_a_crowd_keeps_its_message(dies: str, pause_ms_max: int) -> 
     assert lost == 0 if pause_ms_max else lost > 50
 
 
+@pytest.mark.parametrize("comes_over", [True, False])
+def test_an_end_that_was_long_on_its_way_spares_a_session_that_was_resumed(
+    comes_over: bool,
+) -> None:
+    cluster = Workers()
+    away = cluster.worker(cluster.near)
+    late: list[bytes] = []
+
+    def delay_ends(source: str, target: str, frame: bytes) -> bytes:
+        is_behind_an_end = late or b"its client was disconnected" in frame
+        if (source, target) != (cluster.near, cluster.leader) or not is_behind_an_end:
+            return frame
+        late.append(frame)
+        return b""
+
+    cluster.on_frame = delay_ends
+    cluster.lose(cluster.near, away)
+    cluster.run_until(lambda: bool(late))
+    if comes_over:
+        cluster.come_over(cluster.far, away)
+    cluster.on_frame = lambda source, target, frame: frame
+    cluster.do(cluster.leader, lambda engine: [engine.peer_frame(frame) for frame in late])
+    cluster.settle()
+    assert cluster.has_session(away) == comes_over
+
+
 def test_short_lived_publishers_do_not_keep_a_dead_worker() -> None:
     cluster = Workers()
     dead = cluster.worker(cluster.near)
