@@ -56,6 +56,11 @@ class Dialer:
         return self._left.pop(0)
 
     @property
+    def has_untried(self) -> bool:
+        """Whether this round has more nodes."""
+        return bool(self._left)
+
+    @property
     def patience(self) -> int:
         """By how much to multiply the time limit for connecting: 1, then 2, then 4.
 

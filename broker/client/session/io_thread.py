@@ -129,6 +129,7 @@ class IoThread:
         self._hello_sent = False
         self._hello_sent_at = 0
         self._attempt_ends = 0
+        self._halfway = 0  #: from the beginning of this attempt until the client gives up
         self._dial_at = 0
         self._heard = 0
         self._unfit_since = 0  #: when the node first reported that it cannot serve; 0: it can
@@ -431,6 +432,7 @@ class IoThread:
         self._hello_sent = False
         self._link = self._new_link(self._zmq, node, self._wake, self._names)
         self._attempt_ends = _now_ms() + CONNECT_MS * self._dialer.patience
+        self._halfway = (now + self._give_up_at) // 2
 
     def _is_refused(self, now: int) -> bool:
         return (
@@ -476,11 +478,17 @@ class IoThread:
             self._watch(link, now)
         elif link.up and not self._hello_sent:
             self._send_hello(link, now)
-        elif link.is_delayed and now < self._give_up_at:
+        elif link.is_delayed and now < self._delay_ends(link):
             self._attempt_ends = now + CONNECT_MS  # the time limit covers only connecting
         elif now >= self._attempt_ends or now >= self._give_up_at:
             self._refused_only = False
             self._lose(now, self._timeout_reason(link, now))
+
+    def _delay_ends(self, link: Link) -> int:
+        """Until when a link may be delayed. A silent node leaves half of the time to the others."""
+        if link.is_unanswered and self._dialer.has_untried:
+            return self._halfway
+        return self._give_up_at
 
     def _timeout_reason(self, link: Link, now: int) -> str:
         if now < self._attempt_ends and self._dialer.failures:

@@ -81,6 +81,12 @@ class Link:
         return self._lookup is not None
 
     @property
+    def is_unanswered(self) -> bool:
+        """Whether the link is delayed by a node that has not sent a byte. The node may be busy,
+        but it may also stand still, because its kernel accepts connections even then."""
+        return False
+
+    @property
     def is_private(self) -> bool:
         """Whether no other machine can read the traffic: the node is on this machine, or the link
         uses TLS."""

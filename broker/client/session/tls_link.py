@@ -64,6 +64,7 @@ class TlsLink(Link):
         self._wire = Wire(_TYPES, MESSAGE_BYTES_MAX)
         self._error = 0  #: errno if `connect` failed at once; otherwise 0
         self._handshake_ends = 0.0
+        self._has_heard = False
         self._messages: deque[bytes] = deque()
         self._unsent: deque[memoryview] = deque()
         super().__init__(context, node, wake, names)
@@ -74,6 +75,11 @@ class TlsLink(Link):
         if self._tls is not None and not self.up:
             return time.monotonic() < self._handshake_ends
         return super().is_delayed
+
+    @property
+    def is_unanswered(self) -> bool:
+        """See `Link`."""
+        return self._tls is not None and not self._has_heard
 
     @property
     def is_private(self) -> bool:
@@ -123,6 +129,7 @@ class TlsLink(Link):
         )
         family, kind, protocol, _, place = found[0]
         self._tls, self._wire = None, Wire(_TYPES, MESSAGE_BYTES_MAX)
+        self._has_heard = False
         self._unsent.clear()
         self._socket = connecting = _socket.socket(family, kind, protocol)
         connecting.setblocking(False)
@@ -170,6 +177,7 @@ class TlsLink(Link):
             if not data:
                 raise ConnectionResetError
             if not self.up:  # the node has done its part, so it would be a waste to leave now
+                self._has_heard = True
                 self._handshake_ends = time.monotonic() + HANDSHAKE_S
             said = tls.open(data)
             self._write(tls.take())
@@ -307,6 +315,11 @@ class ClearLink(TlsLink):
 
     def __init__(self, context: Any, node: str, wake: WakeSignal, names: Names = NAMES) -> None:
         super().__init__(Trust(), context, node, wake, names)
+
+    @property
+    def is_delayed(self) -> bool:
+        """See `Link`. Without TLS a handshake takes no longer than that of libzmq."""
+        return self._lookup is not None
 
     def _new_encryption(self, buffer: memoryview) -> Clear:
         return Clear()

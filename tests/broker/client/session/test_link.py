@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.protocol import AnyAnswer, Denied
 from broker.wire.zmtp import opening
 from tests.broker.client.loopback import Loopback
+from tests.certificates import Authority
 
 
 def test_a_port_that_is_not_for_clients_is_not_called_unreachable() -> None:
@@ -94,3 +96,26 @@ def test_a_client_whose_thread_gets_no_time_fails_to_connect(
             Client(node.url, connect_timeout=0.01).open()
     finally:
         goes_on.set()
+
+
+def test_a_link_without_tls_does_not_wait_long_for_a_node_that_stands_still() -> None:
+    """The kernel accepts connections for such a node."""
+    with socket.create_server(("127.0.0.1", 0)) as still, Loopback() as node:
+        url = node.url.replace("//", f"//127.0.0.1:{still.getsockname()[1]},", 1)
+        client = Client(url)
+        client.leaves_at_once = True
+        with client:
+            assert client.is_open
+
+
+def test_with_tls_a_node_that_stands_still_leaves_time_for_the_next(tmp_path: Path) -> None:
+    ca = Authority(tmp_path / "ca").issue("here", "127.0.0.1").ca
+    with (
+        socket.create_server(("127.0.0.1", 0)) as first,
+        socket.create_server(("127.0.0.1", 0)) as second,
+    ):
+        nodes = ",".join(f"127.0.0.1:{each.getsockname()[1]}" for each in (first, second))
+        with pytest.raises(ConnectFailed, match="did not answer the handshake"):
+            Client(f"raftmqs://{nodes}//?ca={ca}", connect_timeout=3).open()
+        second.setblocking(False)
+        second.accept()[0].close()  # raises if the client has not come
