@@ -21,7 +21,7 @@ from broker.client.locks.lock import Lock
 from broker.errors import LockError, RaftMQError
 from tests.chaos.log import now_ms, write_to
 from tests.chaos.resource import RemoteRegister
-from tests.chaos.stacks import tell_on_signal
+from tests.chaos.stacks import run_threads
 
 PERMITS = 3
 OTHERS_S = 0.2
@@ -130,12 +130,8 @@ def main() -> None:
     orders = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Orders)
     write_to(Path(orders.log))
     drivers = [_Driver(orders, number) for number in range(orders.clients)]
-    tell_on_signal([driver.client for driver in drivers])
     threads = [threading.Thread(target=driver.run) for driver in drivers]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    run_threads(threads, [driver.client for driver in drivers])
 
 
 if __name__ == "__main__":

@@ -5,9 +5,9 @@ from __future__ import annotations
 import faulthandler
 import signal
 import sys
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from threading import Thread
 from typing import TYPE_CHECKING
 
 from broker.client import Client
@@ -19,12 +19,14 @@ if TYPE_CHECKING:
 
 SIGNAL = signal.SIGUSR1
 ANSWER_S = 5.0
+LOOK_S = 0.2
+"""A signal that another thread takes does not wake the main thread, which runs the handler."""
 LAST_LINE = "end of the clients"
 LINES_MAX = 400
 
 
-def tell_on_signal(clients: Iterable[Client]) -> None:
-    """In the main thread of the process: print the stacks and these clients at each `SIGNAL`.
+def run_threads(threads: list[Thread], clients: list[Client]) -> None:
+    """Run these threads to their end. Print the stacks and these clients at each `SIGNAL`.
 
     The stacks need no Python code to run, so they also come if the main thread hangs in C.
     """
@@ -35,6 +37,11 @@ def tell_on_signal(clients: Iterable[Client]) -> None:
 
     signal.signal(SIGNAL, tell)
     faulthandler.register(SIGNAL, chain=True)
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        while thread.is_alive():
+            thread.join(LOOK_S)
 
 
 def _lines_of(client: Client) -> list[str]:

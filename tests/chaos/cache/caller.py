@@ -23,7 +23,7 @@ from broker.client import Client
 from broker.client.cache.cache import Cache
 from broker.errors import Refused, Unavailable
 from tests.chaos.log import Log, now_ms
-from tests.chaos.stacks import tell_on_signal
+from tests.chaos.stacks import run_threads
 from tests.histories.calls import Call, Did, Value
 
 CACHES = {"kept": False, "volatile": True}
@@ -211,12 +211,8 @@ def main() -> None:
     notes = Notes(Path(orders.log))
     client = Client(orders.url, name=orders.name, timeout=TIMEOUT_S, reopens=True)
     callers = [Caller(orders, client, notes, number) for number in range(orders.threads)]
-    tell_on_signal([client])
     threads = [threading.Thread(target=caller.run) for caller in callers]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    run_threads(threads, [client])
     Path(f"{orders.log}.tally").write_bytes(msgspec.json.encode(callers[0].tally()))
     with suppress(Unavailable):
         client.close()
