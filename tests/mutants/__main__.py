@@ -26,7 +26,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", help="mutants or parts; all when there are none")
     parser.add_argument("--jobs", type=int, default=1, help="how many at the same time")
-    parser.add_argument("--seeds", type=int, default=0, help="in place of each one's own limit")
+    parser.add_argument("--seeds", type=int, default=0, help="lowers each one's own limit to this")
     parser.add_argument(
         "--raft", action="store_true", help="show those of one group to the simulation of Raft"
     )
