@@ -188,7 +188,7 @@ class BaseLock:
         return TimeLeft(seconds, self._session.timeout)
 
     def _convert(self, agent: int, mode: Mode, span: TimeLeft) -> Convert:
-        """The request for another mode. Do not send it if the lock has that mode already."""
+        """The request for another mode."""
         acquire = self._mine.last(agent, self._only)
         if acquire is None or acquire.hold is None:
             raise self._nothing(agent)
@@ -299,10 +299,12 @@ class BaseLock:
             request = self._convert(agent, mode, span)
         except NotHolder as error:
             raise await self._waits.run_blocking(partial(self._seen, error)) from None
-        if request.hold.mode is mode:
-            return token_of(request.hold)
+        hold = request.hold
+        if hold.mode is mode and not hold.is_changing:
+            return token_of(hold)
         io, guard = request.io, RequestGuard(self._mine, request)
         assert io is not None
+        hold.is_changing = True
         try:
             self._submit(io, request)
             await self._granted(io, request, span)
@@ -310,7 +312,8 @@ class BaseLock:
             guard.undo()
             raise
         guard.kept = True
-        return token_of(request.hold)
+        hold.is_changing = False
+        return token_of(hold)
 
     async def _ends_block(self, error: BaseException | None) -> None:
         """Release the lock at the end of a block. error: what ended the block, if anything did."""

@@ -109,6 +109,9 @@ class Hold:
     acquires: int = 0  #: acquires that are not released yet
     listeners: list[OnLoss] = field(default_factory=list)
     """One for each acquire with `on_lost`. Each is removed when it is called."""
+    is_changing: bool = False
+    """The owner's last `Convert` has not succeeded: it may still be done, or taken back. So `mode`
+    may change without another call. Only callers write and read this."""
 
     def state(self, now_ms: int) -> LockState:
         """now_ms: by the lease clock."""

@@ -20,7 +20,7 @@ from broker.client.locks.calls import LockSpec, LockState
 from broker.client.locks.lock import Lock
 from broker.errors import DeadlineExceeded, LockLost, LockTimeout, NotHolder, ResourceExhausted
 from broker.wire.locks import Mode
-from tests.broker.client.locks.simulated_lock_clients import SimulatedLockClients
+from tests.broker.client.locks.simulated_lock_clients import SESSION, SimulatedLockClients, command
 from tests.cluster import eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -189,6 +189,31 @@ def test_past_the_deadline_check_raises_and_the_release_says_how_it_was(
             else:
                 lock.release()
                 assert town.held == 0  # the cluster has released it: it was held to the end
+
+
+@pytest.mark.parametrize("mode", [Mode.SHARED, Mode.EXCLUSIVE])
+def test_an_upgrade_does_not_return_while_a_downgrade_is_under_way(
+    town: SimulatedLockClients, mode: Mode
+) -> None:
+    """The downgrade has timed out itself, or it takes back an upgrade that has."""
+    lock = make(town, mode=mode)
+    with lock:
+        town.busy = True
+        with pytest.raises((LockTimeout, DeadlineExceeded)):
+            lock.upgrade(wait=1) if mode is Mode.SHARED else lock.downgrade()
+        if mode is Mode.SHARED:
+            (late,) = town.sender.take(0)
+            town.sender.answered(late.seq, town.perform(command(late, SESSION)))
+        with pytest.raises(LockTimeout):
+            lock.upgrade(wait=1)
+        town.busy = False
+        town.work()
+        assert lock.mode == "shared"
+        token = lock.upgrade()
+        found = town.machine.registry.lock("/", "", "a")
+        assert found is not None and found.mode is Mode.EXCLUSIVE
+        town.busy = True
+        assert lock.upgrade(wait=1) == token, "now it needs no answer"
 
 
 def test_who_held_it_to_the_end_waits_for_no_answer_unless_it_wants_to(
