@@ -18,6 +18,7 @@ from typing import Final
 from broker.config import Config
 from broker.errors import NO_ROOM
 from broker.server.engine import Engine
+from raftlog.store.room import Room
 from raftlog.store.store import LmdbStore
 
 SHARE: Final = 10
@@ -54,13 +55,23 @@ class DiskRoom:
             self._logged, self._warn_at_s = why, now_s + QUIET_S
         if now_s >= self._measure_at_s:
             self._measure_at_s = now_s + MEASURE_S
-            share = self._store.room().in_file / config.store_bytes_max
-            engine.counters.store_free = round(min(1.0, share), 3)
+            if (room := self._room()) is not None:
+                share = room.in_file / config.store_bytes_max
+                engine.counters.store_free = round(min(1.0, share), 3)
             engine.counters.disk_free = disk_free(config.data_dir)
 
+    def _room(self) -> Room | None:
+        """Return None if the system does not tell. The open files may work all the same."""
+        try:
+            return self._store.room()
+        except OSError:
+            return None
+
     def _refusal(self) -> str:
-        """Return what publishers are told; "" if there is room."""
-        room, config = self._store.room(), self._config
+        """Return what publishers are told; "" if there is room, or if that is not known."""
+        room, config = self._room(), self._config
+        if room is None:
+            return ""
         needed = self._least + self._engine.unwritten_bytes()
         limits, remedies = [], []
         if room.on_disk < needed:

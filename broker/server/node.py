@@ -324,9 +324,9 @@ class Node:
             self.engine.tick(_boot_ms(), _unix_ms(), passed)
             if (due_ms := self.engine.due_in_ms()) is not None:
                 self._loop.call_later((due_ms + 1) / 1000, self._pass_time)  # timers are rounded
+            self._disk_room.look(now)
         self._follow()
         self._ticks += 1
-        self._disk_room.look(now)
         if self._ticks % RESIDENCE_TICKS == 0:
             self._resident_memory.limit()
         self._turn()

@@ -272,8 +272,12 @@ class LmdbStore:
                 yield txn
 
     def room(self) -> Room:
-        """Return about how much more the store can take."""
-        return room(self._env, self.records, self.path)
+        """Return about how much more the store can take.
+
+        Raise `StoreCorrupt` or `StoreFailed`, and `OSError` if the disk cannot be measured.
+        """
+        with complaining(self.path):
+            return room(self._env, self.records, self.path)
 
     def room_bytes(self) -> int:
         """Return the lower limit of `room`."""

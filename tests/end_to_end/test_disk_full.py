@@ -163,6 +163,23 @@ def test_a_cluster_warns_before_its_data_files_stop_all_nodes(tmp_path: Path) ->
             assert 0 < cluster.nodes[0].metric("raftmq_store_free_ratio") < 0.2
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_node_goes_on_while_it_cannot_measure_its_disk(tmp_path: Path, nodes: int) -> None:
+    with Cluster(tmp_path, nodes=nodes, shards=2) as cluster:
+        cluster.wait_ready()
+        node = cluster.nodes[0]
+
+        def is_measured() -> bool:
+            return cluster.status(node).signs.disk_free is not None
+
+        eventually(is_measured, 10.0, "the free share")
+        moved = node.data_dir.rename(node.directory / "moved")
+        eventually(lambda: not is_measured(), 10.0, "a tick without the directory")
+        moved.rename(node.data_dir)
+        eventually(is_measured, 10.0, "a tick with the directory")
+        assert "Traceback" not in node.log()
+
+
 @pytest.mark.parametrize("limit", ["sessions_max", "results_per_shard_max"])
 def test_doctor_names_a_limit_that_refuses_its_own_writes(tmp_path: Path, limit: str) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
