@@ -58,7 +58,8 @@ MOVE_AGAIN_MS = 10_000
 UNREACHABLE_MS = 60_000
 """After a nearer node could not be reached, the client makes no further move for this long."""
 NEARER_POLL_MS = 20
-"""Interval at which the client checks the link to a nearer node until the link is up."""
+"""Interval at which the client checks other links that are not up yet: the one to a nearer node,
+and those to nodes that it has passed over."""
 NOT_SERVING_MS = 2_000
 """If a node reports for this long that it cannot serve, the client connects to another node."""
 SLEEP_MS = 1_200
@@ -122,6 +123,7 @@ class IoThread:
         self._new_link = new_link
         self._login = login
         self._link: Link | None = None
+        self._passed: list[Link] = []  #: to silent nodes, which may still answer before the next
         self._nearer: Link | None = None  #: the link to a nearer node, until it is up
         self._nearer_ends = 0
         self._move_at = 0  #: earliest time of the next move
@@ -244,7 +246,7 @@ class IoThread:
     def forked(self) -> None:
         """This process is a forked child; the thread and the sockets belong to its parent."""
         self.error = ClientClosed("this client belongs to the parent process")
-        for link in filter(None, (self._link, self._nearer)):
+        for link in filter(None, (self._link, self._nearer, *self._passed)):
             link.forked()
         _inherited.append((self._link, self._nearer, self._zmq, self._wake, self._idle))
         calls = [args[0] for _, args in self.commands if args and isinstance(args[0], Call)]
@@ -281,6 +283,8 @@ class IoThread:
         self._woken = False
         self._run_commands()
         now = _now_ms()
+        if self._passed:
+            self._look_back(now)
         link = self._link
         if link is None:
             self._dial(now)
@@ -359,6 +363,8 @@ class IoThread:
                 ends = min(ends, repeat)
             if self._nearer is not None:
                 ends = min(ends, now + NEARER_POLL_MS)
+        if self._passed:
+            ends = min(ends, now + NEARER_POLL_MS)
         due = self.core.due_ms()
         if due is not None:
             ends = min(ends, now + max(0, due - lease_clock()))
@@ -411,10 +417,11 @@ class IoThread:
         for part in self.core.parts:
             part.ended()
         self.opened.fail(error)
-        for link in (self._link, self._nearer):
+        for link in (self._link, self._nearer, *self._passed):
             if link is not None:
                 link.close()
         self._link = self._nearer = None
+        self._passed = []
         self._wake = NoSignal()  # a caller that is about to set the old signal keeps it alive
         self.ended.resolve()
 
@@ -482,13 +489,32 @@ class IoThread:
             self._attempt_ends = now + CONNECT_MS  # the time limit covers only connecting
         elif now >= self._attempt_ends or now >= self._give_up_at:
             self._refused_only = False
-            self._lose(now, self._timeout_reason(link, now))
+            may_answer = link.is_unanswered and link.is_delayed
+            self._lose(now, self._timeout_reason(link, now), keeps_open=may_answer)
 
     def _delay_ends(self, link: Link) -> int:
         """Until when a link may be delayed. A silent node leaves half of the time to the others."""
         if link.is_unanswered and self._dialer.has_untried:
             return self._halfway
         return self._give_up_at
+
+    def _look_back(self, now: int) -> None:
+        """Return to a node that was only busy, unless a later one has been quicker."""
+        for link in tuple(self._passed):
+            present = self._link
+            if present is None or not present.up:
+                link.look()
+                if not (link.down or link.is_unanswered):
+                    self._passed.remove(link)
+                    self._link, self._hello_sent = link, False
+                    self._attempt_ends = now + CONNECT_MS
+                    if present is not None:
+                        present.close()
+                    return
+                if link.is_delayed and not link.down:
+                    continue
+            self._passed.remove(link)
+            link.close()
 
     def _timeout_reason(self, link: Link, now: int) -> str:
         if now < self._attempt_ends and self._dialer.failures:
@@ -562,7 +588,7 @@ class IoThread:
         elif now - self._unfit_since > NOT_SERVING_MS:
             self._lose(now, f"{link.node} cannot reach a majority")
 
-    def _lose(self, now: int, why: str) -> None:
+    def _lose(self, now: int, why: str, *, keeps_open: bool = False) -> None:
         link = self._link
         assert link is not None
         self._last_failure = why
@@ -575,7 +601,10 @@ class IoThread:
         self.core.link_lost()
         self._moving = False
         self._unfit_since = 0
-        link.close()
+        if keeps_open:
+            self._passed.append(link)
+        else:
+            link.close()
         self._link = None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,8 @@ from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.protocol import AnyAnswer, Denied
 from broker.wire.zmtp import opening
 from tests.broker.client.loopback import Loopback
-from tests.certificates import Authority
+from tests.certificates import Authority, settings_of
+from tests.cluster import Cluster
 
 
 def test_a_port_that_is_not_for_clients_is_not_called_unreachable() -> None:
@@ -119,3 +121,29 @@ def test_with_tls_a_node_that_stands_still_leaves_time_for_the_next(tmp_path: Pa
             Client(f"raftmqs://{nodes}//?ca={ca}", connect_timeout=3).open()
         second.setblocking(False)
         second.accept()[0].close()  # raises if the client has not come
+
+
+@pytest.mark.slow
+def test_with_tls_a_busy_node_may_still_answer_while_the_next_is_tried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a crowd all nodes are busy, and the first one has had the most time."""
+    monkeypatch.setattr("broker.client.session.tls_link.HANDSHAKE_S", 60.0)
+    trust = Authority(tmp_path / "ca").issue("here", "127.0.0.1")
+    with (
+        Cluster(tmp_path, nodes=1, shards=2, settings=settings_of(trust)) as cluster,
+        socket.create_server(("127.0.0.1", 0)) as second,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        (first,) = cluster.nodes
+        with Client(f"raftmqs://{first.address}//?ca={trust.ca}", connect_timeout=60):
+            pass
+        cluster.pause(first)
+        url = f"raftmqs://{first.address},127.0.0.1:{second.getsockname()[1]}//?ca={trust.ca}"
+        client = Client(url, connect_timeout=8)
+        opened = pool.submit(client.open)
+        second.settimeout(20)
+        with second.accept()[0]:
+            cluster.resume(first)
+            opened.result()
+        client.close()
