@@ -72,6 +72,7 @@ class Session:
     """
 
     _io: IoThread | None = None
+    _connect_s = 0.0  #: how long `_io` may take for its first connection
 
     def __init__(
         self, url: str, new_core: Callable[..., SessionCore], settings: SessionSettings
@@ -216,6 +217,23 @@ class Session:
         return self._reopen(timeout)
 
     def _reopen(self, timeout: float | None) -> IoThread:
+        seconds = self._settings.connect_timeout
+        if timeout is not None:
+            seconds = min(seconds, max(0.0, timeout))
+        ends, left_s = time.monotonic() + seconds, seconds
+        while True:
+            io, given_s = self._present_or_new(left_s)
+            try:
+                self._await_opening(io)
+                return io
+            except ConnectFailed:
+                # Another thread may have begun this attempt, with less time than this one has.
+                is_cut_short, left_s = given_s < left_s, ends - time.monotonic()
+                if not is_cut_short or left_s <= 0 or io.core.session:
+                    raise
+
+    def _present_or_new(self, connect_s: float) -> tuple[IoThread, float]:
+        """Return the I/O thread, and the seconds that it got for its first connection."""
         with self._opening:
             io = self._io
             if self._closed:
@@ -231,13 +249,14 @@ class Session:
                 io = io if io.core.is_bound else None
             if io is None:
                 _end_with_child()
-                seconds = self._settings.connect_timeout
-                if timeout is not None:
-                    seconds = min(seconds, max(0.0, timeout))
-                io = self._io = self._new_io_thread(seconds)
-        if io.error is not None:
-            raise_anew(io.error)
+                io = self._io = self._new_io_thread(connect_s)
+                self._connect_s = connect_s
+            return io, self._connect_s
+
+    def _await_opening(self, io: IoThread) -> None:
         try:
+            if io.error is not None:
+                raise_anew(io.error)
             io.wait(io.opened, self._settings.connect_timeout + 1.0)
         except RaftMQError as error:
             with self._opening:
@@ -250,7 +269,6 @@ class Session:
                     "process or its machine is too busy"
                 ) from None
             raise
-        return io
 
     def _new_io_thread(self, connect_s: float) -> IoThread:
         address = self.address

@@ -19,6 +19,7 @@ import zmq
 
 from broker.client import Client, Content, Delivery
 from broker.client.queues.consuming import Consuming
+from broker.client.session.io_thread import IoThread
 from broker.errors import (
     ClientClosed,
     ConfigError,
@@ -234,6 +235,32 @@ def test_nobody_there() -> None:
     with pytest.raises(ConnectFailed):
         Client(url).open()
     assert time.monotonic() - began < 3
+
+
+def test_a_first_call_without_time_to_connect_does_not_break_the_client(
+    node: Loopback, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The I/O thread gives up before the caller waits for it."""
+    client = Client(node.url)
+    start = client._new_io_thread
+
+    def quick_to_end(connect_s: float) -> IoThread:
+        io = start(connect_s)
+        eventually(lambda: io.opened.done, SECONDS, "the attempt to end")
+        return io
+
+    monkeypatch.setattr(client, "_new_io_thread", quick_to_end)
+    with pytest.raises(ConnectFailed):
+        client.open(0.0)
+    with client:
+        assert client.is_open
+
+
+def test_a_thread_does_not_fail_with_another_that_had_less_time_to_connect(node: Loopback) -> None:
+    client = Client(node.url)
+    hasty, _ = client._present_or_new(0.0)
+    with client:
+        assert client.is_open and isinstance(hasty.error, ConnectFailed)
 
 
 def test_a_dead_host_does_not_cost_much(node: Loopback) -> None:
