@@ -6,6 +6,9 @@
 
 Two limits end the room: the disk, and `store_bytes_max` for the data file. A node with others has
 no reserve. It stops, and they go on with their own disks.
+
+Logs keep consumed messages until the next checkpoint. So every node writes its checkpoints early if
+the logs could take the room that is left.
 """
 
 from __future__ import annotations
@@ -23,6 +26,8 @@ from raftlog.store.store import LmdbStore
 
 SHARE: Final = 10
 """The reserve is at most this part of the disk and of the data file."""
+LOGS_SHARE: Final = 0.75
+"""With this share of a small disk or data file free, checkpoints come as usual."""
 MEASURE_S: Final = 1.0
 """How often the free shares of the disk and of the data file are measured."""
 QUIET_S: Final = 10.0
@@ -39,6 +44,7 @@ class DiskRoom:
         disk = os.statvfs(config.data_dir)
         whole = min(config.store_bytes_max, disk.f_blocks * disk.f_frsize)
         self._least = min(config.spare_bytes, whole // SHARE)
+        self._for_logs = min(config.shards * config.log_bytes_max, whole * LOGS_SHARE)
         self._logged = ""  #: the refusal that holds according to the log
         self._measure_at_s = self._warn_at_s = -math.inf
 
@@ -57,6 +63,7 @@ class DiskRoom:
             self._measure_at_s = now_s + MEASURE_S
             if (room := self._room()) is not None:
                 share = room.in_file / config.store_bytes_max
+                engine.shorten_logs(min(room) < self._for_logs)
                 engine.counters.store_free = round(min(1.0, share), 3)
             engine.counters.disk_free = disk_free(config.data_dir)
 

@@ -146,6 +146,7 @@ class Engine:
         self._leaving = Leaving(cluster, self._leadership)
         self._upkeep = Upkeep(cluster, clients, peers, self._leadership, limiter)
         self._housekeeping = Maintenance(config, self.shards)
+        self._is_short_of_room = False
         self._clock = Clock(cluster)
         self._short_turns = ShortTurns(cluster)
         self._turns = turns = Turns(
@@ -345,7 +346,13 @@ class Engine:
 
     def refuse_messages(self, why: str) -> None:
         """Refuse new messages from now on. why: what clients are told; "": take them again."""
-        self._cluster.no_room, self._housekeeping.makes_room = why, bool(why)
+        self._cluster.no_room = why
+        self._housekeeping.makes_room = bool(why) or self._is_short_of_room
+
+    def shorten_logs(self, is_short_of_room: bool) -> None:
+        """Write checkpoints early from now on, or as usual again."""
+        self._is_short_of_room = is_short_of_room
+        self._housekeeping.makes_room = bool(self._cluster.no_room) or is_short_of_room
 
     def leave(self) -> None:
         """Begin to stop: hand over all shards led here. Continue to tick until `has_left`."""

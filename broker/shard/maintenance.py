@@ -57,7 +57,7 @@ class Maintenance:
         self._swept = -1  #: the shard that was swept last: they take turns
         self.due: set[int] = set()  #: the shards that have something to write in the next turn
         self.makes_room = False
-        """The disk is nearly full: checkpoints come early, because the log before them can go."""
+        """The store has little room: checkpoints come early, because the log before them can go."""
 
     def can_wait(self, now_ms: int) -> bool:
         """Return whether a tick would find nothing, if nothing was written since the last one."""

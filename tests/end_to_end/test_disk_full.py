@@ -151,6 +151,24 @@ def test_operators_see_that_the_only_node_refuses_messages_and_why(tmp_path: Pat
             assert "room" not in raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
 
 
+def test_consumed_messages_do_not_fill_the_data_files_of_a_cluster(tmp_path: Path) -> None:
+    """All of them fit into one shard's log before its usual checkpoint."""
+    with small_stores(tmp_path, 3) as cluster:
+        cluster.wait_ready()
+
+        def has_room() -> bool:
+            return all(node.metric("raftmq_store_free_ratio") > 0.7 for node in cluster.nodes)
+
+        with Client(cluster.url) as client:
+            client.declare_queue("work")
+            for _ in range(4):
+                for _ in range(STORE_BYTES // 3 // BODY_BYTES):
+                    client.publish(bytes(BODY_BYTES), "", "work")
+                client.purge_queue("work")
+                eventually(has_room, 20.0, "the logs to be shortened")
+        assert len(cluster.running) == 3
+
+
 def test_a_cluster_warns_before_its_data_files_stop_all_nodes(tmp_path: Path) -> None:
     with small_stores(tmp_path, 3) as cluster:
         cluster.wait_ready()
