@@ -238,7 +238,7 @@ def _seen_from_outside(seen: Evidence) -> Found:
     severity=CRITICAL,
 )
 def _not_ready(seen: Evidence) -> Found:
-    if not seen.status.ready:
+    if not seen.status.ready and not seen.status.signs.stalled_s:  # that has other advice
         text = f"Node {seen.status.node} serves no clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"
 
@@ -419,9 +419,8 @@ def _slow_disk(seen: Evidence) -> Found:
     severity=CRITICAL,
 )
 def _hanging_disk(seen: Evidence) -> Found:
-    for node, signs in seen.signs.items():
-        # The node that was asked has it as the reason why it is not ready.
-        if signs.stalled_s and node != seen.status.node:
+    for node, signs in {**seen.signs, seen.status.node: seen.status.signs}.items():
+        if signs.stalled_s:
             text = f"The disk of node {node} has not finished a write for {signs.stalled_s} s"
             yield CRITICAL, f"{text}, so the node counts as down.", "/status"
 

@@ -197,7 +197,8 @@ def test_a_node_whose_disk_hangs_names_no_other_cause() -> None:
         sessions=[replace(SESSION, connected=False)] * 9,
     )
     (own,) = findings(status)
-    assert status.reason in own.text
+    assert "disk of node n1 has not finished a write for 7 s" in own.text
+    assert own.advice.startswith("Check the disk")
     (other,) = findings(WELL, {"n1": Signs(), "n2": hanging})
     assert "n2 has not finished a write for 7 s" in other.text and "kernel" in other.advice
 
