@@ -270,7 +270,7 @@ def permit(request: web.Request, role: Role, vhost: str) -> None:
     if asker.user == NODE:
         raise AccessRefused(f"{needed}, and the secret of the nodes gives only {said}. {AS_ADMIN}")
     raise AccessRefused(
-        f"{needed}, and user '{asker.user}' has {said}: an admin can change that with "
+        f"{needed}, and user '{asker.user}' has {said} there: an admin can change that with "
         "`raftmq user grant`"
     )
 
