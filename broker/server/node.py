@@ -221,7 +221,6 @@ class Node:
             "confirmed by this node. Repair the disk, and start the node on the same directory",
             self.config.node_id,
         )
-        self._audit.close()
         os._exit(1)
 
     async def _look_for_other_cluster(self) -> None:
