@@ -511,8 +511,8 @@ class Node:
             self._count_write(taken_s)
             if 1000 * taken_s >= STALLED_MS_MIN:
                 log.warning(
-                    "node %s stood still for %.0f s in a write: its disk hung, or the process or "
-                    "its machine was paused",
+                    "node %s stood still for %.0f s in a write to its disk: the disk hung, or the "
+                    "process or its machine was paused",
                     self.config.node_id,
                     taken_s,
                 )
