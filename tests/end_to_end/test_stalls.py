@@ -6,6 +6,7 @@ stands still --- election timeout ---> others lead, confirms go on, its clients 
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,8 +15,9 @@ import pytest
 
 from broker import protocol
 from broker.client import Client
+from broker.wire.zmtp import framed, opening
 from tests.cluster import Cluster, ClusterNode, eventually
-from tests.end_to_end.raw_client import RawClient
+from tests.end_to_end.raw_client import RawClient, hello
 from tests.end_to_end.stalls import stall, stalling_cluster, unstall
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 
@@ -100,6 +102,35 @@ def test_a_leader_that_stands_still_is_replaced_and_wakes_harmlessly(
     assert len(from_sleep) <= 1
     assert len(from_sleep) == 1 or not confirmed, "confirmed by a leader that was none any more"
     assert_each_once([item for item in received if item not in from_sleep], publisher.confirmed)
+
+
+def test_what_a_killed_client_has_sent_during_a_write_is_done(tmp_path: Path) -> None:
+    """After the write the node cannot answer, and has not read the last frame yet."""
+    with stalling_cluster(tmp_path, 1, RAFTMQ_WRITE_THREAD_US="60000000") as cluster:
+        cluster.wait_ready()
+        (node,) = cluster.nodes
+        with Client(cluster.url) as client:
+            client.declare_queue("work")
+            client.publish(b"", routing_key="work")
+
+        def frame(operation: protocol.AnyOperation) -> bytes:
+            return framed(protocol.encode_operations(0, [operation]))
+
+        def publish(seq: int) -> bytes:
+            return frame(protocol.Publish(seq, "", "work", True, 0, None, b""))
+
+        def has_session() -> bool:
+            return [each.connected for each in cluster.status(node).sessions] == [True]
+
+        with socket.create_connection(("127.0.0.1", node.port)) as killed:
+            killed.sendall(opening(b"DEALER") + frame(hello(grace_ms=60_000)))
+            eventually(has_session, 10.0, "a session")
+            stall(node)
+            killed.sendall(publish(1))
+            eventually(lambda: node.http("/health", 0.5)[0] == 0, 10.0, "the write")
+            killed.sendall(publish(2))
+        unstall(node)  # the kernel has reset the connection, because its answers were not read
+        eventually(lambda: cluster.queue("work").ready == 3, 10.0, "both messages")
 
 
 def _all_answers(client: RawClient) -> list[protocol.AnyAnswer]:

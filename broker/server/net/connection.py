@@ -205,6 +205,11 @@ class Connection:
             self.close()
 
     @property
+    def has_more(self) -> bool:
+        """Return whether messages wait to be taken, or may wait in the kernel."""
+        return bool(self.messages) or not self.closed
+
+    @property
     def backlog(self) -> int:
         """Return the number of frames that the kernel has not taken."""
         return len(self._unsent)

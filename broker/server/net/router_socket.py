@@ -236,13 +236,16 @@ class Port:
                 connection.queued = False
                 connection.waiting_bytes = 0
                 connection.resume()
+                if connection.closed:
+                    self._by_identity.pop(connection.identity, None)
             yield connection.identity, message
 
     def send(self, identity: bytes, message: bytes, *, frames_max: int) -> bool:
         """Send a message. Return False if that is not possible.
 
         The identity is not connected, or `frames_max` frames wait because the other side does not
-        read.
+        read. If the other side has gone, the message is dropped, and this returns True until all
+        that it has sent was taken: otherwise the node would forget whose messages they are.
         """
         connection = self._by_identity.get(identity)
         if connection is None:
@@ -250,7 +253,7 @@ class Port:
         if connection.backlog >= frames_max:
             connection.close()
             return False
-        return connection.send(message)
+        return connection.send(message) or connection.has_more
 
     def origin(self, identity: bytes) -> tuple[str, bool]:
         """Return the address of a connection's other side, and whether the connection uses TLS."""
@@ -404,7 +407,8 @@ class Port:
         connection.wire.end()  # in a cycle it would stay until a garbage collection, which is rare
         self._connections.discard(connection)
         self._silent.discard(connection)
-        self._by_identity.pop(connection.identity, None)
+        if not connection.messages:
+            self._by_identity.pop(connection.identity, None)
 
 
 def bound_at(host: str, port: int, find: Find = socket.getaddrinfo) -> list[socket.socket]:

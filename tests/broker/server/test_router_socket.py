@@ -270,10 +270,12 @@ def test_who_closes_without_reading_its_answers_is_heard_to_its_end_too() -> Non
             connection.pause()
             plain.sendall(b"".join(framed(b"%d" % number) for number in range(1, 9)))
             plain.close()
-            assert not it.send(b"me", b"another")
+            assert it.send(b"me", b"another") and connection.deaf, "it is not lost yet"
             connection.resume()
-            assert [message for _, message in await it.take(8)] == [b"%d" % n for n in range(1, 9)]
             await until(lambda: not it.port._connections)
+            assert it.send(b"me", b"a third"), "nor while its messages wait"
+            assert [message for _, message in await it.take(8)] == [b"%d" % n for n in range(1, 9)]
+            assert not it.send(b"me", b"too late") and not it.port._by_identity
 
     run(main)
 
