@@ -43,7 +43,8 @@ def test_a_chord_leads_to_its_parts_and_follows_them(
     body = shop.chord([*parts, stuck, shop.part(gate=str(gate))])
     shop.story(body.id, "8 of 10 have ended", "1 waits", "running")
     page = look(f"#/tasks?id={body.id}&vhost={shop.vhost}")
-    page.get_by_text("1 waits in queue slow, which has no consumer; 1 has been running").wait_for()
+    waits = "1 waits in queue slow, which has no consumer: a step before shop.part"
+    page.get_by_text(f"{waits}; 1 has been running").wait_for()
     rows = page.get_by_role("table", name="Parts of the chord").locator("tbody tr")
     assert rows.count() == 10 and MARKUP in rows.nth(1).inner_text()
     gate.touch()
