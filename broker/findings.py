@@ -238,7 +238,7 @@ def _seen_from_outside(seen: Evidence) -> Found:
     severity=CRITICAL,
 )
 def _not_ready(seen: Evidence) -> Found:
-    if not seen.status.ready and not seen.status.signs.stalled_s:  # that has other advice
+    if not seen.status.ready and not seen.is_outdated:  # that has other advice
         text = f"Node {seen.status.node} serves no clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"
 
@@ -475,6 +475,10 @@ def _different(seen: Evidence) -> Found:
             yield CRITICAL, text, "/status"
 
 
+def _severity_of_room(free: float) -> Severity:
+    return WARNING if free > DISK_FREE / 4 else CRITICAL
+
+
 @rule(
     "runbook.md#a-disk-is-full",
     "Free some space, and check the disks of the other nodes.",
@@ -488,7 +492,7 @@ def _disks(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         if signs.disk_free is not None and signs.disk_free < DISK_FREE:
             text = f"The disk of node {node} has {signs.disk_free:.0%} free."
-            yield WARNING if signs.disk_free > DISK_FREE / 4 else CRITICAL, text, "/status"
+            yield _severity_of_room(signs.disk_free), text, "/status"
 
 
 @rule(
@@ -505,7 +509,7 @@ def _stores(seen: Evidence) -> Found:
         free = signs.store_free
         if free is not None and free < DISK_FREE and not signs.no_room:
             text = f"The data file of node {node} has {free:.0%} of store_bytes_max free."
-            yield WARNING if free > DISK_FREE / 4 else CRITICAL, text, "/status"
+            yield _severity_of_room(free), text, "/status"
 
 
 @rule(
