@@ -69,9 +69,9 @@ def _signs_at(node: HttpSide | None) -> dict[str, Signs]:
         return {}
 
 
-def describe(seen: NodeStatus, signs: Mapping[str, Signs]) -> str:
+def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     """Return the text for a terminal. signs: of the other nodes."""
-    found = findings(seen, {**signs, seen.node: seen.signs})
+    found = findings(seen, {**(signs or {}), seen.node: seen.signs})
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
     if seen.ready and seen.signs.no_room:
         state = "ready, but refuses new messages"
