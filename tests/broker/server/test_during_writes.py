@@ -72,6 +72,19 @@ def test_nothing_is_confirmed_that_only_the_leaders_disk_has() -> None:
     assert client.is_confirmed(second)
 
 
+def test_a_leader_applies_nothing_that_only_the_followers_disks_have() -> None:
+    three_nodes = cluster()
+    client = Publisher(three_nodes)
+    number = client.shards["n1"]
+    shard, storage = three_nodes.led(number), three_nodes.disks["n1"].storages[number]
+    three_nodes.write_ms["n1"] = 500
+    first, second = client.publish("n1"), client.publish("n1")
+    three_nodes.run_until(lambda: client.is_confirmed(first))
+    assert shard.applied == storage.last_index() < shard.raft.last_index
+    assert not client.is_confirmed(second)
+    three_nodes.run_until(lambda: client.is_confirmed(second))
+
+
 def test_the_next_entries_are_sent_during_a_write_but_not_without_end() -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)
