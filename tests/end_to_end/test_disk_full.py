@@ -156,16 +156,18 @@ def test_consumed_messages_do_not_fill_the_data_files_of_a_cluster(tmp_path: Pat
     with small_stores(tmp_path, 3) as cluster:
         cluster.wait_ready()
 
-        def has_room() -> bool:
-            return all(node.metric("raftmq_store_free_ratio") > 0.7 for node in cluster.nodes)
+        def free() -> list[float]:
+            return [node.metric("raftmq_store_free_ratio") for node in cluster.nodes]
 
         with Client(cluster.url) as client:
             client.declare_queue("work")
             for _ in range(4):
                 for _ in range(STORE_BYTES // 3 // BODY_BYTES):
                     client.publish(bytes(BODY_BYTES), "", "work")
+                # Nodes measure once a second: the value from before this round must not count.
+                eventually(lambda: max(free()) < 0.7, 20.0, "the backlog to be measured")
                 client.purge_queue("work")
-                eventually(has_room, 20.0, "the logs to be shortened")
+                eventually(lambda: min(free()) > 0.7, 20.0, "the logs to be shortened")
         assert len(cluster.running) == 3
 
 
