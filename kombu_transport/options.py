@@ -11,6 +11,7 @@ import logging
 from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import cache
+from importlib import import_module
 from typing import Any, TypeVar
 
 import msgspec
@@ -169,3 +170,10 @@ def _checked(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:
     elif value <= 0:
         raise ConfigError(f"option {name!r} must be greater than 0, not {value!r}")
     return value
+
+
+def __getattr__(name: str) -> Any:
+    """Keep the former import path of `safe_defaults`. The import is lazy to avoid a cycle."""
+    if name == "safe_defaults":
+        return import_module("kombu_transport").safe_defaults
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

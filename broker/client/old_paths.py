@@ -1,0 +1,44 @@
+"""Keeps the names of `broker.client` importable from the modules that defined them in a release.
+
+Editors import a class from the module that defines it, and pickles refer to that module, so
+applications depend on these paths even though the manual does not name them.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+
+OLD_PATHS = {
+    "cache": ("Cache", "CacheStats"),
+    "channel": ("Channel",),
+    "client": ("QueueInfo",),
+    "consumer": ("Consumer", "ConsumerCancelled", "Delivery", "Event"),
+    "election": ("Election", "Leadership"),
+    "holds": ("LockState",),
+    "lock": ("Lock",),
+    "locks.leases": ("LockState",),
+    "locks.lock": ("Election", "Leadership"),
+    "messages": ("Found", "Page", "Revoked"),
+    "pipeline": ("Pending", "Pipeline"),
+    "queues.calls": ("Channel", "Policy", "QueueInfo"),
+    "queues.deliveries": ("Event",),
+    "rwlock": ("RWLock",),
+    "session.checks": ("Address", "parse_url"),
+    "topology": ("Policy",),
+    "url": ("Address", "parse_url"),
+    "watcher": ("Watcher",),
+}
+"""Modules below `broker.client`, each with the public names that have moved out of it."""
+
+
+def install_old_paths(package: ModuleType) -> None:
+    """Add the aliases. The package must have imported those of the modules that still exist."""
+    for path, names in OLD_PATHS.items():
+        module = sys.modules.get(f"{package.__name__}.{path}")
+        if module is None:
+            module = ModuleType(f"{package.__name__}.{path}")
+            sys.modules[module.__name__] = module
+            setattr(package, path, module)
+        for name in names:
+            setattr(module, name, getattr(package, name))
