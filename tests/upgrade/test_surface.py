@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.client.old_paths import OLD_PATHS
 from tests.cluster import ROOT, python_environment
 from tests.upgrade.growth import faults
 
@@ -17,6 +19,7 @@ FILES = sorted(HERE.glob("surface-*.txt"))
 IMPORT = re.compile(
     r"^[ \t>]*from ((?:broker|kombu_transport)[\w.]*) import (\w+(?:, \w+)*)", re.MULTILINE
 )
+DOTTED_NAME = re.compile(r"""[`"]((?:broker|kombu_transport)(?:\.(?!py\b)\w+)+)[`"]""")
 
 
 @pytest.fixture(scope="module")
@@ -35,8 +38,42 @@ def today() -> set[str]:
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_nothing_is_gone_or_changed(today: set[str], file: Path) -> None:
-    found = faults(set(file.read_text().splitlines()), today)
+    released = {line for line in file.read_text().splitlines() if not line.startswith("import ")}
+    found = faults(released, today)
     assert not found, "\n".join([f"{len(found)} of {file.name}:", *found])
+
+
+def imported(path: str) -> object:
+    """Return the result of `from MODULE import NAME`, or the error."""
+    try:
+        return pkgutil.resolve_name(":".join(path.rsplit(".", 1)))
+    except (ImportError, AttributeError) as error:
+        return error
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_public_names_import_from_their_released_modules(file: Path) -> None:
+    paths = re.findall(r"^import (\S+) is (\S+)$", file.read_text(), re.MULTILINE)
+    assert len(paths) > 20
+    assert [old for old, public in paths if imported(old) is not imported(public)] == []
+
+
+def test_old_paths_do_not_replace_real_modules() -> None:
+    for path in OLD_PATHS:
+        source = ROOT.joinpath("broker", "client", *path.split("."))
+        exists = source.is_dir() or source.with_suffix(".py").exists()
+        assert hasattr(sys.modules[f"broker.client.{path}"], "__file__") == exists, path
+
+
+def test_surface_covers_modules_named_in_manual(today: set[str]) -> None:
+    """The manual promises that each module it names stays."""
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    guides = [page for page in pages if not {"internals", "reference"} & set(page.parts)]
+    named = {name for page in guides for name in DOTTED_NAME.findall(page.read_text())}
+    known = {re.split(r"[ (]", line, maxsplit=2)[1] for line in today}
+    known |= {name.rpartition(".")[0] for name in known}
+    assert "kombu_transport.together" in named
+    assert not named - known
 
 
 def test_the_surface_has_what_documents_and_examples_import(today: set[str]) -> None:
@@ -45,8 +82,8 @@ def test_the_surface_has_what_documents_and_examples_import(today: set[str]) -> 
     names = {
         f"{module}.{name}"
         for text in texts
-        for module, imported in IMPORT.findall(text)
-        for name in imported.split(", ")
+        for module, listed in IMPORT.findall(text)
+        for name in listed.split(", ")
     }
     known = {re.split(r"[ (]", line, maxsplit=2)[1] for line in today}
     assert "broker.client.Client" in names

@@ -6,9 +6,11 @@
     method broker.client.Client.locks.break_(name, ...)     reached without an import
     attribute broker.client.Client.timeout
     value broker.errors.Code.NO_ROUTE = 312
+    import broker.client.session.url.parse_url is broker.client.parse_url
 
 An argument with a default is followed by `=`. What a public class returns is listed below the path
-by which a program reaches it, unless it has a public name itself.
+by which a program reaches it, unless it has a public name itself. An `import` line records the
+module that defines a public name, because editors import it from there and pickles refer to it.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from __future__ import annotations
 import ast
 import enum
 import importlib
+import importlib.util
 import inspect
 import re
 import sys
@@ -34,15 +37,24 @@ MODULES: dict[str, tuple[str, ...]] = {
     "broker.client.aio": (),
     "broker.client.aio_cache": (),
     "broker.cli": ("ENV_FILE", "ENV_PREFIX", "cli", "load_env_file", "main"),
+    "broker.testing.pytest_plugin": ("raftmq_url", "raftmq_worker"),
     "broker.version": ("__version__",),
     "kombu_transport": (),
     "kombu_transport.beat": ("RaftMQScheduler",),
+    "kombu_transport.declaring": ("declare_queues",),
     "kombu_transport.django_cache": ("RaftMQCache",),
+    "kombu_transport.django_tasks": ("RaftMQBackend",),
     "kombu_transport.dogpile_cache": ("RaftMQBackend", "SharedInvalidation"),
     "kombu_transport.errors": ("ResultsUnavailable",),
     "kombu_transport.plugin": ("raftmq",),
     "kombu_transport.register": ("register", "serializer"),
     "kombu_transport.results": ("RaftMQBackend",),
+    "kombu_transport.together": (
+        "TogetherMiddleware",
+        "django_middleware",
+        "publish_together",
+        "together_in_flask",
+    ),
     "kombu_transport.transport": ("Transport",),
 }
 """With the names that documents, examples, entry points and other projects' settings say; without
@@ -73,11 +85,15 @@ def lines() -> Iterator[str]:
     public = {
         f"{module}.{name}": thing
         for module, names in MODULES.items()
+        if _exists(module)
         for name, thing in _names_of(importlib.import_module(module), names)
     }
     known = {thing: name for name, thing in public.items() if isinstance(thing, type)}
     for name, thing in public.items():
-        if isinstance(thing, type):
+        yield from _import_lines(name, thing)
+        if name.startswith("broker.testing."):  # the type of a fixture depends on pytest's version
+            yield f"fixture {name}"
+        elif isinstance(thing, type):
             yield from _class_lines(name, thing, known)
         elif inspect.isroutine(thing):
             yield f"function {name}{arguments_of(thing)}"
@@ -85,6 +101,21 @@ def lines() -> Iterator[str]:
             yield f"value {name} = {thing!r}"
         else:
             yield f"name {name}"
+
+
+def _exists(module: str) -> bool:
+    """Return whether this version has the module. Earlier releases lack some."""
+    try:
+        return importlib.util.find_spec(module) is not None
+    except ModuleNotFoundError:  # its package is missing too
+        return False
+
+
+def _import_lines(name: str, thing: Any) -> Iterator[str]:
+    if (isinstance(thing, type) or inspect.isfunction(thing)) and _is_ours(thing):
+        definition = f"{thing.__module__}.{thing.__name__}"
+        if definition != name:
+            yield f"import {definition} is {name}"
 
 
 def _names_of(module: types.ModuleType, names: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
@@ -127,6 +158,7 @@ def _member_lines(
         yield from (f"value {name}.{one.name} = {one.value!r}" for one in kind)
     for member, (thing, module) in sorted(_members(kind).items()):
         called = isinstance(thing, staticmethod | classmethod) or inspect.isroutine(thing)
+        called = called and not isinstance(thing, cached_property)
         if called:
             bound = thing.__func__ if isinstance(thing, staticmethod | classmethod) else thing
             text = arguments_of(bound, bound=not isinstance(thing, staticmethod))
