@@ -97,6 +97,7 @@ class Measured(NamedTuple):
     members: Sequence[str] = ()
     pairs: Sequence[Pair] = ()
     silent: Sequence[str] = ()  #: nodes that run but do not answer over HTTP
+    shadowed_policies: Sequence[str] = ()  #: a sentence for each unintended policy conflict
 
 
 class Evidence(NamedTuple):
@@ -851,6 +852,15 @@ def _clients(seen: Evidence) -> Found:
                 f"{clients + FILES_SPARE:,} for the {clients:,} clients of sessions_max."
             )
             yield WARNING, text, "/cluster/members"
+
+
+@rule(
+    "queues.md#policies",
+    "Give the more specific policy a higher priority, and repeat the other's settings in it.",
+)
+def _shadowed_policies(seen: Evidence) -> Found:
+    for text in seen.measured.shadowed_policies:
+        yield WARNING, text, "/policies"
 
 
 @rule("runbook.md#a-clock-is-wrong", "Synchronize both with NTP.")

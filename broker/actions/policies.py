@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
-import msgspec
 from msgspec import Meta
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report, Settings
+from broker.actions.policy_effects import PolicyEffects, list_policies, predict_effects
+from broker.actions.policy_effects import dropped_at_once as dropped_at_once
 from broker.errors import NotFound
-from broker.metadata.pattern import Pattern, PatternFault
+from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import Columns, pairs, table_of
 from broker.wire.access import Role
-from broker.wire.status import PolicyStatus, QueueStatus
+from broker.wire.base import converted
+from broker.wire.status import PolicyStatus, printable
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -33,6 +34,13 @@ POLICIES: Final[Columns] = {
 }
 
 
+class PolicySetView(DoneView, frozen=True, kw_only=True):
+    """The policy is stored. It is not in effect everywhere if there are conflicts."""
+
+    conflicts: list[PolicyConflict]  #: where it is shadowed, or shadows another policy
+    warnings: list[str]  #: the same as sentences; also if the policy matches nothing
+
+
 class ListPolicies(ReadAction):
     """List the policies of all virtual hosts."""
 
@@ -41,7 +49,7 @@ class ListPolicies(ReadAction):
     operation_name = "listPolicies"
 
     def act(self, client: Client) -> list[PolicyStatus]:
-        return msgspec.convert(client.inspect("policies"), list[PolicyStatus])
+        return list_policies(client)
 
     def text(self, answer: list[PolicyStatus]) -> str:
         return table_of(answer, POLICIES)
@@ -53,9 +61,12 @@ class SetPolicy(Action):
     It replaces a policy of the same name. It applies at once, also to existing queues. PATTERN is
     a regular expression that matches a part of the name.
 
+    Policies are not merged: of those that match, only the one with the highest priority applies.
+    The output names every queue and exchange on which this policy is shadowed or shadows another.
+
     \b
       raftmq policy set ttl '^celery' message-ttl=1h max-length=100000
-      raftmq policy set dead '' '{"dead-letter-exchange": "dlx"}'
+      raftmq policy set dead '^orders$' '{"dead-letter-exchange": "dlx"}'
 
     Settings of queues: message-ttl, expires, deduplication-window (milliseconds, or 90s, 15m, 1h,
     1d), max-length, max-length-bytes (or 10MB, 10MiB), overflow (drop-head, reject-publish,
@@ -94,47 +105,37 @@ class SetPolicy(Action):
     ] = 0
 
     def plan(self, client: Client) -> Plan:
-        losing = []
-        if self.apply_to != "exchanges":
-            seen = msgspec.convert(client.inspect("queues"), list[QueueStatus])
-            own = [each for each in seen if each.vhost == client.address.vhost]
-            losing = dropped_at_once(own, self.pattern, self.settings)
-        text = f"set policy '{self.name}'"
+        effects = self._effects(client)
+        text, losing = f"set policy '{self.name}'", effects.drops_from
         if losing:
             more = f" and {len(losing) - NAMED_MAX:,} more" if len(losing) > NAMED_MAX else ""
-            text += f", which at once drops messages from {', '.join(losing[:NAMED_MAX])}{more}"
-        return Plan(text, {"policy": self.name, "drops_from": losing}, is_harmless=not losing)
+            names = printable(", ".join(losing[:NAMED_MAX]))
+            text += f", which immediately drops messages from {names}{more}"
+        if effects.conflicts:
+            text += f" ({' '.join(map(str, effects.conflicts))})"
+        shown = {"policy": self.name, "drops_from": losing, **_shown(_result(effects))}
+        return Plan(text, shown, is_harmless=not losing)
 
-    def act(self, client: Client) -> DoneView:
+    def act(self, client: Client) -> PolicySetView:
+        # Predicted first, so that a failed query cannot make a stored policy look rejected.
+        effects = self._effects(client)
         client.set_policy(self.name, self.pattern, self.settings, self.apply_to, self.priority)
-        return DoneView()
+        return _result(effects)
 
-    def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"policy '{self.name}' is set: {pairs(self.settings)}")
+    def report(self, client: Client, answer: PolicySetView) -> Report:
+        done = f"policy '{self.name}' is set: {pairs(self.settings)}"
+        return Report("\n".join([done, *answer.warnings]), _shown(answer))
+
+    def _effects(self, client: Client) -> PolicyEffects:
+        return predict_effects(client, [converted(PolicyStatus, self, vhost=client.address.vhost)])
 
 
-def dropped_at_once(queues: list[QueueStatus], pattern: str, values: dict[str, Any]) -> list[str]:
-    """Return the queues that lose messages by such a policy: they are too old, or too many."""
-    try:
-        matches = Pattern(pattern).matches
-    except PatternFault:
-        return []  # the cluster says what is wrong with it
-    age_ms, count, in_bytes = (
-        value if type(value := values.get(name)) is int else inf
-        for name in ("message-ttl", "max-length", "max-length-bytes")
-    )
-    if values.get("overflow", "drop-head") != "drop-head":
-        count = in_bytes = inf
-    return [
-        seen.name
-        for seen in queues
-        if matches(seen.name)
-        and (
-            (seen.oldest_age_s or 0) * 1000 > age_ms
-            or seen.ready > count
-            or (seen.ready_bytes or 0) > in_bytes
-        )
-    ]
+def _result(effects: PolicyEffects) -> PolicySetView:
+    return PolicySetView(conflicts=effects.conflicts, warnings=effects.warnings())
+
+
+def _shown(result: PolicySetView) -> dict[str, Any]:
+    return {"conflicts": result.conflicts, "warnings": result.warnings}
 
 
 class DeletePolicy(Action):

@@ -14,7 +14,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from broker.actions.policies import dropped_at_once
+from broker.actions.policy_effects import PolicyEffects, predict_effects
 from broker.cli import definition_files as files
 from broker.cli.addresses import client_url
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
@@ -24,9 +24,18 @@ from broker.cli.output import Group
 from broker.cli.progress import ProgressLine
 from broker.cli.whole_arguments import WholeTable
 from broker.errors import AccessRefused, InvalidArgument, Refused
+from broker.metadata.policy_conflicts import Resource
 from broker.metadata.routing import PREDECLARED
 from broker.text_files import decoded
-from broker.wire.status import BindingStatus, ExchangeStatus, QueueStatus, WholeArguments, printable
+from broker.wire.base import converted
+from broker.wire.status import (
+    BindingStatus,
+    ExchangeStatus,
+    PolicyStatus,
+    QueueStatus,
+    WholeArguments,
+    printable,
+)
 
 if TYPE_CHECKING:
     from broker.client import Client, Policy
@@ -103,8 +112,9 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
         wanted, left_out = _read(file, client.address.vhost)
         seen = _seen(client, url, users=bool(wanted.users), limits=bool(wanted.limits))
         changes, same = planned(wanted, seen)
-        if not dry_run:
-            _ask_about(client, changes, yes=yes)
+        effects = _policy_effects(client, changes)
+        if effects.drops_from and not dry_run:
+            _confirm_drops(effects.drops_from, yes=yes)
     done: list[EntryChange] = []
     failed = [f"{each} exists with other settings" for each in changes if each.action == CONFLICT]
     passwords: dict[str, str] = {}
@@ -130,8 +140,11 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
         "left_out": left_out,
         "failed": failed,
         "passwords": passwords,
+        "conflicts": effects.conflicts,
+        "warnings": effects.warnings(),
     }
-    tell(answer, as_json, lambda: _text(done, same, left_out, failed, passwords, dry_run=dry_run))
+    remarks = {"not in RaftMQ": left_out, "warnings": effects.warnings(), "failed": failed}
+    tell(answer, as_json, lambda: _text(done, same, remarks, passwords, dry_run=dry_run))
     if failed:
         sys.exit(1)
 
@@ -187,18 +200,28 @@ def _entries(seen: files.Definitions) -> Iterator[tuple[str, Any]]:
             yield kind, entry
 
 
-def _ask_about(client: Client, changes: list[EntryChange], *, yes: bool) -> None:
-    """Ask for confirmation if the new policies would drop messages at once."""
-    losing: dict[str, None] = {}
-    queues = msgspec.convert(client.inspect("queues"), list[QueueStatus])
-    for _, kind, entry in changes:
-        if kind == "policy" and entry.apply_to != "exchanges":
-            own = [each for each in queues if each.vhost == entry.vhost]
-            losing |= dict.fromkeys(dropped_at_once(own, entry.pattern, entry.definition))
-    if losing:
-        names = ", ".join(map(printable, list(losing)[:5]))
-        question = f"The new policies drop messages from {names} at once. Continue?"
-        confirm(question, yes=yes, alone=True)
+def _policy_effects(client: Client, changes: list[EntryChange]) -> PolicyEffects:
+    """Predict how the policies apply after these changes."""
+    policies = [
+        converted(PolicyStatus, entry, settings=entry.definition)
+        for _, kind, entry in changes
+        if kind == "policy"
+    ]
+    declared = [
+        Resource(
+            entry.vhost, "queue" if kind == "queue" else "exchange", entry.name, entry.arguments
+        )
+        for action, kind, entry in changes
+        if action == CREATE and kind in ("queue", "exchange")
+    ]
+    return predict_effects(client, policies, declared)
+
+
+def _confirm_drops(queues: list[str], *, yes: bool) -> None:
+    """Ask for confirmation because the new policies drop messages from these queues."""
+    names = ", ".join(map(printable, queues[:5]))
+    question = f"The new policies drop messages from {names} at once. Continue?"
+    confirm(question, yes=yes, alone=True)
 
 
 class _Importer:
@@ -411,8 +434,7 @@ def _counted(entries: Iterable[tuple[str, Any]]) -> str:
 def _text(
     done: list[EntryChange],
     same: int,
-    left_out: list[str],
-    failed: list[str],
+    remarks: dict[str, list[str]],
     passwords: dict[str, str],
     *,
     dry_run: bool,
@@ -427,7 +449,7 @@ def _text(
             lines.append(f"{past} {_counted((each.kind, each.entry) for each in some)}")
     if same:
         lines.append(f"{same:,} are there already")
-    for title, texts in (("not in RaftMQ", left_out), ("failed", failed)):
+    for title, texts in remarks.items():
         if texts:
             lines += ["", f"{title}:", *(f"  {printable(text)}" for text in texts)]
     if passwords:

@@ -22,6 +22,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from broker.actions.policy_effects import current_conflicts
 from broker.cli.addresses import NodeSearch, at_nodes, client_url
 from broker.cli.connection import NoAnswer, connected, json_option, tell, url_option
 from broker.cli.http_view import TIMEOUT_S, refusal_of
@@ -31,6 +32,7 @@ from broker.cli.python_build import tell_slow_build
 from broker.cli.status import line
 from broker.errors import AccessRefused, ResourceExhausted
 from broker.findings import Finding, Measured, Pair, findings
+from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
 from broker.wire.status import ClusterStatus, NodeStatus, decode_cluster, decode_status
 
@@ -52,6 +54,7 @@ class Examined(msgspec.Struct, frozen=True, kw_only=True):
     write_ms: float | None  #: median time of a confirmed write; None: no write was confirmed
     findings: list[Finding]
     members: list[str] = []
+    policy_conflicts: list[PolicyConflict] = []
 
 
 @click.command("doctor", cls=RepeatableCommand)
@@ -59,6 +62,8 @@ class Examined(msgspec.Struct, frozen=True, kw_only=True):
 @json_option
 def doctor(url: str, as_json: bool) -> None:
     """Measure the disks, clocks and connections of all nodes, and say what to change.
+
+    It also lists every queue and exchange on which a policy is shadowed.
 
     The command writes 20 empty results to measure the time, which expire after a second. Run it on
     a machine that reaches the nodes' ports for clients and for HTTP. Exit code 0: there is nothing
@@ -68,15 +73,23 @@ def doctor(url: str, as_json: bool) -> None:
     members = [each.node for each in members_at(url).nodes if each.state == "member"]
     with ProgressLine() as say:
         say("measuring how long a write takes")
-        write_ms = _write_ms_at(url)
+        write_ms, conflicts = _examine_as_client(url)
         say("asking all nodes")
         nodes, silent = nodes_at(url)
     first = next(iter(nodes.values()))
     pairs = list(pairs_of(nodes))
     # Nodes of earlier versions do not report their version in `signs`.
     signs = {name: replace(each.signs, version=each.version) for name, each in nodes.items()}
-    found = findings(first, signs, Measured(nodes, members, pairs, silent))
-    seen = Examined(nodes=nodes, pairs=pairs, write_ms=write_ms, findings=found, members=members)
+    shadowed = [str(each) for each in conflicts if not each.is_override]
+    found = findings(first, signs, Measured(nodes, members, pairs, silent, shadowed))
+    seen = Examined(
+        nodes=nodes,
+        pairs=pairs,
+        write_ms=write_ms,
+        findings=found,
+        members=members,
+        policy_conflicts=conflicts,
+    )
     tell(_plain(seen), as_json, lambda: describe(seen), found)
     tell_slow_build(err=True)
     sys.exit(1 if found else 0)
@@ -106,14 +119,19 @@ def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[Pair]:
 # --- measure ------------------------------------------------------------------------------
 
 
-def _write_ms_at(url: str) -> float | None:
-    """Return None if the cluster does not answer or is at a limit: findings have the reason."""
+def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
+    """Return the write latency and the policy conflicts.
+
+    The latency is None if the cluster is unavailable or at a limit, which other checks report.
+    """
+    conflicts: list[PolicyConflict] = []
     try:
         with connected(url) as client:
-            return _write_ms(client)
+            conflicts = current_conflicts(client)
+            return _write_ms(client), conflicts
     except click.ClickException as error:
         if isinstance(error, NoAnswer) or isinstance(error.__cause__, ResourceExhausted):
-            return None
+            return None, conflicts
         raise
 
 
@@ -204,6 +222,8 @@ def describe(seen: Examined) -> str:
         parts.append(
             "this is the only node, so its disk has the only copy of the data: make backups"
         )
+    if overrides := [str(each) for each in seen.policy_conflicts if each.is_override]:
+        parts.append("\n".join(overrides))
     parts.append("\n".join(map(line, seen.findings)) or "there is nothing to change")
     return "\n\n".join(parts)
 
@@ -228,4 +248,5 @@ def _plain(seen: Examined) -> dict[str, object]:
         "pairs": seen.pairs,
         "write_ms": seen.write_ms,
         "findings": seen.findings,
+        "policy_conflicts": seen.policy_conflicts,
     }

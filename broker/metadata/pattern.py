@@ -17,6 +17,7 @@ the length of the name times the length of the pattern.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -53,6 +54,11 @@ class _Set(NamedTuple):
     def has(self, character: str) -> bool:
         code = ord(character)
         return any(low <= code <= high for low, high in self.ranges) != self.negated
+
+    def example(self) -> str:
+        """Return a character of the set, preferably a readable one; "" if none is found."""
+        candidates = ("x", "0", "-", *(chr(low) for low, _ in self.ranges))
+        return next(filter(self.has, candidates), "")
 
 
 class _PatternPart(NamedTuple):
@@ -97,6 +103,19 @@ class _Alternative:
                 break
             reach = self.follow[at]
         return found
+
+    def example(self) -> str:
+        """Return a short, non-empty text for this alternative, by a breadth-first search."""
+        visited, paths = 0, deque([("", self.part.first)])
+        while paths:
+            text, reach = paths.popleft()
+            for position in _bits(reach & ~visited):
+                longer = text + self.sets[position].example()
+                if self.part.last >> position & 1:
+                    return longer
+                paths.append((longer, self.follow[position]))
+            visited |= reach
+        return ""
 
     def is_in(self, name: str) -> bool:
         """Whether this alternative matches a part of the name."""
@@ -150,6 +169,11 @@ class Pattern:
     def matches(self, name: str) -> bool:
         """Whether the pattern matches the name or any part of it."""
         return any(alternative.is_in(name) for alternative in self._alternatives)
+
+    def example(self) -> str:
+        """Return a short name that the pattern matches; "" if none is found."""
+        names = (alternative.example() for alternative in self._alternatives)
+        return next((name for name in names if name and self.matches(name)), "")
 
 
 class _PatternParser:

@@ -18,6 +18,7 @@ from broker.wire.base import word_for
 from broker.wire.commands import Arguments, PolicySet
 from broker.wire.key_limits import KEY_SETTINGS, limits_of
 from broker.wire.settings import NAME_SHOWN, NUMBER_MAX, QueueSettings, setting_fault, settings_of
+from broker.wire.status import PolicyStatus
 
 QUEUES, EXCHANGES, ALL = "queues", "exchanges", "all"
 APPLY_TO = (QUEUES, EXCHANGES, ALL)
@@ -50,7 +51,7 @@ class Policies:
         self.remove(record.name)
         self._records[record.name] = record
         self._ranked.append((Pattern(record.pattern), record))
-        self._ranked.sort(key=lambda each: (-each[1].priority, each[1].name))
+        self._ranked.sort(key=lambda each: precedence(each[1]))
 
     def remove(self, name: str) -> bool:
         """Remove a policy; return whether there was one."""
@@ -76,6 +77,11 @@ class Policies:
             if record.apply_to != but and pattern.matches(name):
                 return record
         return None
+
+
+def precedence(policy: PolicyRecord | PolicyStatus) -> tuple[int, str]:
+    """Return the sort key of a policy. Of the policies that match a name, the first applies."""
+    return -policy.priority, policy.name
 
 
 def policy_fault(command: PolicySet) -> str:

@@ -159,12 +159,14 @@ function ChangePolicy({ policy, close }) {
   const work = async () => {
     const { pattern, apply_to } = wish;
     const path = pathOf(["policies", wish.vhost, wish.name]);
-    if (policy.gone) await ask(path, { method: "DELETE" });
-    else {
-      const body = { pattern, apply_to, priority: Number(wish.priority), settings: JSON.parse(wish.settings) };
-      await ask(path, { method: "PUT", body });
+    if (policy.gone) {
+      await ask(path, { method: "DELETE" });
+      return { text: `Policy ${wish.name} was deleted.` };
     }
-    return { text: `Policy ${wish.name} ${policy.gone ? "was deleted" : "is in force"}.` };
+    const body = { pattern, apply_to, priority: Number(wish.priority), settings: JSON.parse(wish.settings) };
+    const { conflicts = [], warnings = [] } = await ask(path, { method: "PUT", body });
+    if (conflicts.length) return { text: `Policy ${wish.name} is set.`, warnings };
+    return { text: warnings[0] ?? `Policy ${wish.name} is in force.` };
   };
   if (policy.gone)
     return html`<${Confirm} title="Delete this policy?" button="Delete policy" danger name=${policy.name} work=${work} close=${close}>

@@ -17,7 +17,7 @@ const say = (text) => window.dispatchEvent(new CustomEvent("said", { detail: tex
  * A dialog that asks for confirmation, and then makes the change. Cancel has the focus.
  * name: the user has to type it, for example to delete all messages of a queue.
  * atOnce: the change is one request, which cannot be stopped.
- * work: ({stopped(), progress(done)}) -> {text, skipped: {reason: count}}
+ * work: ({stopped(), progress(done)}) -> {text, skipped: {reason: count}} or {text, warnings: [sentence]}
  */
 export function Confirm({ title, button, danger, name, ready = true, total, atOnce, work, close, children }) {
   const [typed, setTyped] = useState("");
@@ -35,7 +35,7 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
         progress: (done) => setAt({ stage: "working", done }),
       });
       pollNow();
-      if (Object.keys(told.skipped ?? {}).length) return setAt({ stage: "told", ...told });
+      if (told.warnings || Object.keys(told.skipped ?? {}).length) return setAt({ stage: "told", ...told });
       say(told.text);
       return close(true);
     } catch (fault) {
@@ -62,9 +62,10 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
       <p role="status">${total ? `${exact(at.done)} of ${exact(total)} are done.` : "Asking the node …"}</p>
       ${!atOnce && html`<div class="buttons"><button onClick=${() => (stopped.current = true)}>Stop</button></div>`}
     <//>`;
+  const lines = at.warnings ?? Object.entries(at.skipped).map(([why, count]) => `${exact(count)}: ${why}`);
   return html`<${Dialog} title=${title} close=${() => close(true)}>
-    <p>${at.text} Not changed:</p>
-    <ul>${Object.entries(at.skipped).map(([why, count]) => html`<li key=${why}>${exact(count)}: ${why}</li>`)}</ul>
+    <p>${at.text} ${at.warnings ? "Warnings:" : "Not changed:"}</p>
+    <ul>${lines.map((line) => html`<li key=${line}>${line}</li>`)}</ul>
     <div class="buttons"><button class="main" onClick=${() => close(true)}>Close</button></div>
   <//>`;
 }

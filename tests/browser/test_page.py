@@ -238,6 +238,7 @@ def test_a_lock_is_broken_and_a_cache_emptied(look: Open, client: Client) -> Non
 
 
 def test_a_policy_is_set_and_a_wrong_one_refused(look: Open, client: Client) -> None:
+    client.declare_queue("<b>shadowed")
     page = look("#/cluster?tab=policies")
     page.get_by_role("button", name="New policy…").click()
     page.get_by_label("Name", exact=True).fill("short")
@@ -249,6 +250,13 @@ def test_a_policy_is_set_and_a_wrong_one_refused(look: Open, client: Client) -> 
     page.get_by_text("Policy short is in force.").wait_for()
     (policy,) = client.inspect("policies")
     assert (policy["name"], policy["settings"]) == ("short", {"max-length": 7})
+    page.get_by_role("button", name="New policy…").click()
+    page.get_by_label("Name", exact=True).fill("unused")
+    page.get_by_role("button", name="Set policy").click()
+    warning = page.get_by_role("dialog").get_by_text("'unused' is shadowed by policy 'short'")
+    assert "'<b>shadowed'" in warning.inner_text()
+    client.delete_queue("<b>shadowed")
+    client.delete_policy("unused")
     client.delete_policy("short")
 
 

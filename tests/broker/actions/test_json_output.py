@@ -81,6 +81,7 @@ GONE = GoneWorker(worker="w1", host="web1", pid="1", vhost="/", session=7, since
 SEEN = {"queues": QUEUE, "sessions": SESSION, "exchanges": EXCHANGE, "policies": POLICY}
 
 BINDING = {"queue", "exchange", "routing_key"}
+POLICY_SET = {"policy", "drops_from", "conflicts", "warnings", "dry_run"}
 EXCHANGE_BINDING = {"exchange", "source", "routing_key"}
 KEYS = {
     "queue show q": {field.name for field in msgspec.structs.fields(QueueStatus)},
@@ -112,8 +113,8 @@ KEYS = {
         "policy",
     },
     "policy list": {"vhost", "name", "pattern", "apply_to", "priority", "settings"},
-    "policy set p ^q max-length=1": {"policy", "drops_from", "dry_run"},
-    "policy set p ^q max-length=1 --dry-run": {"policy", "drops_from", "dry_run"},
+    "policy set p ^q max-length=1": POLICY_SET,
+    "policy set p ^q max-length=1 --dry-run": POLICY_SET,
     "policy delete p --yes": {"policy", "dry_run"},
     "policy delete p --dry-run": {"policy", "dry_run"},
     "task revoke gone": {"removed", "marked", "dry_run"},

@@ -76,12 +76,12 @@ def test_a_question_comes_only_before_messages_are_lost(
     questions, done = [], []
     client = SimpleNamespace(
         address=SimpleNamespace(vhost="/"),
-        inspect=lambda what: msgspec.to_builtins([queue("long", ready=9)]),
+        inspect=lambda what: msgspec.to_builtins([queue("long", ready=9)] * (what == "queues")),
         set_policy=lambda *told: done.append(told),
     )
     monkeypatch.setattr(action_commands, "connected", lambda url: nullcontext(client))
     monkeypatch.setattr(action_commands, "confirm", lambda text, **how: questions.append(text))
     told = CliRunner().invoke(cli, ["policy", "set", "p", "^l", f"max-length={limit}"])
     assert told.exit_code == 0, told.output
-    assert questions == ["Set policy 'p', which at once drops messages from long?"] * asked
+    assert questions == ["Set policy 'p', which immediately drops messages from long?"] * asked
     assert done == [("p", "^l", {"max-length": limit}, "queues", 0)]

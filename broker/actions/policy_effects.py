@@ -1,0 +1,124 @@
+"""Predicts what a change of policies does to the queues and exchanges of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from broker.metadata.pattern import Pattern, PatternFault
+from broker.metadata.policy_conflicts import PolicyConflict, PolicyResolver, Resource
+from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, printable
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+ADVICE: Final = (
+    "Only one policy applies to a queue or exchange: give the more specific policy a higher "
+    "priority, and repeat the other policy's settings in it."
+)
+_NOUNS: Final = {"queues": "queue", "exchanges": "exchange", "all": "queue or exchange"}
+
+
+class PolicyEffects(NamedTuple):
+    """The consequences of setting some policies."""
+
+    conflicts: list[PolicyConflict]
+    unmatched: list[PolicyStatus]  #: policies that match nothing
+    drops_from: list[str]  #: queues that lose messages immediately
+
+    def warnings(self) -> list[str]:
+        """Return a sentence for each problem, and advice if a conflict looks unintended."""
+        unmatched = [
+            printable(f"Policy '{each.name}' matches no existing {_NOUNS[each.apply_to]}.")
+            for each in self.unmatched
+        ]
+        advice = [] if all(each.is_override for each in self.conflicts) else [ADVICE]
+        return [*unmatched, *map(str, self.conflicts), *advice]
+
+
+def predict_effects(
+    client: Client, policies: Sequence[PolicyStatus], declared: Sequence[Resource] = ()
+) -> PolicyEffects:
+    """Return the effects of setting these policies, without changing anything.
+
+    declared: queues and exchanges that are created together with the policies.
+    """
+    # The cluster rejects an invalid pattern with a precise error when the policy is set.
+    changed = {(each.vhost, each.name): each for each in policies if _is_valid(each.pattern)}
+    if not changed and not declared:
+        return PolicyEffects([], [], [])
+    after = {(each.vhost, each.name): each for each in list_policies(client)} | changed
+    queues = _queues(client)
+    resolver = PolicyResolver(after.values(), [*_resources(client, queues), *declared])
+    new = {(each.vhost, each.kind, each.name) for each in declared}
+    conflicts = [
+        each
+        for each in resolver.conflicts()
+        if changed.keys() & {(each.vhost, each.policy), (each.vhost, each.shadowed_by)}
+        or any((each.vhost, each.kind, name) in new for name in each.names)
+    ]
+    drops_from: list[str] = []
+    for policy in changed.values():
+        governed = {each[:3] for each in resolver.governed_by(policy)}
+        own = [each for each in queues if (each.vhost, "queue", each.name) in governed]
+        drops_from += dropped_at_once(own, policy.pattern, policy.settings)
+    unmatched = [each for each in changed.values() if not resolver.matched_by(each)]
+    return PolicyEffects(conflicts, unmatched, drops_from)
+
+
+def current_conflicts(client: Client) -> list[PolicyConflict]:
+    """Return the policy conflicts in all virtual hosts that the client may see."""
+    if not (policies := list_policies(client)):
+        return []
+    return PolicyResolver(policies, _resources(client, _queues(client))).conflicts()
+
+
+def list_policies(client: Client) -> list[PolicyStatus]:
+    return msgspec.convert(client.inspect("policies"), list[PolicyStatus])
+
+
+def _queues(client: Client) -> list[QueueStatus]:
+    return msgspec.convert(client.inspect("queues"), list[QueueStatus])
+
+
+def _resources(client: Client, queues: Sequence[QueueStatus]) -> list[Resource]:
+    exchanges = msgspec.convert(client.inspect("exchanges"), list[ExchangeStatus])
+    return [
+        *(Resource(each.vhost, "queue", each.name, each.arguments) for each in queues),
+        *(Resource(each.vhost, "exchange", each.name, each.arguments) for each in exchanges),
+    ]
+
+
+def _is_valid(pattern: str) -> bool:
+    try:
+        Pattern(pattern)
+    except PatternFault:
+        return False
+    return True
+
+
+def dropped_at_once(queues: list[QueueStatus], pattern: str, values: dict[str, Any]) -> list[str]:
+    """Return the queues that lose messages by such a policy: they are too old, or too many."""
+    try:
+        matches = Pattern(pattern).matches
+    except PatternFault:
+        return []  # the cluster says what is wrong with it
+    age_ms, count, in_bytes = (
+        value if type(value := values.get(name)) is int else inf
+        for name in ("message-ttl", "max-length", "max-length-bytes")
+    )
+    if values.get("overflow", "drop-head") != "drop-head":
+        count = in_bytes = inf
+    return [
+        seen.name
+        for seen in queues
+        if matches(seen.name)
+        and (
+            (seen.oldest_age_s or 0) * 1000 > age_ms
+            or seen.ready > count
+            or (seen.ready_bytes or 0) > in_bytes
+        )
+    ]
