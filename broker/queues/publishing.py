@@ -9,6 +9,7 @@ from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import content_fault, headers_of
 from broker.queues.first_calls import with_task_id
+from broker.queues.keys.limited_tasks import LimitedTasks
 from broker.queues.keys.routes import KeyPlans
 from broker.queues.metrics import QueueCounts
 from broker.queues.places import Places
@@ -26,6 +27,7 @@ class PublishPlans:
 
     def __init__(self, cluster: Cluster, places: Places, keys: KeyPlans) -> None:
         self._topology, self._places, self._keys = cluster.topology, places, keys
+        self._tasks = LimitedTasks(cluster)
         self._limits, self._counters = cluster.config, cluster.counters.of(QueueCounts)
 
     def plan(self, caller: plans.Caller, operation: p.Publish, fresh: bool) -> plans.Plan:
@@ -60,7 +62,7 @@ class PublishPlans:
         targets = self._topology.route(caller.vhost, exchange, key, lambda: headers_of(payload))
         if not targets:
             return self._unroutable(caller, operation, targets is not None, fresh)
-        options = self._keys.logged_options(operation)
+        options = self._tasks.adjust(self._keys.logged_options(operation), payload, targets)
         sends = [
             plans.Send(place, self._enqueue(caller, operation, queues, options))
             for place, queues in self._places.by_place(targets).items()

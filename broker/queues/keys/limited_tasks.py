@@ -1,0 +1,100 @@
+"""Adjusts the options of a Celery task so that it takes a slot or a start only when it runs.
+
+A publisher does not know the limits of a queue, because they may come from a policy. So the node
+decides before it writes the message to the log, which also covers old clients and the HTTP API.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from broker.cluster.cluster import Cluster
+from broker.metadata.routing import Target
+from broker.wire.key_limits import KeyLimits
+
+
+class _TaskHeaders(msgspec.Struct):
+    task: str
+    eta: Any = None
+
+
+class _TaskContent(msgspec.Struct, array_like=True):
+    properties: msgspec.Raw
+    headers: _TaskHeaders
+
+
+_decoder = msgspec.msgpack.Decoder(_TaskContent)
+
+
+class LimitedTasks:
+    """Adjusts tasks that are published to a queue with limits."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._topology = cluster, cluster.topology
+
+    def adjust(
+        self, options: dict[str, Any] | None, payload: bytes, targets: Iterable[Target]
+    ) -> dict[str, Any] | None:
+        """Return the options to log for a message. The argument is not modified."""
+        # Hot path: a cluster that has never had limits pays for two checks.
+        if options is None or not self._topology.has_limits:
+            return options
+        limits = self._limits_of(targets)
+        headers = _task_headers(payload) if limits else None
+        if headers is None:
+            return options
+        adjusted = dict(options)
+        _hold_until_eta(adjusted, headers.eta, self._cluster.unix_ms)
+        if any(each.rate or each.rate_per_key for each in limits):
+            _expire_in_queue(adjusted)
+        return adjusted
+
+    def _limits_of(self, targets: Iterable[Target]) -> list[KeyLimits]:
+        topology, found = self._topology, []
+        for _, queue in targets:
+            record = topology.queue_by_id(queue)
+            if record is not None and (limits := topology.governed(record).settings.limits):
+                found.append(limits)
+        return found
+
+
+def _task_headers(payload: bytes) -> _TaskHeaders | None:
+    """Return None if the payload is not a Celery task."""
+    try:
+        return _decoder.decode(payload).headers
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def _hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
+    """Cancel the early delivery: a task that waits in a worker counts as running."""
+    due_ms = _unix_ms(eta)
+    delay_ms = 0 if due_ms is None else due_ms - max(now_ms, options.get("not_before_ms", 0))
+    if delay_ms <= 0:
+        return
+    options["not_before_ms"] = due_ms
+    for name in ("ttl_ms", "dead_ttl_ms"):
+        if name in options:  # a time to live starts when the message becomes ready
+            options[name] = max(0, options[name] - delay_ms)
+
+
+def _expire_in_queue(options: dict[str, Any]) -> None:
+    """Let the broker expire the task. A worker would use up a start only to discard it."""
+    if (ttl_ms := options.pop("dead_ttl_ms", None)) is not None:
+        options["ttl_ms"] = min(ttl_ms, options.get("ttl_ms", ttl_ms))
+
+
+def _unix_ms(eta: object) -> int | None:
+    """Parse an ETA. Return None if it is invalid or has no time zone: the worker handles those."""
+    if not isinstance(eta, str):
+        return None
+    try:
+        # Python 3.10 does not accept the suffix "Z".
+        moment = datetime.fromisoformat(f"{eta[:-1]}+00:00" if eta.endswith(("Z", "z")) else eta)
+    except ValueError:
+        return None
+    return None if moment.tzinfo is None else int(moment.timestamp() * 1000)
