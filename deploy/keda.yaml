@@ -37,7 +37,7 @@ spec:
     - type: metrics-api
       metadata:
         url: https://raftmq.default.svc:7652/queues/%2F/celery/load
-        # Tasks that wait and tasks that run. Without the latter, workers would end under their tasks.
+        # Deliverable and running tasks. Without the latter, workers would end under their tasks.
         valueLocation: total
         # Tasks for each worker: its --concurrency.
         targetValue: "4"

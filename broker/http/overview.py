@@ -59,7 +59,9 @@ class Sums(msgspec.Struct, frozen=True, kw_only=True):
 class QueueLoad(msgspec.Struct, frozen=True):
     """How much work a queue has."""
 
-    waiting: int  #: messages that a worker could have now
+    waiting: int
+    """Tasks that workers could get now, given pauses, holds and limits. Tasks that only wait to be
+    finalized count as one."""
     running: int  #: messages that workers have
     total: int  #: both together: as many slots of workers have work
 
@@ -200,12 +202,15 @@ class ClusterPages:
         return by_place[place]
 
     def load(self, client: PageClient, name: str) -> QueueLoad:
-        """How many messages wait in a queue, and how many workers have.
+        """How many worker slots a queue can keep busy.
 
-        Autoscalers need only this.
+        This is the metric for autoscalers.
         """
         queue = self.queue(client, name)
-        return QueueLoad(queue.ready, queue.checked_out, queue.ready + queue.checked_out)
+        waiting = queue.demand
+        if waiting is None:  # an older node leads the queue
+            waiting = 0 if queue.is_paused else queue.ready
+        return QueueLoad(waiting, queue.checked_out, waiting + queue.checked_out)
 
     def sessions(self, client: PageClient) -> bytes:
         """All sessions of the virtual hosts that the user may see."""

@@ -10,6 +10,7 @@ from typing import Any
 from broker.errors import Code
 from broker.queues.consumers import Subscription, count_in
 from broker.queues.keys.commands import TOO_MANY_KEYS, KeyCommands, has_room_for
+from broker.queues.keys.demand import demand_of
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.keys.turns import Turns
 from broker.queues.pages import browse, held_count, seen, tally
@@ -189,6 +190,11 @@ class QueueMachine(Machine):
         known."""
         found = self._state.queues.get(queue)
         return QueueTally() if found is None else tally(found)
+
+    def demand(self, queue: int, now_ms: int) -> int:
+        """Return how many more worker slots a queue could use; 0 if the queue is not known."""
+        found = self._state.queues.get(queue)
+        return 0 if found is None else demand_of(found, now_ms)
 
     def turns(self, queue: int) -> Turns | None:
         """Return the keys of a queue, only to be read; None if it has neither keys nor limits."""

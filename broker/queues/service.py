@@ -308,4 +308,5 @@ class QueueService(Service):
             ack_rate=rate.acked,
             keys=None if turns is None else len(turns.by_name),
             largest_keys=[] if turns is None else largest_keys(turns),
+            demand=machine[QueueMachine].demand(record.id, self._cluster.unix_ms),
         )

@@ -51,6 +51,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     ack_rate: float = 0.0
     keys: int | None = None
     largest_keys: list[KeyCount] = []
+    demand: int | None = None
 
 
 class Known(msgspec.Struct, array_like=True):

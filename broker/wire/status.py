@@ -99,6 +99,9 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     paused_by: str = ""  #: the user; "": the same, or there are no users
     keys: int | None = None  #: that the queue knows; None: it has neither keys nor limits
     largest_keys: list[KeyCount] = []  #: those with the most ready messages, 20 at most
+    demand: int | None = None
+    """How many more worker slots would get work, given pauses, holds and limits. None: the node
+    that counts does not report it."""
 
     @property
     def is_paused(self) -> bool:

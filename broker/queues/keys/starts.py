@@ -43,6 +43,11 @@ class Starts:
             return NEVER
         return 0 if len(self.times) < left else self.times[-left] + rate.window_ms
 
+    def available(self, rate: Rate, at_ms: int) -> int:
+        """Return how many tasks may be delivered at a time. Negative if the rate was lowered."""
+        counting = len(self.times) - bisect_right(self.times, at_ms - rate.window_ms)
+        return rate.starts - self.open - counting
+
     def over_at(self, rate: Rate | None) -> int:
         """Return when the last window ends."""
         return self.times[-1] + _window_ms(rate) if self.times else 0

@@ -1,0 +1,65 @@
+"""Computes how many more worker slots a queue could use, for autoscalers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.queues.keys.keyed_queue import KeyedQueue
+from broker.queues.keys.turns import Key, Turns
+from broker.queues.queue import Queue
+from broker.wire.key_limits import RUNNING_MAX
+
+EXACT_KEYS_MAX: Final = 100
+"""The largest keys are counted exactly. The rest get an upper bound, to keep a status cheap."""
+LOOKAHEAD_MS: Final = 60_000
+"""A queue keeps one worker if a rate or hold releases a task within this time. Otherwise a
+throttled queue would look idle between two starts, and be scaled to zero."""
+
+
+def demand_of(queue: Queue, now_ms: int) -> int:
+    """Return how many idle worker slots would get work now."""
+    ready = 0 if queue.settings.paused else _deliverable(queue, now_ms)
+    if queue.settings.single_active:
+        ready = 0 if queue.checked_out else min(ready, 1)
+    # Finalizing takes milliseconds, so one slot is enough even after a large purge.
+    unended = queue.unended
+    return ready + bool(unended is not None and (unended.waiting or unended.marked or unended.out))
+
+
+def _deliverable(queue: Queue, now_ms: int) -> int:
+    if not isinstance(queue, KeyedQueue):
+        return queue.ready
+    turns = queue.turns
+    count = turns.endings.ready + _within_limits(turns, queue.ready - turns.endings.ready, now_ms)
+    if count or queue.checked_out:
+        return count
+    return min(1, _within_limits(turns, queue.ready, now_ms + LOOKAHEAD_MS))
+
+
+def _within_limits(turns: Turns, ready: int, at_ms: int) -> int:
+    """Return how many of the ready messages the holds and limits would let through at a time."""
+    limits = turns.limits
+    largest = [key for key in turns.largest(EXACT_KEYS_MAX) if key.ready]
+    count = sum(_of_key(turns, key, at_ms) for key in largest)
+    if uncounted := ready - sum(key.ready for key in largest):
+        eligible = len(turns.round) - sum(key.rank != 0 for key in largest)
+        per_key = min(
+            largest[-1].ready,
+            limits.running_per_key or RUNNING_MAX,
+            RUNNING_MAX if limits.rate_per_key is None else limits.rate_per_key.starts,
+        )
+        count += min(uncounted, eligible * per_key)
+    if limits.running is not None:
+        count = min(count, limits.running - turns.at_work)
+    if limits.rate is not None:
+        count = min(count, turns.starts.available(limits.rate, at_ms))
+    return max(count, 0)
+
+
+def _of_key(turns: Turns, key: Key, at_ms: int) -> int:
+    count = 0 if key.held_ms > at_ms else key.ready
+    if (most := turns.running_max(key)) is not None:
+        count = min(count, most - key.running)
+    if (rate := turns.rate(key)) is not None:
+        count = min(count, rate.starts if key.starts is None else key.starts.available(rate, at_ms))
+    return max(count, 0)
