@@ -195,6 +195,12 @@ class Cluster:
             self.submit(TOPOLOGY, encode(FeaturesReach(int(reached))))
         return True
 
+    def enable(self, shard: Shard, feature: Feature) -> None:
+        """Enable a feature in the state machines of a shard that this node leads, once all nodes
+        have it. It goes through the log, so all replicas switch at the same entry."""
+        if shard.machine.features < feature and self.uses(feature):
+            shard.submit(FeaturesReach(int(feature)))
+
     def target(self, number: int) -> Target:
         """Return the nodes that should keep a group."""
         self._follow_list()

@@ -87,6 +87,9 @@ class Context:
     session ends."""
     freed_bytes: int = 0
     """Of large commands that the machines have let go, since the start; not part of the state."""
+    features: int = 0
+    """The newest `Feature` that the log has enabled in this shard. A machine checks it before it
+    applies a command differently than an earlier release does."""
     why_ended: str = ""  #: the reason of the `SessionDown` that is being applied
     ledger: TaskLedger = field(default_factory=TaskLedger)  #: the machine for tasks sets it
 

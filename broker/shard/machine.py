@@ -88,7 +88,6 @@ class ShardMachine:
         self.topology_index = 0
         """A leader must have applied shard 0 up to this index to propose here."""
         self.limits_index = 0  #: the entry of shard 0 that set the limits; 0: none has yet
-        self.features = 0  #: on shard 0: all nodes have so many, see `FeaturesReach`
         self.audited = 0  #: the last entry with an `Audit`; not part of the state
         self._founding = limits
         self._entry_times = EntryTimes()
@@ -113,6 +112,15 @@ class ShardMachine:
         # Most machines have nothing to do there, and a call would cost time in each entry.
         self._timed = [each for each in machines if type(each).pass_time is not Machine.pass_time]
         self._ended = [each for each in machines if type(each).end_entry is not Machine.end_entry]
+
+    @property
+    def features(self) -> int:
+        """The newest `Feature` that all nodes are known to have: see `FeaturesReach`."""
+        return self._context.features
+
+    @features.setter
+    def features(self, features: int) -> None:
+        self._context.features = features
 
     def apply(self, index: int, now_ms: int, commands: list[AnyCommand]) -> list[Effect]:
         """Apply one entry, and return its effects in order. Indexes grow, with gaps."""

@@ -8,6 +8,7 @@ history instead.
 from __future__ import annotations
 
 from array import array
+from collections import Counter
 from typing import Any, Final
 
 import msgspec
@@ -18,10 +19,13 @@ from broker.tasks.numbers import ShardNumbers
 from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire import tasks as wire
 from broker.wire.base import Command
+from broker.wire.features import Feature
 from broker.wire.task_ends import decode_end, encode_end
 
 DEPLOYS_MAX: Final = 2000
-"""Deploys that the cluster remembers, of all virtual hosts."""
+"""Deploys that the cluster keeps for each virtual host."""
+CLUSTER_DEPLOYS_MAX: Final = 10_000
+"""Deploys of all virtual hosts. Beyond this, the virtual host with the most loses its oldest."""
 SAME_DEPLOY_MS: Final = 600_000
 """Within this time, a mark with the name of the last one is the same deploy."""
 
@@ -59,6 +63,15 @@ class TaskMachine(Machine, TaskLedger):
         self.deploys: list[wire.Deploy] = []  #: by their times
         self.limits = HistoryLimits()
 
+    @property
+    def is_used(self) -> bool:
+        """Whether the shard has any task names, workers or deploys."""
+        return bool(self.numbers.trends or self.workers.gone or self.deploys)
+
+    @property
+    def _limits_per_vhost(self) -> bool:
+        return self._context.features >= Feature.FAIR_SHARES
+
     def commands(self) -> dict[type[Command], Apply]:
         return {
             wire.HistorySeal: self._seal_history,
@@ -80,7 +93,7 @@ class TaskMachine(Machine, TaskLedger):
         if lost_with and not record.worker:
             record.worker = lost_with
             end = encode_end(record)
-        self.numbers.count(vhost, record, now_ms)
+        self.numbers.count(vhost, record, now_ms, per_vhost=self._limits_per_vhost)
         self.history.add((now_ms, vhost, queue, end))
 
     def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:
@@ -95,7 +108,8 @@ class TaskMachine(Machine, TaskLedger):
         self.workers.had(session, returned, lost)
 
     def end_session(self, session: int) -> None:
-        self.workers.went(session, self._context.why_ended, self._context.now_ms)
+        reason, now_ms = self._context.why_ended, self._context.now_ms
+        self.workers.went(session, reason, now_ms, per_vhost=self._limits_per_vhost)
 
     # --- commands -------------------------------------------------------------------------
 
@@ -130,8 +144,19 @@ class TaskMachine(Machine, TaskLedger):
             if last.name == command.name and at_ms - last.at_ms < SAME_DEPLOY_MS:
                 return last.at_ms
         deploy = wire.Deploy(name=command.name, at_ms=at_ms, vhost=vhost, note=command.note)
-        self.deploys = sorted([*self.deploys, deploy], key=lambda each: each.at_ms)[-DEPLOYS_MAX:]
+        self.deploys = sorted([*self.deploys, deploy], key=lambda each: each.at_ms)
+        self._evict_deploy()
         return at_ms
+
+    def _evict_deploy(self) -> None:
+        """Drop the oldest deploy of the largest virtual host, if a limit is exceeded."""
+        deploys = self.deploys
+        if not self._limits_per_vhost:
+            del deploys[:-DEPLOYS_MAX]
+            return
+        ((largest, count),) = Counter(each.vhost for each in deploys).most_common(1)
+        if count > DEPLOYS_MAX or len(deploys) > CLUSTER_DEPLOYS_MAX:
+            del deploys[next(at for at, each in enumerate(deploys) if each.vhost == largest)]
 
     # --- what stays in the log ------------------------------------------------------------
 

@@ -9,6 +9,8 @@ stay in the log, and the state only knows where. So it does not grow with names 
 
 from __future__ import annotations
 
+from collections import Counter
+from functools import cached_property
 from typing import Final, TypeAlias
 
 import msgspec
@@ -19,7 +21,10 @@ from broker.wire.task_ends import TaskEnd
 from broker.wire.tasks import COARSE_MS, FINE_MS, OTHER_TASKS, SPANS_MS
 
 NAMES_MAX: Final = 1000
-"""Task names of a shard. Further ones count as `OTHER_TASKS`, until one has not run for a week."""
+"""Task names of one virtual host in a shard. Further ones count as `OTHER_TASKS`, until one has
+not run for a week."""
+SHARD_NAMES_MAX: Final = 5000
+"""The same limit for all virtual hosts together, because their number is not limited."""
 
 ByName: TypeAlias = dict[str, TaskCounts]
 Trends: TypeAlias = dict[tuple[str, str], Trend]
@@ -90,7 +95,7 @@ def with_slice(trends: Trends, counts: dict[str, ByName], start_ms: int) -> Tren
     }
 
 
-class ShardNumbers(msgspec.Struct, array_like=True):
+class ShardNumbers(msgspec.Struct, array_like=True, dict=True):
     """All numbers of one shard. A checkpoint has this as it is."""
 
     fine: Slices = msgspec.field(default_factory=lambda: Slices(FINE_MS))
@@ -101,22 +106,34 @@ class ShardNumbers(msgspec.Struct, array_like=True):
     def of_step(self, step_ms: int) -> Slices:
         return self.fine if step_ms == FINE_MS else self.coarse
 
-    def count(self, vhost: str, end: TaskEnd, now_ms: int) -> None:
-        """Count a run that ends now."""
+    @cached_property
+    def _name_counts(self) -> Counter[str]:
+        """The number of `trends` by virtual host. It is derived, so no checkpoint has it."""
+        return Counter(vhost for vhost, _ in self.trends)
+
+    def count(self, vhost: str, end: TaskEnd, now_ms: int, *, per_vhost: bool = True) -> None:
+        """Count a run that ends now.
+
+        per_vhost: if false, virtual hosts share `NAMES_MAX`, as before `Feature.FAIR_SHARES`.
+        """
         fine = self.fine
         if now_ms >= fine.start_ms + FINE_MS:
             self._move_on(now_ms)
         try:
             counts = fine.open[vhost][end.task]
         except KeyError:
-            counts = self._open(vhost, end.task)
+            counts = self._open(vhost, end.task, per_vhost=per_vhost)
         counts.count(end, now_ms)
 
-    def _open(self, vhost: str, name: str) -> TaskCounts:
-        if (vhost, name) not in self.trends:
-            if len(self.trends) >= NAMES_MAX:
+    def _open(self, vhost: str, name: str, *, per_vhost: bool) -> TaskCounts:
+        trends = self.trends
+        if (vhost, name) not in trends:
+            used = self._name_counts[vhost] if per_vhost else len(trends)
+            if used >= NAMES_MAX or len(trends) >= SHARD_NAMES_MAX:
                 name = OTHER_TASKS
-            self.trends.setdefault((vhost, name), Trend())
+            if (vhost, name) not in trends:
+                self._name_counts[vhost] += 1
+                trends[vhost, name] = Trend()
         return self.fine.open.setdefault(vhost, {}).setdefault(name, TaskCounts())
 
     def _move_on(self, now_ms: int) -> None:
@@ -131,3 +148,4 @@ class ShardNumbers(msgspec.Struct, array_like=True):
             self.trends = {
                 key: trend for key, trend in self.trends.items() if trend.last_ms >= oldest_ms
             }
+            vars(self).pop("_name_counts", None)

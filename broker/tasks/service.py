@@ -19,6 +19,7 @@ from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion
 from broker.wire import tasks as wire
 from broker.wire.commands import Revoke, Settle, command_id, last_id
 from broker.wire.effects import Reply
+from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY, Caller, Plan
 
 NO_ROOM_MS = 10_000
@@ -146,6 +147,9 @@ class TaskService(Service):
             led.sealing.seal_slices()
         self._seal()
         cluster = self._cluster
+        for shard in cluster.shards.values():
+            if shard.in_service and shard.machine[TaskMachine].is_used:
+                cluster.enable(shard, Feature.FAIR_SHARES)
         if not cluster.no_room:
             self._short_since_ms = cluster.now_ms
         makes_room = cluster.now_ms - self._short_since_ms >= NO_ROOM_MS

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -14,9 +15,11 @@ from broker.tasks.trends import Trend
 from broker.wire.status import GONE_MS, LATELY_MS, ShardTasks, TaskStatus
 from broker.wire.task_counts import decode_counts
 from broker.wire.task_ends import STATE_NAMES
-from broker.wire.tasks import SPANS_MS
+from broker.wire.tasks import SPANS_MS, Deploy
 
 DEPLOYS_SHOWN: Final = 50
+VHOST_DEPLOYS_SHOWN: Final = 3
+"""A status has the newest deploys of the cluster, and at least this many of each virtual host."""
 
 
 def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
@@ -36,10 +39,11 @@ def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
             for each in machine.workers.since(now_ms - GONE_MS)
             if each.lost or (each.reason and not each.goodbye)
         ],
-        deploys=machine.deploys[-DEPLOYS_SHOWN:],
         history_tasks=history.next - history.lowest,
         history_bytes=history.bytes_since(0) + history.open_bytes,
     )
+
+    deploys = list(machine.deploys)
 
     def make() -> ShardTasks:
         counts = {vhost: decode_counts(names) for vhost, names in opened.items()}
@@ -49,9 +53,19 @@ def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
             for (vhost, task), trend in with_slice(trends, counts, start_ms).items()
             if trend.last_ms >= oldest_ms
         ]
-        return replace(seen, tasks=tasks)
+        return replace(seen, tasks=tasks, deploys=_recent(deploys))
 
     return make
+
+
+def _recent(deploys: list[Deploy]) -> list[Deploy]:
+    counts: Counter[str] = Counter()
+    recent = []
+    for age, deploy in enumerate(reversed(deploys)):
+        counts[deploy.vhost] += 1
+        if age < DEPLOYS_SHOWN or counts[deploy.vhost] <= VHOST_DEPLOYS_SHOWN:
+            recent.append(deploy)
+    return recent[::-1]
 
 
 def _status(vhost: str, task: str, trend: Trend, now_ms: int) -> TaskStatus:

@@ -8,6 +8,7 @@ A worker with queues in several shards is in each of them, with what it held the
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from heapq import nsmallest
 from typing import Final
@@ -20,7 +21,8 @@ from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
 
 GONE_MAX: Final = 1000
-"""Workers that a shard remembers. Those that said goodbye and lost nothing are forgotten first."""
+"""Workers that a shard keeps. Beyond this, the virtual host with the most loses one: preferably
+one that shut down cleanly."""
 LISTED_MAX: Final = 1000
 """Lost tasks that are listed of one worker."""
 ALL_LISTED_MAX: Final = 10_000
@@ -68,8 +70,11 @@ class ShardWorkers:
             worker.tasks = _oldest(lost, LISTED_MAX)
             worker.went_back = _oldest(returned, WENT_BACK_MAX)
 
-    def went(self, session: int, reason: str, now_ms: int) -> None:
-        """Note that a session has ended."""
+    def went(self, session: int, reason: str, now_ms: int, *, per_vhost: bool = True) -> None:
+        """Note that a session has ended.
+
+        per_vhost: if false, eviction ignores virtual hosts, as before `Feature.FAIR_SHARES`.
+        """
         worker = self.present.pop(session, None)
         if worker is None:
             return
@@ -82,13 +87,19 @@ class ShardWorkers:
         gone.append(worker)
         self._list(worker)
         if len(gone) > GONE_MAX:
-            calm = (at for at, each in enumerate(gone) if each.goodbye and not each.lost)
-            self._unlist(gone.pop(next(calm, 0)))
+            self._evict(per_vhost=per_vhost)
         room = ALL_LISTED_MAX
         for each in reversed(gone) if worker.tasks else ():
             room -= len(each.tasks)
             if room < 0 and each.tasks:
                 self._unlist(each)
+
+    def _evict(self, *, per_vhost: bool) -> None:
+        gone = self.gone
+        ((largest, _),) = Counter(each.vhost for each in gone).most_common(1)
+        candidates = [at for at, each in enumerate(gone) if each.vhost == largest or not per_vhost]
+        clean = (at for at in candidates if gone[at].goodbye and not gone[at].lost)
+        self._unlist(gone.pop(next(clean, candidates[0])))
 
     def since(self, at_ms: int) -> list[GoneWorker]:
         """Return the workers that went after this time, the oldest first."""

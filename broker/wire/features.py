@@ -24,6 +24,7 @@ class Feature(IntEnum):
     ALL_ENDS = 11  #: ends for tasks that are purged, dropped, expired or merged
     KEYS = 12  #: keys of messages, and their limits
     LATE_CREATES = 13  #: a policy also reaches a queue whose `QueueCreate` is not applied yet
+    FAIR_SHARES = 14  #: task limits per virtual host, and finalization without starvation
 
 
 NEWEST = max(Feature)

@@ -1,0 +1,97 @@
+"""One virtual host cannot use up the task names, deploys or worker records of another."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker import protocol as p
+from broker.tasks import machine, numbers, status, workers
+from broker.wire.features import Feature
+from broker.wire.tasks import DAY_MS, FINE_MS, OTHER_TASKS
+from tests.broker.tasks.working import Worker, Working, end
+
+LIMIT = 3
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(numbers, "NAMES_MAX", LIMIT)
+    monkeypatch.setattr(machine, "DEPLOYS_MAX", LIMIT)
+    monkeypatch.setattr(workers, "GONE_MAX", LIMIT)
+
+
+def add(cluster: Working, client: Worker, vhost: str, *names: str) -> None:
+    """Add a task name, a deploy and a stopped worker for each name."""
+    for name in names:
+        client.run([end(name)])
+        client.tasks.mark_deploy(name)
+        cluster.worker(name=name, vhost=vhost).say(p.Goodbye())
+        cluster.run(25)
+
+
+def recorded(cluster: Working, client: Worker) -> dict[str, set[str]]:
+    return {
+        "tasks": {each.task for each in client.tasks.numbers(cluster.unix_ms - 600_000).tasks},
+        "deploys": {each.name for each in client.tasks.deploys()},
+        "workers": {each.worker for each in client.tasks.gone_workers()},
+    }
+
+
+def assert_replicas_agree(cluster: Working) -> None:
+    for shard in (0, 1):
+        replicas = [engine.shards[shard].machine for engine in cluster.engines.values()]
+        cluster.run_until(lambda replicas=replicas: len({each.applied for each in replicas}) == 1)
+        (state,) = {each.snapshot() for each in replicas}
+        replicas[0].restore(state)
+        assert replicas[0].snapshot() == state
+
+
+def flooded() -> tuple[Working, dict[str, set[str]], dict[str, set[str]]]:
+    cluster = Working()
+    quiet, busy = cluster.worker(), cluster.worker(vhost="busy")
+    add(cluster, quiet, "/", "before")
+    add(cluster, busy, "busy", *"abcde")
+    quiet.run([end("after")])
+    assert_replicas_agree(cluster)
+    return cluster, recorded(cluster, quiet), recorded(cluster, busy)
+
+
+def test_busy_vhost_evicts_only_its_own_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status, "DEPLOYS_SHOWN", 2)
+    cluster, quiet, busy = flooded()
+    assert quiet == {"tasks": {"before", "after"}, "deploys": {"before"}, "workers": {"before"}}
+    assert busy == {"tasks": {*"abc", OTHER_TASKS}, "deploys": {*"cde"}, "workers": {*"de"}}
+    shown = cluster.engines["n1"].status().tasks[0].deploys
+    assert [each.name for each in shown] == ["before", *"cde"]
+
+
+def test_limits_stay_shared_while_a_node_lacks_the_feature(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An older replica applies the same log, so the result must be that of the older release."""
+    for module in ("peers", "cluster"):
+        monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.FAIR_SHARES - 1)
+    _, quiet, busy = flooded()
+    assert quiet == {"tasks": {"before", OTHER_TASKS}, "deploys": set(), "workers": set()}
+    assert busy == {"tasks": {*"ab", OTHER_TASKS}, "deploys": {*"cde"}, "workers": {*"cde"}}
+
+
+def test_many_vhosts_are_bounded_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(numbers, "SHARD_NAMES_MAX", 4)
+    monkeypatch.setattr(machine, "CLUSTER_DEPLOYS_MAX", 4)
+    cluster = Working()
+    first, second = cluster.worker(), cluster.worker(vhost="second")
+    add(cluster, first, "/", *"abc")
+    add(cluster, second, "second", *"xy")
+    assert recorded(cluster, first)["deploys"] == {*"bc"}
+    assert recorded(cluster, second)["deploys"] == {*"xy"}
+    assert recorded(cluster, second)["tasks"] == {"x", OTHER_TASKS}
+
+
+def test_expired_names_free_the_limit_of_their_vhost() -> None:
+    cluster = Working()
+    client = cluster.worker()
+    add(cluster, client, "/", *"abc")
+    cluster.later(8 * DAY_MS)
+    client.run([end("x")])
+    cluster.later(FINE_MS)
+    client.run([end("y")])
+    assert recorded(cluster, client)["tasks"] == {*"xy"}
