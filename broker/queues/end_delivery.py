@@ -15,6 +15,7 @@ from broker.queues.unended import OUT_MAX, Out, Unended
 from broker.queues.waiting import SINCE_SHIFT
 from broker.shard.contract import Context
 from broker.wire.effects import Deliver
+from broker.wire.features import Feature
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome, Reason
 
 
@@ -51,9 +52,10 @@ def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
     workers = _with_room(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
     done = 0
     while workers and unended.waiting and done < most:
-        cause, ids = unended.waiting.smallest()
+        waiting = unended.waiting
+        cause, ids = waiting.oldest() if _is_turn_of_oldest(queue, done) else waiting.smallest()
         id = ids.first
-        unended.waiting.remove(id)
+        waiting.remove(id)
         unended.out[id] = Out(cause, queue.made_attributes().parked.pop(id, None))
         ending = unended.ending_of(id)
         assert ending is not None
@@ -61,6 +63,16 @@ def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
         _check_out(queue, workers, _with_most_room(workers), id, 0, count, ending)
         done += 1
     return done
+
+
+def _is_turn_of_oldest(queue: EndingQueue, done: int) -> bool:
+    """Return true for about every second delivery, without state that a checkpoint would need.
+
+    The parity of the index would not do: deliveries may happen only in every second entry. The
+    parity of its bit count varies for any such period.
+    """
+    context = queue.context
+    return context.features >= Feature.FAIR_SHARES and (context.index.bit_count() + done) % 2 == 0
 
 
 def settle_removed(queue: EndingQueue, id: int, count: int, outcome: int) -> None:

@@ -21,6 +21,7 @@ from broker.queues.machine import QueueMachine
 from broker.queues.unended import HOUR_MS, Cause, Unended
 from broker.shard.shard import Shard
 from broker.wire import commands as c
+from broker.wire.features import Feature
 from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, MessageState, why_ended
 from broker.wire.task_ends import MESSAGE_MAX, EndState, cut, encode_end, end_of
 
@@ -45,6 +46,8 @@ class _Led:
     names: list[tuple[str, str]] = field(default_factory=list)  #: queues left in this round
     following: dict[tuple[str, str], list[int]] = field(default_factory=dict)
     """The merged calls that are left in this round, for each queue."""
+    sort_next: set[tuple[str, str]] = field(default_factory=set)
+    """Queues whose last command was not an `EndsSort`, although they have unsorted messages."""
 
 
 class EndSorting:
@@ -72,6 +75,7 @@ class EndSorting:
                 continue
             if (command := self._next(led)) is not None:
                 led.is_busy = True
+                self._cluster.enable(led.shard, Feature.FAIR_SHARES)
                 led.shard.submit(command)
                 self._led[number] = self._led.pop(number)
                 return
@@ -81,16 +85,30 @@ class EndSorting:
         if not led.names:
             led.names = list(by_name)
             led.following = {name: ids for name, ids in led.following.items() if name in by_name}
+            led.sort_next &= by_name.keys()
         looked = 0
         while led.names and looked < LOOKED_MAX:
             name = led.names.pop()
             if (unended := by_name.get(name)) is None:
                 continue
             looked += 1 + len(unended.following)
-            command = self._wake(led, name, unended) or self._forget(led.shard, name, unended)
-            if command is not None or unended.unsorted:
-                return command or self._sort(led.shard, name, unended)
+            if (command := self._command_for(led, name, unended)) is not None:
+                return command
         return None
+
+    def _command_for(
+        self, led: _Led, name: tuple[str, str], unended: Unended
+    ) -> c.AnyCommand | None:
+        """Alternate between sorting and the other commands, so that neither starves."""
+        if unended.unsorted and name in led.sort_next:
+            led.sort_next.remove(name)
+            return self._sort(led.shard, name, unended)
+        command = self._wake(led, name, unended) or self._forget(led.shard, name, unended)
+        if not unended.unsorted:
+            return command
+        if command is not None:
+            led.sort_next.add(name)
+        return command or self._sort(led.shard, name, unended)
 
     def _wake(self, led: _Led, name: tuple[str, str], unended: Unended) -> c.EndsWake | None:
         if not unended.following:
@@ -121,13 +139,12 @@ class EndSorting:
         return c.EndsForget(*name, now_ms - KEPT_MS, has_queue)
 
     def _sort(self, shard: Shard, name: tuple[str, str], unended: Unended) -> c.EndsSort:
-        cause, group = unended.unsorted.smallest()
         record = self._cluster.topology.queue_named(*name)
         ids: list[int] = []
         ends: list[bytes] = []
         awaited: list[int] = []
         read_max, size = shard.bytes_read + READ_MAX, 0
-        for id in group.after(-1, SORTED_MAX):
+        for id, cause in unended.unsorted.next_batch(SORTED_MAX):
             message = shard.message(id)
             task = _task_in(message.payload)
             ids.append(id)

@@ -21,7 +21,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice, zip_longest
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -116,8 +116,23 @@ class Groups:
         return None
 
     def smallest(self) -> tuple[Cause, ReadyIds]:
-        """Return the group that is next. So one expired task does not wait for a large purge."""
+        """Return the smallest group, so that one expired task does not wait for a large purge.
+
+        Callers alternate with `oldest`, because a steady trickle of tasks is always the smallest.
+        """
         return min(self.groups, key=lambda group: len(group[1]))
+
+    def oldest(self) -> tuple[Cause, ReadyIds]:
+        """Return the group with the oldest message."""
+        return min(self.groups, key=lambda group: group[1].first)
+
+    def next_batch(self, size: int) -> list[tuple[int, Cause]]:
+        """Return up to `size` ids with their causes, from the oldest and the smallest group in
+        turn. The oldest message comes first, so every message is reached eventually."""
+        oldest, smallest = self.oldest(), self.smallest()
+        groups = [oldest] if oldest is smallest else [oldest, smallest]
+        columns = [[(id, cause) for id in ids.after(-1, size)] for cause, ids in groups]
+        return list(islice(filter(None, chain.from_iterable(zip_longest(*columns))), size))
 
 
 @dataclass(slots=True)

@@ -1,0 +1,80 @@
+"""A steady stream of removed tasks starves no other removed task, at any stage."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker import protocol as p
+from broker.queues import end_sorting
+from broker.wire.commands import Outcome
+from broker.wire.features import Feature
+from broker.wire.queues import Ending
+from tests.broker.queues.test_unended import SAME, Shop, message_id
+
+PURGED = 40
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(end_sorting, "SORTED_MAX", 4)
+
+
+def purged_shop(**headers: object) -> Shop:
+    shop = Shop()
+    shop.send("first", options={**SAME, "dedup_ms": 600_000}, ignore_result=True)
+    shop.send(*map(str, range(PURGED - 1)), **headers)
+    shop.ask(p.PurgeQueue, "q")
+    return shop
+
+
+def revoked(shop: Shop) -> int:
+    return shop.ann.tasks.numbers(shop.cluster.unix_ms - 600_000).total.states.get("revoked", 0)
+
+
+def test_purged_tasks_are_recorded_while_duplicates_arrive() -> None:
+    shop = purged_shop(ignore_result=True)
+    for number in range(PURGED):
+        shop.send(f"duplicate-{number}", options=SAME, ignore_result=True)
+        shop.cluster.run(1)
+    assert revoked(shop) == PURGED
+
+
+def test_single_deleted_task_does_not_wait_for_a_purge() -> None:
+    shop = purged_shop(ignore_result=True)
+    shop.send("single")
+    shop.ask(p.RemoveMessages, "q", (message_id(shop, "single"),))
+    shop.cluster.run(2)
+    ids = [run.task_id for run in shop.ann.tasks.runs()]
+    assert "single" in ids and len(ids) < PURGED
+
+
+def test_purged_tasks_are_recorded_while_merged_calls_wake(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(end_sorting, "SORTED_MAX", 1)
+    shop = Shop()
+    shop.send("first", *(f"duplicate-{n}" for n in range(30)), options=SAME)
+    shop.cluster.run(40)
+    shop.send("a", "b")
+    shop.ask(p.PurgeQueue, "q")  # the first call is gone, so 30 wake-ups are due, one per tick
+    shop.cluster.run(10)
+    assert revoked(shop) == 3
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_purged_tasks_reach_a_worker_while_others_are_deleted(
+    is_upgraded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Replicas choose the next task, so the order changes only after all of them are upgraded."""
+    for module in () if is_upgraded else ("peers", "cluster"):
+        monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.FAIR_SHARES - 1)
+    shop = purged_shop()
+    shop.cluster.run(20)
+    worker, endings = shop.consumer(window=1), []
+    for number in range(16):
+        task = f"deleted-{number}"
+        shop.send(task)
+        shop.ask(p.RevokeTasks, (p.task_key(task),))
+        endings += [ending for _, ending, _ in shop.got(worker, Outcome.ACK)]
+    later = endings[1:]
+    assert Ending.WITHDRAWN in later
+    assert later.count(Ending.PURGED) >= 4 if is_upgraded else Ending.PURGED not in later
+    shop.bodies()
