@@ -20,12 +20,15 @@ from broker.wire import queues as wire
 from broker.wire.base import converted
 from broker.wire.commands import command_for, encode
 from broker.wire.peers import ReplyRecord
+from broker.wire.task_ends import KEPT_BYTES_MAX
 
 Selecting: TypeAlias = p.RemoveMessages | p.WakeMessages | p.MoveMessages
 OfMessages: TypeAlias = Selecting | p.Browse | p.FindTasks | p.RevokeTasks
 
 KEYS_PER_QUESTION: Final = 4
 """So few, because a shard with a million messages takes some milliseconds to look for one key."""
+TASK_ID_MAX: Final = KEPT_BYTES_MAX
+"""Characters of a task id in a search. Any id in a message that the history keeps must fit."""
 
 
 class MessagePlans:
@@ -42,8 +45,7 @@ class MessagePlans:
                 fault = _browse_fault(operation) or name_fault("task", task)
                 return fault or name_fault("task_id", id)
             case p.FindTasks(task_ids=ids):
-                faults = (name_fault("task_ids", id) for id in ids)
-                return _too_many("task_ids", ids, wire.TASKS_MAX) or next(filter(None, faults), "")
+                return _too_many("task_ids", ids, wire.TASKS_MAX) or _too_long(ids)
             case p.RevokeTasks(keys=keys):
                 return _too_many("keys", keys, wire.REVOKED_MAX) or _not_ids("keys", keys)
             case _:
@@ -169,6 +171,13 @@ def _browse_fault(operation: p.Browse) -> str:
     if after is not None and (len(after) != length or _not_ids("after", after)):
         return f"after is not the `next` of a page of {operation.state} messages"
     return _too_many("ids", operation.ids, wire.LIMIT_MAX) or _not_ids("ids", operation.ids)
+
+
+def _too_long(task_ids: Sequence[str]) -> str:
+    longest = max(map(len, task_ids), default=0)
+    if longest <= TASK_ID_MAX:
+        return ""
+    return f"task_ids has an id of {longest} characters; at most {TASK_ID_MAX} are allowed"
 
 
 def _too_many(field: str, items: Sequence[object], limit: int) -> str:

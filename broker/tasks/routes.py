@@ -17,7 +17,7 @@ from broker.wire import tasks as wire
 from broker.wire.base import Confirmed, Replied, converted
 from broker.wire.commands import encode
 from broker.wire.features import Feature
-from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX
+from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, name_of
 
 ROWS: Final = "task.rows"
 CAUSES: Final = "task.causes"
@@ -31,6 +31,7 @@ AHEAD_MS_MAX: Final = 60_000
 """How far the time of a deploy may be ahead of the cluster's clock."""
 STATES_MAX: Final = 64
 """Of a filter, with repetitions. A search looks through them for each kind of row."""
+ID_FILTERS: Final = ("task_id", "root_id", "group_id", "parent_id", "leads_to")
 BOUNDS: Final = (
     ("limit", 1, wire.RECORDS_MAX),
     ("since_ms", 0, 1 << 53),
@@ -52,6 +53,8 @@ class TaskRoutes:
 
     def plan(self, caller: plans.Caller, operation: wire.TaskOperation) -> plans.Plan:
         """Return the command or the questions for an operation."""
+        if isinstance(operation, wire.SearchHistory | wire.ListFailures):
+            operation = replace(operation, filter=_with_recorded_ids(operation.filter))
         plans.refuse_if(_fault(operation))
         if why := self._cluster.lacks(Feature.TASK_RECORDS):
             text = f"the cluster keeps no history of tasks yet: {why}"
@@ -169,6 +172,11 @@ def _gather(
     queries = [plans.ask(shard, kind, question) for shard, question in asked.items()]
     # A shard has moved to another node: the client asks again.
     return plans.Gather(queries, replied, lambda code, text: code == Code.NOT_FOUND)
+
+
+def _with_recorded_ids(wanted: wire.TaskFilter) -> wire.TaskFilter:
+    """Return the filter with long ids shortened, as the history records them."""
+    return replace(wanted, **{name: name_of(getattr(wanted, name)) for name in ID_FILTERS})
 
 
 def _fault(operation: Any) -> str:

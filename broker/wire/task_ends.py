@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import IntEnum
+from hashlib import blake2b
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -20,6 +21,9 @@ TRACEBACK_MAX: Final = 8192
 KEPT_BYTES_MAX: Final = 64 << 10
 """A task whose message is larger cannot be run again from the history."""
 FOLLOWERS_MAX: Final = 8
+
+DJANGO_RUNNER: Final = "raftmq.run_django_task"
+"""The Celery task that runs every `django.tasks` task. Its `shadow` is the real task's name."""
 
 UNKNOWN: Final = -1
 """In place of a duration, if the task did not run or nobody knows how long."""
@@ -127,15 +131,23 @@ def end_of(
     """Return the record of a run, without an error. headers: of Celery's message, unchecked."""
     get = headers.get
     id, root_id, retries = name_of(get("id")), get("root_id"), get("retries")
+    name, shadow = name_of(get("task")), get("shadow")
+    arguments = _arguments(get("argsrepr"), get("kwargsrepr"))
+    if shadow and name == DJANGO_RUNNER:
+        name = name_of(shadow)
+    elif shadow and shadow != name:
+        # A shadow often differs for each call, so it cannot be the name that statistics group by.
+        label = f" [{name_of(shadow)}]"
+        arguments = (cut(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()
     return TaskEnd(
-        name_of(get("shadow") or get("task")),
+        name,
         id,
         state,
         ran_us,
         waited_ms,
         sent_ms,
         name_of(worker),
-        _arguments(get("argsrepr"), get("kwargsrepr")),
+        arguments,
         retries if type(retries) is int and 0 <= retries <= 1 << 53 else 0,
         name_of(get("parent_id")),
         "" if root_id == id else name_of(root_id),
@@ -151,12 +163,19 @@ def index_of(value: object) -> int:
 
 
 def name_of(value: object) -> str:
-    """Return a name or an id that fits into a record, from an unchecked value."""
+    """Return a name or an id that fits into a record, from an unchecked value.
+
+    A longer one is shortened and ends with a hash, so that different ids stay different.
+    """
     if value is None:
         return ""
     if type(value) is str and len(value) <= NAME_MAX and value.isascii():
         return value  # nearly all
-    return cut(str(value), NAME_MAX)
+    data = str(value).encode(errors="backslashreplace")
+    if len(text := data.decode()) <= NAME_MAX:
+        return text
+    digest = blake2b(data, digest_size=8).hexdigest()
+    return cut(text, NAME_MAX - len(digest)) + digest
 
 
 def _arguments(args: object, kwargs: object) -> str:

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from broker.client.queues.messages import Found
+from broker.client.session.checks import KEY_BYTES_MAX
 from broker.client.tasks.new_message import content_in, id_after, renewed
 from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
@@ -72,13 +73,22 @@ class FailedRun(NamedTuple):
     new_id: str
     is_lost: bool
     has_message: bool
+    long_id: str = ""  #: the id in its message, if the history has shortened it to `task_id`
 
     @classmethod
-    def of(cls, run: TaskRun, *, has_message: bool) -> FailedRun:
-        is_lost = run.state == "lost"
+    def of(cls, run: TaskRun, *, has_message: bool, content: Content | None = None) -> FailedRun:
+        """content: the run's message, if it is known."""
+        id = None if content is None else content.headers["id"]
+        long_id = id if isinstance(id, str) and id != run.task_id else ""
+        new_id, is_lost = id_after(run), run.state == "lost"
         return cls(
-            run.task_id, run.task, run.queue, run.ended_ms, id_after(run), is_lost, has_message
+            run.task_id, run.task, run.queue, run.ended_ms, new_id, is_lost, has_message, long_id
         )
+
+    @property
+    def full_id(self) -> str:
+        """The id by which queues and the result store know the task."""
+        return self.long_id or self.task_id
 
 
 @dataclass(slots=True)
@@ -141,9 +151,10 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
         raise InvalidArgument("only failed tasks can run again: failure, rejected and lost")
     began_ms = int(time.time() * 1000)
     kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs to go"))
+    contents = ((run, content_in(message)) for run, message in islice(kept, RUNS_MAX + 1))
     runs = [
-        FailedRun.of(run, has_message=content_in(message) is not None)
-        for run, message in islice(kept, RUNS_MAX + 1)
+        FailedRun.of(run, has_message=content is not None, content=content)
+        for run, content in contents
     ]
     if len(runs) > RUNS_MAX:
         raise InvalidArgument(
@@ -162,12 +173,12 @@ def judged(
     for at, some in enumerate(_batches(verdicts)):
         say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
         notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
-        results = client.results.get_many(RESULT_KEY + run.task_id for run in some)
-        places = client.find_tasks(id for run in some for id in (run.task_id, run.new_id) if id)
+        successful = _successful(client, [run.full_id for run in some])
+        places = client.find_tasks(id for run in some for id in (run.full_id, run.new_id) if id)
         letters = _dead_letters(client, some, places)
-        for run, note, result in zip(some, notes, results, strict=True):
-            own = places.get(run.task_id, [])
-            if _is_success(result):
+        for run, note in zip(some, notes, strict=True):
+            own = places.get(run.full_id, [])
+            if run.full_id in successful:
                 verdicts[run] = Verdict.SUCCEEDED
             elif note is not None or places[run.new_id] or not letters.issuperset(own):
                 verdicts[run] = Verdict.ALREADY
@@ -192,6 +203,13 @@ class _Status(msgspec.Struct):
     status: str
 
 
+def _successful(client: Client, task_ids: Iterable[str]) -> set[str]:
+    """Return the tasks whose stored result is a success. An id too long for a key has none."""
+    ids = [id for id in task_ids if len((RESULT_KEY + id).encode()) <= KEY_BYTES_MAX]
+    results = client.results.get_many(RESULT_KEY + id for id in ids)
+    return {id for id, result in zip(ids, results, strict=True) if _is_success(result)}
+
+
 def _is_success(result: bytes | None) -> bool:
     try:
         return result is not None and msgspec.json.decode(result, type=_Status).status == "SUCCESS"
@@ -207,7 +225,7 @@ def _dead_letters(
     letters: set[Found] = set()
     elsewhere: dict[str, dict[int, Found]] = {}
     for run in runs:
-        for place in places.get(run.task_id, ()):
+        for place in places.get(run.full_id, ()):
             if place.state == "parked":
                 letters.add(place)
             elif place.state == "ready" and place.queue != run.queue:
@@ -361,8 +379,8 @@ def _whose_letters_left(
     before = {
         run: set(chosen.letters[run.task_id]) for run in runs if run.task_id in chosen.letters
     }
-    now = client.find_tasks(run.task_id for run in before) if before else {}
-    return {run for run, places in before.items() if set(now.get(run.task_id, ())) != places}
+    now = client.find_tasks(run.full_id for run in before) if before else {}
+    return {run for run, places in before.items() if set(now.get(run.full_id, ())) != places}
 
 
 def _claimed(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
@@ -396,7 +414,7 @@ def note_sent(client: Client, run: FailedRun, queue: str, new_id: str) -> None:
     """Note that a task with an id of its own was sent in place of a failed run."""
     note, ttl = msgspec.json.encode(Note(new_id, queue)), _note_ttl(client)
     client.results.put(SENT_KEY + run.new_id, note, ttl=ttl, final=True, unless_final=False)
-    _drop(client, _dead_letters(client, [run], client.find_tasks([run.task_id])))
+    _drop(client, _dead_letters(client, [run], client.find_tasks([run.full_id])))
 
 
 def note_of(client: Client, new_id: str) -> Note | None:

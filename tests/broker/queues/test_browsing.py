@@ -445,7 +445,7 @@ def test_a_task_of_another_virtual_host_is_not_revoked() -> None:
     ("kind", "arguments", "field"),
     [
         (p.FindTasks, (tuple(map(str, range(65))),), "task_ids"),
-        (p.FindTasks, (("t" * 300,),), "task_ids"),
+        (p.FindTasks, (("t" * 70_000,),), "task_ids"),
         (p.RevokeTasks, ((-1,),), "keys"),
         (p.RevokeTasks, (tuple(range(1001)),), "keys"),
         (p.RemoveMessages, ("q", (-1,)), "ids"),

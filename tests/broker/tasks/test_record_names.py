@@ -1,0 +1,41 @@
+"""The name and the id under which a run is recorded."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.wire.task_ends import ARGUMENTS_MAX, DJANGO_RUNNER, NAME_MAX, EndState, end_of
+from broker.wire.tasks import TaskFilter
+from tests.broker.tasks.working import Working
+
+
+@pytest.mark.parametrize(
+    ("task", "shadow", "name", "arguments"),
+    [
+        ("shop.pay", None, "shop.pay", "(7,)"),
+        ("shop.pay", "shop.pay", "shop.pay", "(7,)"),
+        ("shop.pay", "pay order 4711", "shop.pay", "(7,) [pay order 4711]"),
+        (DJANGO_RUNNER, "shop.tasks.pay", "shop.tasks.pay", "(7,)"),
+    ],
+)
+def test_shadow_is_a_label_and_not_the_name(task, shadow, name: str, arguments: str) -> None:
+    record = end_of({"task": task, "shadow": shadow, "argsrepr": "(7,)"}, EndState.SUCCESS, 1)
+    assert (record.task, record.arguments) == (name, arguments)
+
+
+def test_shadow_survives_long_arguments() -> None:
+    record = end_of({"task": "t", "shadow": "label", "argsrepr": "a" * 2000}, EndState.SUCCESS, 1)
+    assert len(record.arguments) == ARGUMENTS_MAX and record.arguments.endswith("… [label]")
+
+
+@pytest.mark.parametrize(
+    ("header", "field"),
+    [("id", "task_id"), ("root_id", "root_id"), ("group", "group_id"), ("parent_id", "parent_id")],
+)
+def test_long_ids_stay_distinct_and_searchable(header: str, field: str) -> None:
+    worker = Working(nodes=("n1",)).worker()
+    ids = {name: "x" * 300 + name for name in ("first", "second")}
+    worker.run([end_of({"task": n, header: id}, EndState.FAILURE, 1) for n, id in ids.items()])
+    (run,) = worker.tasks.runs(TaskFilter(**{field: ids["first"]}))
+    assert run.task == "first" and len(getattr(run, field)) == NAME_MAX
+    assert list(worker.tasks.runs(TaskFilter(**{field: getattr(run, field)}))) == [run]
