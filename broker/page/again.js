@@ -16,12 +16,12 @@ const LEFT_OUT = {
 
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
-/** causes: what `filters` select, the most frequent first. decide(filters): opens `RunAgain`. */
+/** causes: what `filters` select, the most frequent first. decide(filters): opens `RunAgain`, if given. */
 export function FailureButtons({ causes, filters, decide, main }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
   return html`<span class="buttons">
     <a class="button" href=${taskLink(filters.vhost, causes[0].example_id)}>See one</a>
-    <button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Run ${exact(countOf(causes))} again…</button>
+    ${decide && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Run ${exact(countOf(causes))} again…</button>`}
   </span>`;
 }
 

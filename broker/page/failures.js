@@ -8,6 +8,8 @@ import { NameTable, useNumbers } from "./numbers.js";
 import { Kept, NumbersOnly, SPANS, Spans, Vhosts, nameLink, spanIn, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
 
+const OTHER_ERRORS = "(other errors)"; // the folded row for all remaining tasks
+
 /** Polls the causes of the runs that meet the filters; null: none. view: as for `useLive`. */
 export const useCauses = (filters, view) =>
   useLive(filters && pathOf(["history", "failures"], filters), SPANS[filters?.since]?.every ?? 5000, { view, within: LONG_MS });
@@ -18,15 +20,17 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
   const { vhost } = filters;
   const of = ({ task, cause }) => ({ ...filters, task, cause });
   const time = (name, field, rank) => ({ name, rank, number: true, by: (each) => each[field], cell: (each) => html`<${Time} ms=${each[field]} />` });
-  const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${setAgain} />`;
+  // No filter selects exactly the runs of a folded row, so it links to a wider list and offers no retry.
+  const listOf = (each) => (each.folded ? { ...filters, ...(each.error && { task: each.task, error: each.error }) } : of(each));
+  const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${!each.folded && setAgain} />`;
   const columns = [
     {
       name: "Cause",
       wraps: true,
       by: (each) => each.cause,
       cell: (each) => html`<div class="cause">
-        <a class="error" href=${linkTo(["tasks"], { state: "failed", ...of(each) })} title=${each.message}><bdi>${each.cause}</bdi></a>
-        <${Name} of=${each.task} href=${each.task && nameLink(vhost, each.task)} />
+        <a class="error" href=${linkTo(["tasks"], { state: "failed", ...listOf(each) })} title=${each.message}><bdi>${each.cause}</bdi></a>
+        <${Name} of=${each.task} href=${each.task && each.cause !== OTHER_ERRORS && nameLink(vhost, each.task)} />
         <div class="narrow">${buttons(each)}</div>
       </div>`,
     },
@@ -62,7 +66,7 @@ function ByCause({ query, vhost }) {
   return html`
     <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} until=${until} deploy=${deploy} all /><//>
     <div class="buttons summary">
-      ${count > 0 && html`<span>${plural(count, "run")} failed, with ${plural(asked.data.length, "cause")}.</span>`}
+      ${count > 0 && html`<span>${plural(count, "run")} failed, with ${asked.data.some((each) => each.folded) ? "too many causes to list them all" : plural(asked.data.length, "cause")}.</span>`}
       ${task && html`<button onClick=${() => setFields({ task: "" })} title="Remove this filter">Task <${Name} of=${task} /> ×</button>`}
       ${asked.data?.length > 1 && html`<button onClick=${() => setAgain(filters)}>Run all again…</button>`}
     </div>

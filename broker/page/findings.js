@@ -75,7 +75,7 @@ function Summary({ numbers: { total }, causes, filters, since, decide }) {
     <a href=${linkTo(["failures"], { vhost: filters.vhost, since })}>
       ${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${first.cause}</bdi>`}.
     </a>
-    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: first?.task, cause: first?.cause }} decide=${decide} main />
+    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: first?.task, cause: first?.cause }} decide=${!first?.folded && decide} main />
   </li>`;
 }
 

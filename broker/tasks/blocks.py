@@ -1,7 +1,7 @@
 """Packs rows of the history into a block, with a summary by which a search passes over it.
 
     value     zlib of msgpack [EndedTask, ...]
-    summary   msgpack [kinds, prints, causes]
+    summary   msgpack [kinds, prints, causes, masks_ids]
       kinds   each different (virtual host, queue, task, state, error)
       prints  3 bytes of the CRC-32 of each different word, id, worker, key and cause
       causes  msgpack [(kind, FailureCause), ...] of the failed tasks
@@ -15,19 +15,22 @@ from __future__ import annotations
 import string
 import struct
 import zlib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.tasks.causes import cause_of, failure_of
+from broker.tasks.causes import failure_of, mask_random_ids, plain_cause_of
 from broker.tasks.history import ROW_BYTES, Row
+from broker.wire.failure_folding import fold_causes
 from broker.wire.task_ends import FAILED, TaskEnd
 from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, add_causes
 
 BLOCK_ROWS: Final = 512
 BLOCK_BYTES: Final = 96 << 10
 """A block is full with so many rows or bytes. To pack one takes the leader some milliseconds."""
+FOLDED_BLOCK_CAUSES: Final = 5
+"""Causes of each kind that a block still lists when a search folds the rare ones."""
 
 Kind: TypeAlias = tuple[str, str, str, int, str]
 
@@ -38,6 +41,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kinds: tuple[Kind, ...]
     prints: bytes
     causes: bytes
+    masks_ids: bool = False  #: false in blocks of earlier releases, which have only plain causes
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -113,14 +117,15 @@ def _summary(rows: list[EndedTask]) -> Summary:
     for end in ends:
         names.update((end.parent_id, end.root_id, end.group_id, end.worker, end.key))
     names.update([id for each in {f for end in ends for f in end.followers} for id in each.ids])
-    names.update([cause_of(end) for end in ends if end.error or end.message])
+    plain_causes = {plain_cause_of(end) for end in ends if end.error or end.message}
+    names.update(plain_causes, map(mask_random_ids, plain_causes))
     texts = {end.arguments for end in ends}
     texts.update([text for end in ends for text in (end.task, end.worker, end.key)])
     texts.update([text for end in ends for text in (end.error, end.message) if text])
     # Sorted, so that the same rows give the same block in every process.
     items = sorted({*words_of(" ".join(texts)), *map(str.encode, names)})
     kinds = tuple(dict.fromkeys(map(kind_of, rows)))
-    return Summary(kinds, _prints(items), _causes(rows))
+    return Summary(kinds, _prints(items), _causes(rows), masks_ids=True)
 
 
 def _causes(rows: list[EndedTask]) -> bytes:
@@ -128,5 +133,29 @@ def _causes(rows: list[EndedTask]) -> bytes:
     for row in rows:
         if row.end.state in FAILED:
             add_causes(causes.setdefault(kind_of(row), {}), [failure_of(row)])
-    listed = [(kind, cause) for kind, known in causes.items() for cause in known.values()]
+    return _packed({kind: known.values() for kind, known in causes.items()})
+
+
+def with_masked_ids(packed: bytes) -> bytes:
+    """Return the causes of a block of an earlier release, as a new block would have them."""
+    causes: dict[Kind, dict[tuple[str, str], FailureCause]] = {}
+    for kind, failure in decode_causes(packed):
+        failure.cause = mask_random_ids(failure.cause)
+        add_causes(causes.setdefault(kind, {}), [failure])
+    return _packed({kind: known.values() for kind, known in causes.items()})
+
+
+def with_rare_causes_folded(packed: bytes) -> bytes:
+    """Return the causes of a block with only the most frequent ones of each kind."""
+    causes: dict[Kind, list[FailureCause]] = {}
+    for kind, failure in decode_causes(packed):
+        causes.setdefault(kind, []).append(failure)
+    for kind, failures in causes.items():
+        repeated = sum(each.count > 1 for each in failures)
+        causes[kind] = fold_causes(failures, min(repeated, FOLDED_BLOCK_CAUSES))
+    return _packed(causes)
+
+
+def _packed(causes: Mapping[Kind, Iterable[FailureCause]]) -> bytes:
+    listed = [(kind, failure) for kind, failures in causes.items() for failure in failures]
     return _encode(listed) if listed else b""

@@ -21,13 +21,56 @@ _VARYING: Final = re.compile(
 )
 """UUIDs, hexadecimal ids, mail addresses and numbers. A status or an error code is kept."""
 
+_MIXED_TOKEN: Final = re.compile(r"(?<![A-Za-z#])(?=[A-Za-z#]{6})[A-Za-z#][a-z]*[A-Z#][A-Za-z#]*")
+"""Six or more letters and masked numbers that are not just one word."""
+_PIECE: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|#")
+_PREFIX: Final = re.compile(r"(?<=[a-z]_)")
+_VOWELS: Final = frozenset("aeiouyAEIOUY")
+
 
 def cause_of(end: TaskEnd) -> str:
     """Return the cause, as in `LookupError: there is no order #`."""
+    return mask_random_ids(plain_cause_of(end))
+
+
+def plain_cause_of(end: TaskEnd) -> str:
+    """Return the cause with its random ids, which is how earlier releases stored and printed it."""
     line = end.message[:CAUSE_MAX].partition("\n")[0]
     text = _VARYING.sub(lambda found: found["status"] or "#", line).strip()
     kind = end.error or STATE_NAMES[end.state]
     return f"{kind}: {text}" if text else kind
+
+
+def mask_random_ids(cause: str) -> str:
+    """Replace ids such as the one in `req_hKKb3Kks` in a plain cause, whose numbers are masked.
+
+    This is a second pass so that it also works on the causes in blocks of earlier releases.
+    """
+    kind, separator, text = cause.partition(": ")
+    return kind + separator + _MIXED_TOKEN.sub(_masked, text)
+
+
+def _masked(match: re.Match[str]) -> str:
+    """Return `#` for a random token, and keep identifiers such as `HTTPSConnectionPool`.
+
+    A random token splits into short pieces at changes of case, and few of them look like words.
+    """
+    token = match[0]
+    pieces = _PIECE.findall(token)
+    nonwords = sum(piece != "#" and _is_nonword(piece) for piece in pieces)
+    numbers = pieces.count("#")
+    has_prefix = _PREFIX.match(match.string, match.start()) and not token.islower()
+    is_one_case = token.islower() or token.isupper()
+    is_random = (
+        (has_prefix and len(token) >= 7 and nonwords >= 1)
+        or (is_one_case and len(token) >= 12 and numbers >= 2)
+        or (len(pieces) >= 4 and len(token) < 3.5 * len(pieces) and (nonwords >= 2 or numbers >= 3))
+    )
+    return "#" if is_random else token
+
+
+def _is_nonword(piece: str) -> bool:
+    return len(piece) == 1 or _VOWELS.isdisjoint(piece)
 
 
 def failure_of(row: EndedTask) -> FailureCause:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache, partial
 
 from broker.tasks.blocks import Kind, Summary, kind_of, print_of, text_of, words_of
-from broker.tasks.causes import cause_of
+from broker.tasks.causes import mask_random_ids, plain_cause_of
 from broker.wire.tasks import EndedTask, TaskFilter, is_named
 
 
@@ -32,9 +32,11 @@ class Sieve:
         self._words = frozenset(words_of(self._text))
         ids = (wanted.task_id, wanted.root_id, wanted.group_id, wanted.parent_id, wanted.leads_to)
         names = (wanted.worker, wanted.key, *ids)
-        self.needs_rows = any(names) or bool(self._text)
-        """Whether more than the kind, the time and the cause of a row counts."""
-        self._prints = [print_of(name.encode()) for name in (*names, wanted.cause) if name]
+        has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
+        self.needs_rows = any(names) or bool(self._text) or has_plain_cause
+        """Whether the kinds, times and causes in a block's summary cannot decide the filter."""
+        self._prints = [print_of(name.encode()) for name in names if name]
+        self._cause_print = print_of(wanted.cause.encode())
         self._id_print = print_of(self._text.encode())
         self._word_prints = [print_of(word) for word in self._words]
         self.takes_kind = cache(partial(_takes_kind, vhost, wanted))
@@ -43,6 +45,9 @@ class Sieve:
         """Whether a block can have a row that meets the filter, at whatever time."""
         has = summary.prints.__contains__
         if not all(map(has, self._prints)):
+            return False
+        cause = self._wanted.cause
+        if cause and not has(self._cause_print) and (summary.masks_ids or "#" not in cause):
             return False
         if self._text and not (
             (self._words and all(map(has, self._word_prints))) or has(self._id_print)
@@ -58,7 +63,7 @@ class Sieve:
         end, wanted = row.end, self._wanted
         if not self.since_ms <= row.ended_ms < self.until_ms or not self.takes_kind(kind_of(row)):
             return False
-        if wanted.cause and not ((end.error or end.message) and cause_of(end) == wanted.cause):
+        if wanted.cause and not ((end.error or end.message) and self._has_cause(row)):
             return False
         return not self.needs_rows or (
             wanted.task_id in ("", end.task_id)
@@ -73,6 +78,10 @@ class Sieve:
             )
             and (not self._text or self._has_text(row))
         )
+
+    def _has_cause(self, row: EndedTask) -> bool:
+        plain = plain_cause_of(row.end)
+        return self._wanted.cause == plain or self._wanted.cause == mask_random_ids(plain)
 
     def _has_text(self, row: EndedTask) -> bool:
         end = row.end

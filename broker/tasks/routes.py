@@ -16,6 +16,7 @@ from broker.wire import plans
 from broker.wire import tasks as wire
 from broker.wire.base import Confirmed, Replied, converted
 from broker.wire.commands import encode
+from broker.wire.failure_folding import is_fold_label
 from broker.wire.features import Feature
 from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, name_of
 
@@ -55,6 +56,8 @@ class TaskRoutes:
         """Return the command or the questions for an operation."""
         if isinstance(operation, wire.SearchHistory | wire.ListFailures):
             operation = replace(operation, filter=_with_recorded_ids(operation.filter))
+            if is_fold_label(operation.filter.cause):
+                plans.refuse_if("cause names a group of causes; filter by task and error instead")
         plans.refuse_if(_fault(operation))
         if why := self._cluster.lacks(Feature.TASK_RECORDS):
             text = f"the cluster keeps no history of tasks yet: {why}"
@@ -138,7 +141,7 @@ class TaskRoutes:
 
         wanted = replace(operation.filter, states=operation.filter.states or FAILED)
         asked = {
-            shard: HistoryQuestion(caller.vhost, wanted, before)
+            shard: HistoryQuestion(caller.vhost, wanted, before, fold=operation.fold)
             for shard, before in self._cursors(operation.after).items()
         }
         return _gather(operation.seq, CAUSES, asked, Step, join)

@@ -17,14 +17,13 @@ from broker.tasks.blocks import (
     BLOCK_ROWS,
     Summary,
     decode_causes,
-    decode_summary,
     decoded,
     rows_in,
 )
 from broker.tasks.causes import failure_of
 from broker.tasks.filters import Sieve
 from broker.tasks.machine import TaskMachine
-from broker.tasks.summaries import ON_DISK, Summaries, block_of
+from broker.tasks.summaries import Summaries, block_of
 from broker.wire.task_ends import FAILED
 from broker.wire.tasks import EndedTask, FailureCause, TaskFilter, add_causes
 
@@ -43,6 +42,7 @@ class HistoryQuestion(msgspec.Struct, frozen=True, array_like=True):
     limit: int = 0
     tracebacks: bool = False
     messages: bool = False
+    fold: bool = False  #: see `ListFailures.fold`
 
 
 class Step(msgspec.Struct, array_like=True):
@@ -131,23 +131,21 @@ class Search:
                 yield first + offset, rows[offset]
 
     def _failures(self, first: int, at: int | None) -> list[FailureCause]:
-        sieve, history, states = self._sieve, self._history, self._question.filter.states
+        sieve, history, wanted = self._sieve, self._history, self._question.filter
         if (
             at is None
             or sieve.needs_rows
-            or not set(states) <= set(FAILED)
+            or not set(wanted.states) <= set(FAILED)
             or not sieve.since_ms <= history.oldest_ms[at] <= history.newest_ms[at] < sieve.until_ms
             or self._before < (history.firsts[at + 1 : at + 2] or [history.first])[0]
         ):
             failures = [failure_of(row) for _, row in self._taken(first, at)]
-            self._units += 6 * len(failures)
+            self._units += 10 * len(failures)
             return failures
-        packed = self._summaries.known[history.ids[at]].causes
-        if packed == ON_DISK:
-            packed = decode_summary(block_of(self._shard, history.ids[at]).summary).causes
-            self._units += 100
+        fold = self._question.fold and not wanted.cause
+        packed, units = self._summaries.causes(self._shard, history.ids[at], fold=fold)
         listed = decode_causes(packed) if packed else []
-        self._units += 3 * len(listed)
+        self._units += units + 3 * len(listed)
         return [
             each
             for kind, each in listed

@@ -6,7 +6,13 @@ from bisect import bisect_left
 from typing import Final
 
 from broker.shard.shard import Shard
-from broker.tasks.blocks import Kind, Summary, decode_summary
+from broker.tasks.blocks import (
+    Kind,
+    Summary,
+    decode_summary,
+    with_masked_ids,
+    with_rare_causes_folded,
+)
 from broker.tasks.machine import TaskMachine
 from broker.wire.tasks import HistorySeal
 
@@ -31,6 +37,8 @@ class Summaries:
     def __init__(self) -> None:
         self.known: dict[int, Summary] = {}
         self._kinds: dict[Kind, Kind] = {}  #: most blocks have the same ones: one object for each
+        self._derived: dict[bool, dict[int, bytes]] = {False: {}, True: {}}
+        """The cached results of `causes`, by `fold` and block."""
         self._unread = 1 << 63  #: blocks with lower ids may be unknown
 
     def learn(self, id: int, block: HistorySeal) -> Summary:
@@ -40,8 +48,31 @@ class Summaries:
             self._kinds.clear()
         kinds = tuple([self._kinds.setdefault(kind, kind) for kind in summary.kinds])
         causes = summary.causes if len(summary.causes) <= CAUSES_BYTES_MAX else ON_DISK
-        summary = self.known[id] = Summary(kinds, summary.prints, causes)
+        summary = self.known[id] = Summary(kinds, summary.prints, causes, summary.masks_ids)
         return summary
+
+    def causes(self, shard: Shard, id: int, *, fold: bool) -> tuple[bytes, int]:
+        """Return the encoded causes of a known block, and the units of work that this took.
+
+        fold: sum up the rare ones. The result is cached, because dashboards repeat their search.
+        """
+        summary, units = self.known[id], 0
+        if (cached := self._derived[fold].get(id)) is not None:
+            return cached, units
+        packed = summary.causes
+        if packed == ON_DISK:
+            packed, units = decode_summary(block_of(shard, id).summary).causes, 100
+        if not packed or (summary.masks_ids and not fold):
+            return packed, units
+        if not summary.masks_ids:
+            units += len(packed) // 40
+            packed = with_masked_ids(packed)
+        if fold:
+            units += len(packed) // 100
+            packed = with_rare_causes_folded(packed)
+        if len(packed) <= CAUSES_BYTES_MAX:
+            self._derived[fold][id] = packed
+        return packed, units
 
     def read_ahead(self, shard: Shard) -> bool:
         """Read some blocks that are not known yet, the newest first; False: there are none."""
@@ -61,3 +92,5 @@ class Summaries:
         lowest = ids[0] if ids else 1 << 63
         for id in [id for id in self.known if id < lowest]:
             del self.known[id]
+            for cache in self._derived.values():
+                cache.pop(id, None)

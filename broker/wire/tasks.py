@@ -108,6 +108,8 @@ class FailureCause(msgspec.Struct, kw_only=True):
     first_ms: int
     last_ms: int
     example_id: str  #: the id of the last one
+    folded: bool = False
+    """True: this sums up the causes that are not listed, so `cause` is only a label."""
 
     def add(self, other: FailureCause) -> None:
         """Count more failures with the same cause."""
@@ -131,6 +133,7 @@ class ListFailures(ClientOperation, frozen=True, tag=101):
 
     filter: TaskFilter
     after: _Cursor = ()
+    fold: bool = False  #: the client has too many causes, so shards may fold the rare ones
 
 
 class FoundCauses(msgspec.Struct, frozen=True, array_like=True):

@@ -14,6 +14,7 @@ from broker.client.tasks.numbers import TaskNumbers, numbers_of
 from broker.client.tasks.runs import RunPage, TaskRun, run_of
 from broker.errors import InvalidArgument
 from broker.wire import tasks as wire
+from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
 from broker.wire.task_ends import KeptMessage
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
@@ -129,17 +130,25 @@ class Tasks:
         """The failed runs that meet a filter, by task and cause; the most frequent first.
 
         Without `states` in the filter, these are the failed, rejected and lost tasks.
+
+        The 200 most frequent causes are listed. The others are summed up by task and exception
+        class, in entries with `folded` set, so the counts always add up to all failures. With more
+        than 2,000 different causes, some runs of a listed cause may be counted there too.
         """
         causes: dict[tuple[str, str], wire.FailureCause] = {}
         after: tuple[int, ...] | None = ()
+        fold = False
         while after is not None:
-            value = self._call(_with(wire.ListFailures, wanted, after), timeout)
+            value = self._call(_with(wire.ListFailures, wanted, after, fold), timeout)
             found = msgspec.convert(value, wire.FoundCauses)
             wire.add_causes(causes, found.causes)
+            if len(causes) > EXACT_CAUSES_MAX:
+                causes = {(each.task, each.cause): each for each in fold_causes(causes.values())}
+                fold = True
             after = found.next
             if progress is not None:
                 progress(found.left)
-        return sorted(causes.values(), key=lambda each: (-each.count, -each.last_ms))
+        return fold_causes(causes.values())
 
     def size(self, *, timeout: float | None = None) -> wire.HistorySize:
         """The limits of the cluster's history, and how much it has of all virtual hosts."""

@@ -1,0 +1,71 @@
+"""Bounds a list of failure causes by folding the rare ones into sums.
+
+    the most frequent causes   KeyError: 'currency'        one entry each
+    the rest                   KeyError (other messages)   one entry per task and exception class
+    the rest of those          (other errors)              one entry
+
+Shards and clients both fold, and a folded list can be merged and folded again. No run is dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.wire.tasks import OTHER_TASKS, FailureCause
+
+CAUSES_MAX: Final = 200
+"""The most frequent causes, which are always listed."""
+GROUPS_MAX: Final = 200
+"""Entries for the remaining causes, by task and exception class."""
+EXACT_CAUSES_MAX: Final = 2000
+"""Different causes that a search tracks. Up to this many, it folds only once, at the end, so the
+count of every listed cause is exact."""
+
+OTHER_MESSAGES: Final = " (other messages)"
+OTHER_ERRORS: Final = "(other errors)"
+
+
+def fold_causes(causes: Iterable[FailureCause], keep: int = CAUSES_MAX) -> list[FailureCause]:
+    """Return at most `keep + GROUPS_MAX + 1` entries with the same total, the most frequent first.
+
+    causes: with no task and cause twice. They are not changed.
+    """
+    listed: list[FailureCause] = []
+    rest: list[FailureCause] = []
+    groups: dict[tuple[str, str], list[FailureCause]] = {}
+    for failure in _by_frequency(causes):
+        if failure.cause == OTHER_ERRORS:
+            rest.append(failure)
+        elif not failure.folded and len(listed) < keep:
+            listed.append(failure)
+        else:
+            # Without an exception, a cause starts with the state of the run instead.
+            kind = failure.cause.partition(": ")[0].removesuffix(OTHER_MESSAGES)
+            groups.setdefault((failure.task, kind), []).append(failure)
+    sums = _by_frequency(
+        group[0] if len(group) == 1 else _sum(group, cause=kind + OTHER_MESSAGES)
+        for (_, kind), group in groups.items()
+    )
+    listed += sums[:GROUPS_MAX]
+    if rest := rest + sums[GROUPS_MAX:]:
+        listed.append(_sum(rest, task=OTHER_TASKS, cause=OTHER_ERRORS, error=""))
+    return _by_frequency(listed)
+
+
+def is_fold_label(cause: str) -> bool:
+    """Whether this is the `cause` of a folded entry. In a real cause, a colon precedes the text."""
+    return cause == OTHER_ERRORS or (cause.endswith(OTHER_MESSAGES) and ": " not in cause)
+
+
+def _by_frequency(causes: Iterable[FailureCause]) -> list[FailureCause]:
+    return sorted(causes, key=lambda each: (-each.count, -each.last_ms))
+
+
+def _sum(causes: list[FailureCause], **labels: str) -> FailureCause:
+    total = replace(causes[0], folded=True, **labels)
+    for failure in causes[1:]:
+        total.add(failure)
+    return total

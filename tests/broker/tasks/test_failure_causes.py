@@ -1,0 +1,146 @@
+"""Failure causes ignore random ids, and their list is bounded whatever the messages contain."""
+
+from __future__ import annotations
+
+import random
+import string
+from collections import Counter
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from broker.errors import Refused
+from broker.tasks import blocks, causes, search
+from broker.wire import failure_folding
+from broker.wire.failure_folding import CAUSES_MAX, EXACT_CAUSES_MAX, GROUPS_MAX, fold_causes
+from broker.wire.task_ends import EndState, TaskEnd
+from broker.wire.tasks import OTHER_TASKS, EndedTask, TaskFilter, add_causes
+from tests.broker.tasks.working import Working, end
+
+BASE62 = string.ascii_letters + string.digits
+
+
+def failure(message: str, error: str = "E", task: str = "shop.pay") -> TaskEnd:
+    return end(task, EndState.FAILURE, "id", error=error, message=message)
+
+
+def word(number: int) -> str:
+    """Return a different lowercase word for each number, which no masking can recognize."""
+    return "".join(string.ascii_lowercase[int(digit)] for digit in str(number)) + "x"
+
+
+@pytest.mark.parametrize(
+    ("message", "cause"),
+    [
+        ("Request req_hKKb3Kks: expired", "Request req_#: expired"),
+        ("Request req_QzXvbNwpLtRkja: expired", "Request req_#: expired"),
+        ("no intent 'pi_3MtwBwLkdIwHu7ix28a3tqPa'", "no intent 'pi_#'"),
+        ("GET /users/01ARZ3NDEKTSV4RRFFQ69G5FAV/cart", "GET /users/#/cart"),
+        ("no row cjld2cjxh0000qzrmn831i7rn", "no row #"),
+        ("HTTPSConnectionPool(host='api')", "HTTPSConnectionPool(host='api')"),
+        ("getUserById raised XmlHttpRequestError", "getUserById raised XmlHttpRequestError"),
+        ("psycopg2 has no b64decode or OAuth2Token", "psycopg# has no b#decode or OAuth#Token"),
+        ("no column shop_orderItem.unit_price", "no column shop_orderItem.unit_price"),
+    ],
+)
+def test_cause_masks_random_ids_and_keeps_identifiers(message: str, cause: str) -> None:
+    assert causes.cause_of(failure(message)) == f"E: {cause}"
+
+
+@pytest.mark.parametrize(
+    ("prefix", "alphabet", "length"),
+    [
+        ("req_", BASE62, 14),
+        ("", BASE62, 22),
+        ("", string.ascii_uppercase + string.digits, 26),
+        ("", string.ascii_lowercase + string.digits, 25),
+    ],
+)
+def test_cause_masks_nearly_all_random_ids(prefix: str, alphabet: str, length: int) -> None:
+    rng = random.Random(1)
+    ids = (prefix + "".join(rng.choices(alphabet, k=length)) for _ in range(1000))
+    counts = Counter(causes.cause_of(failure(f"no {id} here")) for id in ids)
+    assert counts[f"E: no {prefix}# here"] >= 980
+
+
+@given(
+    st.lists(st.lists(st.tuples(*3 * [st.sampled_from("abcd")]), max_size=40), max_size=4),
+    st.integers(0, 5),
+)
+def test_repeated_folding_keeps_totals_within_the_limit(parts, keep: int) -> None:
+    folded, total = [], 0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(failure_folding, "GROUPS_MAX", 3)
+        for part in parts:
+            known = {(each.task, each.cause): each for each in folded}
+            rows = (EndedTask(at, "/", "q", failure(*each)) for at, each in enumerate(part))
+            add_causes(known, map(causes.failure_of, rows))
+            folded, total = fold_causes(known.values(), keep), total + len(part)
+            assert sum(each.count for each in folded) == total
+            assert len({(each.task, each.cause) for each in folded}) == len(folded) <= keep + 4
+            assert all(each.folded == failure_folding.is_fold_label(each.cause) for each in folded)
+
+
+def test_failures_list_frequent_causes_and_fold_the_rest() -> None:
+    worker = Working().worker()
+    noise = [failure(f"no user {word(n)}") for n in range(CAUSES_MAX + 100)]
+    worker.run([failure("disk full", "OSError"), *noise, *3 * [failure("timeout")]])
+    found = worker.tasks.failures()
+    assert [(each.cause, each.count, each.folded) for each in found[:2]] == [
+        ("E (other messages)", 101, True),
+        ("E: timeout", 3, False),
+    ]
+    assert "OSError: disk full" in [each.cause for each in found]
+    assert len(found) == CAUSES_MAX + 2
+    with pytest.raises(Refused, match="filter by task and error"):
+        worker.tasks.history(TaskFilter(cause=found[0].cause))
+
+
+def test_failures_fold_too_many_task_names() -> None:
+    worker = Working().worker()
+    worker.run([failure("timeout", task=word(n)) for n in range(CAUSES_MAX + GROUPS_MAX + 50)])
+    found = worker.tasks.failures()
+    assert len(found) == CAUSES_MAX + GROUPS_MAX + 1
+    assert (found[0].task, found[0].cause, found[0].count) == (OTHER_TASKS, "(other errors)", 50)
+
+
+def test_failures_work_follows_blocks_and_not_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    worker, decoded = Working(nodes=("n1",)).worker(), []
+    for block in range(20):
+        noise = [failure(f"no user {word(500 * block + n)}") for n in range(500)]
+        worker.run(noise + 12 * [failure("timeout")])
+
+    def decode_causes(packed: bytes):
+        listed = blocks.decode_causes(packed)
+        decoded.extend(listed)
+        return listed
+
+    monkeypatch.setattr(search, "decode_causes", decode_causes)
+    found = worker.tasks.failures()
+    assert sum(each.count for each in found) == 20 * 512
+    assert (found[1].cause, found[1].count) == ("E: timeout", 240)
+    assert len(found) == CAUSES_MAX + 1 and len(decoded) < 2 * EXACT_CAUSES_MAX
+    (rare,) = worker.tasks.failures(TaskFilter(cause=f"E: no user {word(7)}"))
+    assert rare.count == 1
+
+
+def test_blocks_of_earlier_releases_get_the_same_causes(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Working()
+    worker = cluster.worker()
+    ends = [failure(f"Request req_hKK{word(n)}3Kks failed") for n in range(blocks.BLOCK_ROWS)]
+    summary = blocks._summary
+    with monkeypatch.context() as earlier:
+        for module in (blocks, causes):
+            earlier.setattr(module, "mask_random_ids", str)
+        earlier.setattr(blocks, "_summary", lambda rows: msgspec.structs.astuple(summary(rows))[:3])
+        worker.run(ends)
+        cluster.run_until(lambda: len(cluster.machine().history.ids) == 1)
+    worker.run(ends + ends[:1])
+    cluster.run_until(lambda: len(cluster.machine().history.ids) == 2)
+    masked, plain = "E: Request req_# failed", causes.plain_cause_of(ends[0])
+    for wanted, count in (("", 1025), (masked, 1025), (plain, 3)):
+        found = worker.tasks.failures(TaskFilter(cause=wanted))
+        assert [(each.cause, each.count) for each in found] == [(masked, count)]
+        assert len(list(worker.tasks.runs(TaskFilter(cause=wanted)))) == count

@@ -1,0 +1,30 @@
+"""With too many failure causes, the dashboard offers only actions that select the right runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from broker.wire.failure_folding import CAUSES_MAX
+from tests.broker.tasks.test_failure_causes import word
+from tests.browser.conftest import Open
+from tests.browser.shop import Shop
+from tests.browser.shop_app import ODD
+from tests.browser.test_history import expect, rows
+from tests.cluster import Cluster
+
+pytestmark = pytest.mark.browser
+
+
+def test_folded_row_links_to_its_exception_class(look: Open, cluster: Cluster, tmp_path: Path):
+    with Shop(cluster.url, tmp_path) as shop, shop.worker():
+        shop.run(*((ODD, word(number)) for number in range(CAUSES_MAX + 5)))
+    page = look("#/failures")
+    page.get_by_text("205 runs failed, with too many causes to list them all.").wait_for()
+    causes = rows(page, "Failures by cause")
+    expect(causes.nth(1).get_by_role("button", name="Run 1 again")).to_have_count(1)
+    expect(causes.first.get_by_role("button")).to_have_count(0)
+    causes.first.get_by_role("link", name="ValueError (other messages)").click()
+    expect(rows(page, "Runs").first).to_contain_text("ValueError")
+    assert "error=ValueError" in page.url and "cause=" not in page.url
