@@ -113,7 +113,8 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
         f"Ready and running messages of the {LARGEST} keys of a queue that have the most ready.",
         labels=["vhost", "queue", "key", "state"],
     )
-    for queue in _most_telling(queues):
+    permanent = [queue for queue in queues if not _is_temporary(queue)]
+    for queue in _most_telling(permanent):
         labels = [queue.vhost, queue.name]
         for state in ("ready", "scheduled", "checked_out", "parked", "departing"):
             messages.add_metric([*labels, state], getattr(queue, state))
@@ -133,8 +134,27 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
     yield GaugeMetricFamily(
         "raftmq_queues_without_series",
         f"Queues beyond the {QUEUES_MAX} deepest, which have no series of their own.",
-        value=max(0, len(queues) - QUEUES_MAX),
+        value=max(0, len(permanent) - QUEUES_MAX),
     )
+    temporary = list(filter(_is_temporary, queues))
+    yield GaugeMetricFamily(
+        "raftmq_temporary_queues",
+        "Exclusive and non-durable auto-delete queues, which have no series of their own.",
+        value=len(temporary),
+    )
+    yield GaugeMetricFamily(
+        "raftmq_temporary_queue_messages",
+        "Messages in all temporary queues, such as Celery's events and control commands.",
+        value=sum(map(_depth, temporary)),
+    )
+
+
+def _is_temporary(queue: QueueStatus) -> bool:
+    """Whether a queue ends with its client. Its name is usually new at each start of the client.
+
+    Celery's event and control queues are exclusive since 5.7, and auto-delete before that.
+    """
+    return queue.exclusive or (queue.auto_delete and not queue.durable)
 
 
 def _most_telling(queues: list[QueueStatus]) -> list[QueueStatus]:
