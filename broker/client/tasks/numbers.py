@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from broker.wire.task_counts import TaskCounts, quantile, unpack_page
 from broker.wire.task_ends import STATE_NAMES
 from broker.wire.tasks import is_named
+
+TASK_STEPS_MAX: Final = 200_000
+"""Entries in the `steps` of all task names together. Names with more runs get theirs first."""
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +63,7 @@ class TaskNumbers(msgspec.Struct, frozen=True, kw_only=True):
     total: Figures
     tasks: list[TaskFigures]  #: the one with the most runs first
     steps: list[StepFigures]  #: of all these tasks, the oldest first; none if nothing ended in it
+    tasks_without_steps: int = 0  #: names whose `steps` are empty, because there are too many
 
 
 def numbers_of(
@@ -84,21 +88,25 @@ def numbers_of(
     total = TaskCounts()
     for counts in names.values():
         total.add(counts)
-    tasks = [
-        TaskFigures(
-            task=name,
-            last_failure=_last_failure(counts),
-            steps=[(at_ms, *point) for at_ms, point in sorted(lines[name].items())],
-            **_figures(counts),
+    tasks, budget = [], TASK_STEPS_MAX
+    for name, counts in sorted(names.items(), key=lambda each: (-sum(each[1].states), each[0])):
+        budget -= len(lines[name])
+        points = sorted(lines[name].items()) if budget >= 0 else []
+        tasks.append(
+            TaskFigures(
+                task=name,
+                last_failure=_last_failure(counts),
+                steps=[(at_ms, *point) for at_ms, point in points],
+                **_figures(counts),
+            )
         )
-        for name, counts in names.items()
-    ]
     return TaskNumbers(
         since_ms=since_ms,
         now_ms=now_ms,
         step_ms=step_ms,
         total=Figures(**_figures(total)),
-        tasks=sorted(tasks, key=lambda each: (-each.runs, each.task)),
+        tasks=tasks,
+        tasks_without_steps=sum(not each.steps for each in tasks),
         steps=[StepFigures(at_ms=at_ms, **_figures(steps[at_ms])) for at_ms in sorted(steps)],
     )
 

@@ -132,8 +132,11 @@ KEYS = {
         "first_ms",
         "last_ms",
         "example_id",
+        "folded",
     },
-    "task numbers": {"since_ms", "now_ms", "step_ms", "total", "tasks", "steps"},
+    "task numbers": {
+        *("since_ms", "now_ms", "step_ms", "total", "tasks", "steps", "tasks_without_steps"),
+    },
     "task history-size": {"keep_ms", "bytes_max", "tasks", "bytes", "oldest_ms"},
     "task history-limits --keep 1d": {"keep_ms", "bytes_max", "dry_run"},
     "task again --since 1h --dry-run": {

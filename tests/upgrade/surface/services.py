@@ -123,6 +123,8 @@ def _metrics() -> Iterator[str]:
     status = _example(defined("NodeStatus"))
     for queue in status.queues:
         getattr(queue, "settings", {})["paused"] = True  # these alone have a series of it
+    for queue in status.queues[:1]:  # temporary queues have no series
+        status.queues[0] = msgspec.structs.replace(queue, exclusive=False, auto_delete=False)
     for shard in getattr(status, "tasks", {}).values():
         for worker in shard.workers:
             worker.goodbye = False  # as above
