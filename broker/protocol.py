@@ -29,6 +29,7 @@ from broker.wire.keys import *
 from broker.wire.locks import *
 from broker.wire.metadata import *
 from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, refuse_deep
+from broker.wire.plain_values import encode_subclass
 from broker.wire.queues import *
 from broker.wire.results import *
 from broker.wire.tasks import *
@@ -78,7 +79,7 @@ class ClientFrame(msgspec.Struct, frozen=True, array_like=True):
     operations: Annotated[list[AnyOperation], msgspec.Meta(max_length=OPERATIONS_MAX)]
 
 
-_encoder = msgspec.msgpack.Encoder()
+_encoder = msgspec.msgpack.Encoder(enc_hook=encode_subclass)
 _client_frame = msgspec.msgpack.Decoder(ClientFrame)
 _answers: msgspec.msgpack.Decoder[list[AnyAnswer]] = msgspec.msgpack.Decoder(list[AnyAnswer])
 

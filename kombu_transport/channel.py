@@ -29,6 +29,7 @@ from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 from broker.client import Client, Consumer, Delivery, Outcome
 from broker.errors import Code, NoRoute, RaftMQError
 from broker.protocol import Content
+from broker.wire.plain_values import plain
 from broker.wire.queues import FAILED_TASKS, MessageState
 from broker.wire.tasks import TaskFilter
 from kombu_transport.batch import PublishBatch
@@ -427,7 +428,7 @@ class Channel(StdChannel):
         """Consume from a queue and return the consumer tag. `drain_events` calls `callback`."""
         tag = consumer_tag or f"amq.ctag-{uuid.uuid4().hex}"
         arguments = dict(arguments or {})
-        priority = arguments.pop("x-priority", 0)
+        priority = plain(arguments.pop("x-priority", 0))
         if type(priority) is not int or abs(priority) > CONSUMER_PRIORITY_MAX:
             text = f"argument 'x-priority' must be a whole number of 32 bits, not {priority!r}"
             raise refusal(text, Code.PRECONDITION_FAILED)

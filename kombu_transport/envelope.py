@@ -23,6 +23,7 @@ from uuid import UUID
 from broker.errors import Code
 from broker.protocol import task_key
 from broker.wire.keys import KEY
+from broker.wire.plain_values import plain
 from kombu_transport.errors import refusal
 
 PRIORITY_MAX = 9
@@ -40,7 +41,7 @@ def envelope_priority(properties: dict[str, Any]) -> int:
     """Return the priority for the broker, 0 to 9. Raise a channel error 406 if it is not a whole
     number."""
     priority: int = properties.get("priority") or 0
-    if type(priority) is not int:
+    if type(priority) is not int and type(priority := plain(priority)) is not int:
         text = f"priority must be a whole number, not {priority!r}"
         raise refusal(text, Code.PRECONDITION_FAILED)
     return priority if 0 <= priority <= PRIORITY_MAX else min(max(priority, 0), PRIORITY_MAX)
@@ -60,8 +61,8 @@ def envelope_options(
     if not headers:
         return options
     task_id = headers.get("id")
-    if type(task_id) is UUID:
-        task_id = str(task_id)  # the worker gets it as a string
+    if type(task_id) is not str:
+        task_id = _as_received(task_id)
     if type(task_id) is str and "task" in headers:
         if options is None:
             options = {}
@@ -82,10 +83,16 @@ def envelope_options(
     return options
 
 
+def _as_received(value: Any) -> Any:
+    """Return an id as the worker receives it, so that equal ids have the same key."""
+    value = plain(value)
+    return str(value) if isinstance(value, UUID) else value
+
+
 def _ttl_ms(expiration: Any) -> int:
     """Return `expiration` in milliseconds. In AMQP it is a string."""
     try:
-        ttl_ms = int(expiration)
+        ttl_ms = int(plain(expiration))
     except (TypeError, ValueError, OverflowError):
         ttl_ms = -1
     if not 0 <= ttl_ms <= MS_MAX:
@@ -116,7 +123,7 @@ def _hold(eta: Any, lead_ms: int, options: Options) -> None:
 
 
 def _unix_ms(eta: Any) -> int | None:
-    if type(eta) is not str:
+    if not isinstance(eta, str):
         return None
     if eta.endswith(("Z", "z")):
         eta = eta[:-1] + "+00:00"  # Python 3.10 does not accept "Z"
@@ -128,7 +135,8 @@ def _unix_ms(eta: Any) -> int | None:
 
 
 def _deduplicate(headers: dict[str, Any], options: Options) -> None:
-    id, window_ms = headers[DEDUPLICATION_ID], headers.get(DEDUPLICATION_WINDOW)
+    id = _as_received(headers[DEDUPLICATION_ID])
+    window_ms = plain(headers.get(DEDUPLICATION_WINDOW))
     if type(id) is not str or not id:
         text = f"header {DEDUPLICATION_ID} must be a string, not {id!r}"
         raise refusal(text, Code.PRECONDITION_FAILED)

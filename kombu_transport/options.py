@@ -18,6 +18,7 @@ import msgspec
 
 from broker.client.session.url import Address
 from broker.errors import ConfigError
+from broker.wire.plain_values import plain
 
 logger = logging.getLogger(__name__)
 
@@ -157,7 +158,7 @@ def parsed(options: Mapping[str, Any] | None, kind: type[T]) -> T:
 
 def _checked(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:
     try:
-        value = msgspec.convert(value, kind)
+        value = msgspec.convert(plain(value), kind)
     except msgspec.ValidationError as error:
         raise ConfigError(
             f"option {name!r} must be of type {kind.__name__}, not {value!r}"

@@ -33,7 +33,8 @@ def cache_key(vhost: str, cache: str, key: str) -> bytes:
 
 def cache_shard(vhost: str, cache: str, key: str, shards: int) -> int:
     """Return the shard of a cache's key. Shard 0 has no such keys."""
-    return 1 + shard_of(vhost, f"{cache}\0{key}", shards - 1)
+    # Clients pass the application's strings, and an f-string would use an enum member's name.
+    return 1 + shard_of(vhost, "\0".join((cache, key)), shards - 1)
 
 
 def replicas_of(shard: int, nodes: Sequence[str], factor: int) -> tuple[str, ...]:

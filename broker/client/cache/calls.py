@@ -263,7 +263,7 @@ class CacheCalls:
 
 def lock_of(cache: str, key: str) -> dict[str, Any]:
     """The arguments for the lock under which the value of a key is computed."""
-    name = f"{cache}/{key}"
+    name = "/".join((cache, key))  # an f-string would use the name of an enum member
     domain = blake2b(name.encode(), digest_size=1).digest()[0] % LOCK_DOMAINS
     return {
         "name": bounded(name, LOCK_NAME_BYTES_MAX),

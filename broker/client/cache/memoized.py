@@ -141,7 +141,7 @@ class CallKeys:
     def of(self, *args: Any, **kwargs: Any) -> str:
         """The key of one call. If it would be too long, it is cut, and ends with its SHA-256."""
         call = name_of_call("key", self._key, self._function, args, kwargs, without=self._without)
-        return bounded(f"{self.name}{call}", KEY_BYTES_MAX)
+        return bounded(self.name + call, KEY_BYTES_MAX)
 
 
 def _name_of(function: Callable[..., Any]) -> str:

@@ -22,6 +22,7 @@ from broker.errors import (
     ConfigError,
     InvalidArgument,
 )
+from broker.wire.plain_values import encode_subclass
 
 NUMBER_MAX: Final = (1 << 63) - 1
 
@@ -55,7 +56,7 @@ def _pickled(value: object) -> bytes:
 def _as_json(value: object) -> bytes:
     data = _JSON.encode(value)
     if b"null" in data:  # msgspec also writes NaN and infinities as null
-        _check_finite(msgspec.to_builtins(value))
+        _check_finite(msgspec.to_builtins(value, enc_hook=encode_subclass))
     return data
 
 
@@ -70,10 +71,11 @@ def _check_finite(value: object) -> None:
         _check_finite(each)
 
 
-_JSON: Final = msgspec.json.Encoder()
+_JSON: Final = msgspec.json.Encoder(enc_hook=encode_subclass)
+_MSGPACK: Final = msgspec.msgpack.Encoder(enc_hook=encode_subclass)
 
 SERIALIZERS: Final = {
-    "msgpack": Serializer(msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder().decode),
+    "msgpack": Serializer(_MSGPACK.encode, msgspec.msgpack.Decoder().decode),
     "json": Serializer(_as_json, msgspec.json.Decoder().decode),
     "pickle": Serializer(_pickled, pickle.loads),
     "bytes": Serializer(_checked_bytes, _same),

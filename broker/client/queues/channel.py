@@ -24,6 +24,7 @@ from broker.errors import (
     InvalidArgument,
 )
 from broker.wire.commands import Outcome
+from broker.wire.plain_values import plain
 
 _consumer_ids = count(FETCHER + 1)  # unique in the process, and so in each session
 
@@ -56,6 +57,7 @@ class Channel:
         read_ahead: while the channel's only consumer takes less than 3 ms for a message, the client
         fetches 32 messages more than the limit. It returns them if a message takes longer.
         """
+        count = plain(count)
         if type(count) is not int or count < 0:
             raise InvalidArgument(
                 f"prefetch is {count!r}; it must be a number of messages, or 0 for no limit"

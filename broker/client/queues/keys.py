@@ -10,6 +10,7 @@ from broker.client.session.session import Session
 from broker.errors import InvalidArgument, PreconditionFailed
 from broker.wire.features import Feature
 from broker.wire.keys import HOLD_MS_MAX, LARGEST, KeysView, key_fault
+from broker.wire.plain_values import plain
 
 
 class KeyCalls(Session):
@@ -78,6 +79,7 @@ def hold_ms_of(seconds: object) -> int:
 
 
 def _checked(key: str | int) -> str:
+    key = plain(key)
     if fault := key_fault(key):
         raise InvalidArgument(f"key {fault}")
     return str(key)

@@ -26,6 +26,7 @@ from broker.protocol import (
     encode_content,
     encode_operations,
 )
+from broker.wire.plain_values import encode_subclass, plain
 
 NAME_BYTES_MAX = 255
 KEY_BYTES_MAX = 512
@@ -172,6 +173,8 @@ def check_sendable(operation: AnyOperation) -> None:
 
 def payload_of(content: Content) -> bytes:
     """Encode the content for `publish`. Raise `InvalidArgument` if it is not plain data."""
+    if isinstance(given := plain(content), bytes):  # a subclass of bytes is already a payload
+        return given
     try:
         return encode_content(content)
     except UNENCODABLE as error:
@@ -210,15 +213,15 @@ def _unencodable(operation: AnyOperation) -> str:
 
 def _is_plain(options: object) -> bool:
     return (
-        type(options) is dict
-        and all(type(key) is str for key in options)
+        isinstance(options, dict)
+        and all(isinstance(key, str) for key in options)
         and _is_encodable(options)
     )
 
 
 def _is_encodable(value: object) -> bool:
     try:
-        msgspec.msgpack.encode(value)
+        msgspec.msgpack.encode(value, enc_hook=encode_subclass)
     except UNENCODABLE:
         return False
     return True
