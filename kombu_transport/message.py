@@ -25,6 +25,8 @@ from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
 from broker.wire.queues import REMOVED
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
+from kombu_transport.header_values import ESCAPED, encodable_headers, restore_headers
+from kombu_transport.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
 from kombu_transport.key_header import with_key
 from kombu_transport.revocation import tell_worker
 
@@ -75,6 +77,8 @@ class Message(KombuMessage):
             # The message was not published through Kombu. The consumer decides what to do with it.
             properties = {"content_type": "application/octet-stream", "content_encoding": "binary"}
             headers, raw = {}, delivery.payload
+        if ESCAPED in properties:
+            restore_headers(headers, properties.pop(ESCAPED))
         if "task" in headers and "id" in headers:
             # Celery's tasks see the headers, but little of the other data. A retry brings the token
             # of the attempt before, so replace it.
@@ -223,9 +227,12 @@ def to_content(
 def _encode(body: str, properties: dict[str, Any]) -> bytes:
     encoding = properties.setdefault("content_encoding", "utf-8")
     try:
-        return body.encode(encoding)
-    except LookupError:  # "binary" and others are not text encodings
-        return body.encode()
+        try:
+            return body.encode(encoding)
+        except LookupError:  # "binary" and others are not text encodings
+            return body.encode()
+    except UnicodeEncodeError as error:
+        raise Unsendable(f"the body cannot be encoded: {error}") from error
 
 
 def encode_message(
@@ -240,9 +247,11 @@ def encode_message(
     if not isinstance(message, Content):
         message = to_content(message, None, None, None, None, None)
     properties = message.properties
-    if (headers := with_key(properties, message.headers)) is not message.headers:
+    headers = with_key(properties, message.headers)
+    if headers.get("task") == CHORD_UNLOCK:
+        headers = without_chord_arguments(headers)
+    if headers is not message.headers:
         message = Content(properties, headers, message.body)
-    options = envelope_options(properties, message.headers, eta_lead_ms)
     if not _TEXTS.issuperset(map(type, message.headers)):  # subclasses of str are allowed
         for name in message.headers:
             if not isinstance(name, str):
@@ -250,12 +259,26 @@ def encode_message(
     try:
         payload = encode_content(message)
     except UNENCODABLE:
-        plain = _amqp_alone(message)
+        message = _converted(message)
         try:
-            payload = encode_content(plain)
+            payload = encode_content(message)
         except UNENCODABLE as error:
-            raise Unsendable(f"{_unencodable(plain)} is not plain data: {error}") from error
+            raise Unsendable(f"{_unencodable(message)} is not plain data: {error}") from error
+    options = envelope_options(properties, message.headers, eta_lead_ms)
     return envelope_priority(properties), options, payload
+
+
+def _converted(message: Content) -> Content:
+    """Return a message that could not be encoded with the values that can be converted."""
+    properties = message.properties
+    try:
+        encode_content(Content(properties, {}, b""))
+    except UNENCODABLE:
+        properties = _amqp_properties(properties)
+    headers, escaped = encodable_headers(message.headers)
+    if escaped:
+        properties = {**properties, ESCAPED: escaped}
+    return Content(properties, headers, message.body)
 
 
 def _unencodable(content: Content) -> str:
@@ -269,12 +292,12 @@ def _unencodable(content: Content) -> str:
     return "the message"
 
 
-def _amqp_alone(message: Content) -> Content:
+def _amqp_properties(given: dict[str, Any]) -> dict[str, Any]:
     """Remove properties that AMQP does not have. Applications pass them to `publish` by accident,
     and py-amqp drops them too. `reply_to` may be a `kombu.Queue`, whose name is known only after it
     is declared."""
-    properties = {key: message.properties[key] for key in _AMQP if key in message.properties}
+    properties = {key: given[key] for key in _AMQP if key in given}
     reply_to = properties.get("reply_to")
     if reply_to is not None:
         properties["reply_to"] = getattr(reply_to, "name", reply_to)
-    return Content(properties, message.headers, message.body)
+    return properties

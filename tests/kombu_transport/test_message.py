@@ -215,7 +215,7 @@ def test_a_message_that_needs_no_ack_is_not_acked() -> None:
         ({"fine": [1], "deep": nested()}, {}, "header 'deep' is not plain data: .*recursion"),
         ({}, {"app_id": nested()}, "property 'app_id' is not plain data: .*recursion"),
         ({"large": 1 << 70}, {}, "header 'large' is not plain data"),
-        ({"half": "\ud800"}, {}, "header 'half' is not plain data"),
+        ({}, {"app_id": "\ud800"}, "property 'app_id' is not plain data"),
     ],
 )
 def test_what_cannot_be_sent_is_named(
