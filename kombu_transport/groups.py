@@ -5,15 +5,14 @@ takes a thousand commits. Here the tasks are sent without waiting, and the call 
 confirmed. Tasks without a confirm, for example because the session ended, are published again one
 by one, with the retries of Celery's settings.
 
-Celery has no hook for that. So this module wraps one of its methods when the transport is first
-used. Other transports, and `batch_groups = False`, keep Celery's own way.
+Celery has no hook for that. So `celery_patches` wraps one of its methods.
+Other transports, and `batch_groups = False`, keep Celery's own way.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import wraps
 from typing import Any
 
 from kombu.exceptions import OperationalError
@@ -22,49 +21,29 @@ from kombu_transport.options import parse
 from kombu_transport.publish_retries import publish_with_retries
 from kombu_transport.stream import Sent, Stream
 
-DRIVER = "raftmq"
-
 WINDOW = 256
 """Most unconfirmed tasks of a group at a time."""
 
-_wrapped: set[str] = set()
 
-
-def install() -> None:
-    """Wrap Celery's method, if Celery is installed. Later calls do nothing."""
-    if _wrapped:
+def publish_in_batch(
+    results: Iterator[Any], producer: Any, app: Any, options: dict[str, Any]
+) -> Iterator[Any]:
+    """Yield from Celery's generator, which publishes one task for each result, and then wait for
+    all confirms. options: those of the group's `apply_async`."""
+    if not parse(producer.connection.transport_options).batch_groups:
+        yield from results
         return
     try:
-        from celery.canvas import group
-    except ImportError:  # Kombu alone
-        return
-    apply_tasks = getattr(group, "_apply_tasks", None)
-    if apply_tasks is None:
-        return  # this version of Celery has no such method
-    _wrapped.add(group.__name__)
-
-    @wraps(apply_tasks)
-    def apply_in_batch(
-        self: Any, tasks: Any, producer: Any = None, app: Any = None, *args: Any, **options: Any
-    ) -> Iterator[Any]:
-        app = app or self.app
-        with app.producer_or_acquire(producer) as used:
-            if not _takes_batches(used):
-                yield from apply_tasks(self, tasks, used, app, *args, **options)
-                return
-            try:
-                publish_with_retries(app, used, lambda: used.channel)  # connects
-                with _streaming(used) as stream:
-                    yield from apply_tasks(self, tasks, used, app, *args, **options)
-                if lost := stream.finish():
-                    used.connection.declared_entities.clear()  # a queue may have been deleted
-                for sent in lost:
-                    publish_again(used, sent, app, options)
-            except recoverable(used) as error:
-                # A single publish raises the same error.
-                raise OperationalError(str(error)) from error
-
-    group._apply_tasks = apply_in_batch
+        publish_with_retries(app, producer, lambda: producer.channel)  # connects
+        with _streaming(producer) as stream:
+            yield from results
+        if lost := stream.finish():
+            producer.connection.declared_entities.clear()  # a queue may have been deleted
+        for sent in lost:
+            publish_again(producer, sent, app, options)
+    except recoverable(producer) as error:
+        # A single publish raises the same error.
+        raise OperationalError(str(error)) from error
 
 
 @contextmanager
@@ -103,10 +82,3 @@ def publish_again(producer: Any, sent: Sent, app: Any, options: dict[str, Any]) 
 def recoverable(producer: Any) -> tuple[type[Exception], ...]:
     connection = producer.connection
     return (*connection.recoverable_connection_errors, *connection.recoverable_channel_errors)
-
-
-def _takes_batches(producer: Any) -> bool:
-    connection = producer.connection
-    if connection is None or getattr(connection.transport, "driver_name", "") != DRIVER:
-        return False
-    return parse(connection.transport_options).batch_groups

@@ -30,9 +30,10 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
 from broker.errors import InvalidArgument, Refused, SessionExpired, Unavailable
-from kombu_transport import groups
+from kombu_transport import celery_patches
 from kombu_transport import url as urls
 from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.hidden_arguments import REPR_HEADERS
 from kombu_transport.options import encrypted, parsed
 from kombu_transport.results_chord import Chords
 from kombu_transport.results_consumer import ResultConsumer, consumer_of
@@ -124,7 +125,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         """Raise `ConfigError` if the URL or an option is wrong. This does not connect."""
         super().__init__(app, expires_type=int, url=url, **kwargs)
-        groups.install()  # must happen before the first chord's header is published
+        celery_patches.install()  # must happen before the first chord's header is published
         # Otherwise Celery creates a backend for each thread, and one thread cannot wait for a group
         # that another has sent.
         self.thread_safe = True
@@ -308,6 +309,8 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         if "queue" in meta:  # with result_extended; this is the routing key, not a queue
             info = getattr(request, "delivery_info", None) or {}
             meta.update(exchange=info.get("exchange"), priority=info.get("priority"))
+            # A rerun from this result must hide the arguments that the sender hid.
+            meta.update({name: getattr(request, name, None) for name in REPR_HEADERS})
         data: bytes = str_to_bytes(self.encode(meta))
         how = {"ttl": float(self._expires_of(state) or 0), "final": state == states.SUCCESS}
         try:

@@ -1,7 +1,8 @@
 """Makes the record of a task's run, which the worker sends with the settlement of its message.
 
 The record has the arguments as Celery's `argsrepr` and `kwargsrepr` give them. So an application
-that hides secrets there hides them in the history too.
+that hides secrets there hides them in the history too. Error messages and tracebacks are redacted
+before they leave the worker.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from kombu.utils.encoding import safe_str
 
 from broker.client import Delivery
 from broker.wire.followers import followers_in
+from broker.wire.redaction import redact
 from broker.wire.task_ends import (
     FAILED,
     KEPT_BYTES_MAX,
@@ -131,8 +133,9 @@ def _explained(
     if isinstance(error, BaseException):
         is_wrapped = isinstance(error, UnpickleableExceptionWrapper)
         end.error = name_of(vars(error)["exc_cls_name"] if is_wrapped else type(error).__name__)
-    end.message = cut(_said_by(error), MESSAGE_MAX)
+    end.message = cut(redact(_said_by(error)), MESSAGE_MAX)
     if end.state in FAILED:
+        traceback = redact(traceback)
         # The innermost calls and the error stand at the end.
         end.traceback = cut(traceback, 10 * len(traceback))[-TRACEBACK_MAX:]
         sent = delivery.message

@@ -18,7 +18,7 @@ from kombu.transport import base
 from broker.client import Client
 from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError
-from kombu_transport import delays, flower_broker, groups, options, url
+from kombu_transport import celery_patches, delays, flower_broker, options, url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
 from kombu_transport.connection import Connection
 from kombu_transport.errors import translated
@@ -94,7 +94,7 @@ class Transport(base.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         url.tidy(client)
-        groups.install()
+        celery_patches.install()
         delays.install()
         flower_broker.register_with_flower()
 

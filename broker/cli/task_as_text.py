@@ -80,6 +80,9 @@ def _of_result(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
         "ended": result.date_done,
         "retries": result.retries or None,
     }
+    if result.argsrepr is not None:
+        named = None if result.kwargsrepr == "{}" else result.kwargsrepr
+        cells |= {"arguments": result.argsrepr, "by name": named}
     value = _json(result.result) if result.traceback is None else None
     if has_run:
         return {"result": None if result.status == "FAILURE" else value}

@@ -32,12 +32,15 @@ from broker.http.tasks import (
     target_of,
 )
 from broker.protocol import task_key
+from broker.wire.plain_values import escape_surrogates
 from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker.client import Client
 
 FORCE: Final = "force runs it all the same"
+NOT_SHOWN: Final = "(...)"
+"""Replaces the arguments in lists if it is unknown whether the original sender hid them."""
 
 
 class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -110,16 +113,31 @@ def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int
     for _, kept in client.tasks.kept(wanted):
         if kept is not None and (content := content_in(kept)) is not None:
             return content, kept.priority
+    result = _result(client, run.task_id)
     try:
-        task = again_of(run.task_id, _result(client, run.task_id))
+        task = again_of(run.task_id, result)
     except Refused as error:
         why = f"the history keeps messages of up to {KEPT_BYTES_MAX >> 10} KiB, and not this one"
         raise PreconditionFailed(f"{why}; {error}") from error
-    return message_of(msgspec.structs.replace(task, task_id=run.task_id), origin)[1], task.priority
+    _, content, _ = message_of(msgspec.structs.replace(task, task_id=run.task_id), origin)
+    content.headers |= _displayed_arguments(result, run)
+    return content, task.priority
+
+
+def _displayed_arguments(result: TaskResult | None, run: TaskRun | None) -> dict[str, str]:
+    """Return the headers that display a rerun's arguments as those of the original task.
+
+    They are never derived from the real arguments, which the sender may have hidden.
+    """
+    if result is None or result.argsrepr is None:
+        args, kwargs = NOT_SHOWN if run is None else run.arguments, "{}"
+    else:
+        args, kwargs = result.argsrepr, result.kwargsrepr or "{}"
+    return {"argsrepr": escape_surrogates(args), "kwargsrepr": escape_surrogates(kwargs)}
 
 
 def _result(client: Client, id: str) -> TaskResult | None:
-    return result_of(client.results.get(f"{RESULT_KEY}{id}"))
+    return result_of(client.results.get(f"{RESULT_KEY}{id}"), exact=True)
 
 
 def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -> NewRun:
@@ -146,5 +164,6 @@ def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -
         has_queue = again.has_queue(client, task.queue)
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     new_id, content, options = message_of(task, origin)
+    content.headers |= _displayed_arguments(result, past.last)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     return NewRun(new_id, target.routing_key)

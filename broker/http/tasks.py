@@ -27,9 +27,12 @@ from broker.http.new_messages import Name, Priority, Seconds, asked, published
 from broker.http.page_clients import PageClient
 from broker.metadata.topics import matches, words_of
 from broker.protocol import Browse, FindTasks, task_key
+from broker.wire.plain_values import map_strings
 from broker.wire.queues import MessageView, PageView
+from broker.wire.redaction import redact
 from broker.wire.results import GetResults
 from broker.wire.task_ends import EndState, end_of
+from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
 
 QUEUE: Final = "celery"
 ETA_LEAD_MS: Final = 5000
@@ -40,6 +43,8 @@ SHOWN: Final = 1024
 SEARCHES_MAX: Final = 2
 """Searches for single tasks in the history that run at the same time. Others wait."""
 ENDED: Final = ("SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED")
+RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
+"""The states in which Celery stores an exception as the result."""
 
 STATES: Final = {
     "checked_out": "CHECKED_OUT",
@@ -108,6 +113,8 @@ class TaskResult(msgspec.Struct, frozen=True, kw_only=True):
     queue: str | None = None  #: the routing key of the task's message
     exchange: str | None = None  #: the exchange of its message; null: stored by an older version
     priority: int | None = None
+    argsrepr: str | None = None  #: `args` as lists show them; null: stored by an older version
+    kwargsrepr: str | None = None  #: the same for `kwargs`
 
 
 class TaskTarget(NamedTuple):
@@ -141,9 +148,6 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[TaskRun] = []  #: from the history, the newest first; for the role app
     lost: TaskLoss | None = None  #: null: it was not lost with a worker
     again_id: str = ""  #: the task that was sent in its place after it failed
-
-
-_read_result = msgspec.json.Decoder(TaskResult)
 
 
 async def send(client: PageClient, body: NewTask) -> SentTask:
@@ -198,7 +202,7 @@ def message_of(body: NewTask, origin: str) -> tuple[str, Content, dict[str, Any]
         "correlation_id": task_id,
     }
     links = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
-    payload = msgspec.json.encode([body.args, body.kwargs, links])
+    payload = encode_task_json([body.args, body.kwargs, links])
     return task_id, Content(properties, headers, payload), options
 
 
@@ -368,12 +372,23 @@ async def _result(client: PageClient, id: str) -> TaskResult | None:
     return result_of(data)
 
 
-def result_of(data: bytes | None) -> TaskResult | None:
-    """Decode a task's result from the result store."""
+def result_of(data: bytes | None, *, exact: bool = False) -> TaskResult | None:
+    """Decode a task's result from the result store, with its error redacted.
+
+    exact: see `decode_task_json`.
+    """
     try:
-        return _read_result.decode(data) if data else None
-    except (msgspec.DecodeError, RecursionError):
+        return _redacted(decode_task_json(data, TaskResult, exact=exact)) if data else None
+    except UNREADABLE:
         return TaskResult(status="UNREADABLE")
+
+
+def _redacted(result: TaskResult) -> TaskResult:
+    if result.status not in RAISED:
+        return result
+    traceback = result.traceback and redact(result.traceback)
+    error = map_strings(redact, result.result)
+    return msgspec.structs.replace(result, result=error, traceback=traceback)
 
 
 def _due_ms(body: NewTask, now_ms: int) -> int | None:

@@ -7,13 +7,12 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 from broker.actions.story import views
 from broker.actions.story.views import TaskLine, TaskList
 from broker.queues.timeline import REASONS
 from broker.wire.followers import followers_in
 from broker.wire.queues import FAILED_TASKS, MessageView
+from broker.wire.redaction import redact
 from broker.wire.task_ends import (
     MESSAGE_MAX,
     STATE_NAMES,
@@ -25,6 +24,7 @@ from broker.wire.task_ends import (
     end_of,
     name_of,
 )
+from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import EndedTask
 
 _ORDER: Final = (views.DEAD, *views.BROKEN, *views.UNCOUNTED, *views.UNDER_WAY)
@@ -140,8 +140,8 @@ def body_of(message: MessageView) -> tuple[Any, Any, Any] | None:
 def json_of(data: bytes | str | None, kind: Any) -> Any:
     """Return a value of this type; None if the data are something else, such as a pickle."""
     try:
-        return msgspec.json.decode(data, type=kind) if data else None
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return decode_task_json(data, kind) if data else None
+    except UNREADABLE:
         return None
 
 
@@ -154,14 +154,15 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     error = stored.get("result") if state != "success" else None
     error = error if isinstance(error, dict) else {}
     said = error.get("exc_message") or ""
+    message = " ".join(map(str, said)) if isinstance(said, list) else str(said)
     line = TaskLine(
         task_id=task_id,
         task=name_of(stored.get("name")),
         state=state,
         worker=name_of(stored.get("worker")),
         error=name_of(error.get("exc_type")),
-        message=cut(" ".join(map(str, said)) if isinstance(said, list) else str(said), MESSAGE_MAX),
-        traceback=str(stored.get("traceback") or "")[-TRACEBACK_MAX:],
+        message=cut(redact(message), MESSAGE_MAX),
+        traceback=redact(str(stored.get("traceback") or ""))[-TRACEBACK_MAX:],
         note="from its stored result",
     )
     return Trace(line)

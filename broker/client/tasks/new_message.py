@@ -4,12 +4,12 @@
     new     the id; the failed task is its parent; it has all its retries
     goes    ETA, expiry, deduplication id, its part in a group or chord
 
-Only a body in JSON is read, and its arguments stay the same bytes. Nothing is ever unpickled.
+Only a body in JSON is read, and its arguments keep their values. Nothing is ever unpickled.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 from uuid import UUID, uuid5
 
 import msgspec
@@ -19,6 +19,7 @@ from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content, ProtocolError, decode_content
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import KeptMessage
+from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
 
 _IDS: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
 """The namespace of the new ids. With another one, tasks that ran again would run once more."""
@@ -76,6 +77,19 @@ def _without_chord(body: bytes) -> bytes:
             if options.get("chord", _NULL) != _NULL:
                 kept = {name: value for name, value in options.items() if name not in _OF_CHORD}
                 link["options"] = Raw(msgspec.json.encode(kept))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # it may be compressed
-        return body
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return _decoded_without_chord(body)
     return msgspec.json.encode((args, kwargs, {**links, "chain": chain, "chord": None}))
+
+
+def _decoded_without_chord(body: bytes) -> bytes:
+    """Like `_without_chord`, for a body with a lone surrogate or NaN, which msgspec cannot skip."""
+    try:
+        args, kwargs, links = decode_task_json(body, tuple[Any, Any, dict[str, Any]], exact=True)
+        for link in msgspec.convert(links.get("chain"), list[Any] | None) or ():
+            options = link.get("options") if isinstance(link, dict) else None
+            if isinstance(options, dict) and options.get("chord") is not None:
+                link["options"] = {name: options[name] for name in options.keys() - _OF_CHORD}
+        return encode_task_json((args, kwargs, {**links, "chord": None}))
+    except UNREADABLE:  # it may be compressed
+        return body

@@ -1,0 +1,81 @@
+"""Conversion of application values, the JSON of tasks, and redaction of error messages."""
+
+from __future__ import annotations
+
+import json
+import math
+from typing import Any
+
+import pytest
+
+from broker.client.tasks.new_message import renewed
+from broker.protocol import Content
+from broker.wire.plain_values import plain
+from broker.wire.redaction import redact
+from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
+from tests.subclassed_values import VARIANTS, Variant
+
+
+@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("value", ["a", 7, 1.5, b"x"])
+def test_plain_returns_the_exact_builtin_type(variant: Variant, value: object) -> None:
+    converted = plain(variant(value))
+    assert (type(converted), converted) == (type(value), value)
+
+
+def test_plain_keeps_booleans() -> None:
+    assert plain(True) is True
+
+
+def test_task_json_escapes_surrogates_unless_exact() -> None:
+    value = {"caf\udce9": ["\ud83d", "\U0001f355", math.inf]}
+    data = json.dumps(value)
+    assert decode_task_json(data, dict) == {"caf\\udce9": ["\\ud83d", "\U0001f355", math.inf]}
+    assert decode_task_json(data, dict, exact=True) == value
+    assert json.loads(encode_task_json(value).decode()) == value
+
+
+@pytest.mark.parametrize("data", [b"\x80\x04K\x01.", b"{", b"[]", b"[NaN]", b"[" * 100_000])
+def test_task_json_rejects_other_data(data: bytes) -> None:
+    with pytest.raises(UNREADABLE):
+        decode_task_json(data, dict)
+
+
+def test_rerun_with_surrogate_leaves_its_chord() -> None:
+    def body(chord: Any, options: dict[str, Any]) -> list[Any]:
+        return [["caf\udce9"], {}, {"chord": chord, "chain": [{"options": options}]}]
+
+    old = body({"task": "sum"}, {"chord": {"task": "sum"}, "group_id": "g", "queue": "q"})
+    content = Content({"content_type": "application/json"}, {"id": "a"}, json.dumps(old).encode())
+    assert json.loads(renewed(content, "b").body) == body(None, {"queue": "q"})
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("cannot reach postgres://app:hunter2@db/shop", "cannot reach postgres://app:***@db/shop"),
+        ("redis://:p@ss/w:rd@cache:6379/0 is down", "redis://:***@cache:6379/0 is down"),
+        ("amqp://a:1234@x;amqp://b:pw@y", "amqp://a:***@x;amqp://b:***@y"),
+        ("smtp://me@mail.test:pw@relay", "smtp://me@mail.test:***@relay"),
+        ("url: /pay?id=7&api_key=abc&n=1", "url: /pay?id=7&api_key=***&n=1"),
+        ("'db://host/shop?password=abc'", "'db://host/shop?password=***'"),
+        ("Can't retry pay[1] args:(['x'],) kwargs:{'a': [1]}", "Can't retry pay[1]"),
+        ("E: Can't retry pay[1] args:(a\nb,) kwargs:{}\n\nNext", "E: Can't retry pay[1]\n\nNext"),
+    ],
+)
+def test_redact_removes_secrets(text: str, expected: str) -> None:
+    assert redact(text) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "https://host:8443/@name",
+        "https://host/a:b@c",
+        "ssh://git@host:22/repo",
+        "http://[::1]:80/@name",
+        "http://host:80 rejected me@mail.test",
+    ],
+)
+def test_redact_keeps_urls_without_password(text: str) -> None:
+    assert redact(text) == text
