@@ -2,6 +2,8 @@
 
     the program's span -> publish, until the confirm --header traceparent--> process: the callback
 
+A message that already has a trace context keeps it, and the publish span links to that context.
+
 This happens only in programs that use OpenTelemetry. Other programs do not import it.
 
 Events and remote control of Celery's workers have no spans, because there would be too many: each
@@ -12,14 +14,16 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from typing import Any, Final
 
 import msgspec
 
+from broker.client import Client
 from broker.protocol import Content
+from broker.wire.plain_values import plain
 from kombu_transport.channel import Channel
 from kombu_transport.message import Message
 
@@ -39,24 +43,56 @@ def channel_class() -> type[Channel]:
     return _traced() if API in sys.modules else Channel
 
 
+def _server_attributes(node: str) -> dict[str, str | int]:
+    host, _, port = node.rpartition(":")
+    address = {"server.address": host.strip("[]")}
+    return {**address, "server.port": int(port)} if port.isdecimal() else {**address}
+
+
+def _message_attributes(message: object) -> dict[str, str]:
+    """Return the id of a message: its property `message_id`, or else the id of its Celery task."""
+    if not isinstance(message, Content | Message):
+        return {}
+    task_id = message.headers.get("id") if "task" in message.headers else None
+    id = message.properties.get("message_id") or task_id
+    return {} if id is None else {"messaging.message.id": str(plain(id))}
+
+
+def _error_type(error: Exception) -> str:
+    kind = type(error)
+    return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+
+
 @cache
 def _traced() -> type[Channel]:
     # Imported by name, because the package is not a dependency.
     trace, propagate = map(importlib.import_module, (API, "opentelemetry.propagate"))
     tracer = trace.get_tracer("raftmq")
 
-    def span(operation: str, place: str, **options: Any) -> AbstractContextManager[Any]:
+    @contextmanager
+    def span(
+        operation: str, place: str, client: Client, message: object, **options: Any
+    ) -> Iterator[None]:
         attributes = {
             "messaging.system": "raftmq",
             "messaging.destination.name": place,
             "messaging.operation.name": operation,
             "messaging.operation.type": _TYPES[operation],
+            **_server_attributes(client.node_address or client.address.nodes[0]),
+            **_message_attributes(message),
         }
-        options["attributes"] = attributes
-        made: AbstractContextManager[Any] = tracer.start_as_current_span(
-            f"{operation} {place}", **options
-        )
-        return made
+        name = f"{operation} {place}"
+        with tracer.start_as_current_span(name, attributes=attributes, **options) as current:
+            try:
+                yield
+            except Exception as error:
+                current.set_attribute("error.type", _error_type(error))
+                raise
+
+    def context_in(headers: dict[str, Any]) -> Any:
+        # Propagators raise an error for a value that is not a string.
+        strings = {name: value for name, value in headers.items() if isinstance(value, str)}
+        return propagate.extract(strings)
 
     class TracedChannel(Channel):
         """A channel that creates a span for each publish and each delivery."""
@@ -72,9 +108,15 @@ def _traced() -> type[Channel]:
             if is_of_workers(exchange):
                 super().basic_publish(message, exchange, routing_key, *args, **options)
                 return
-            with span("publish", exchange or routing_key, kind=trace.SpanKind.PRODUCER):
-                if isinstance(message, Content):
-                    headers = dict(message.headers)
+            given = message.headers if isinstance(message, Content) else {}
+            creator = trace.get_current_span(context_in(given)).get_span_context()
+            # By OpenTelemetry's conventions, only the span in the message is the producer.
+            kind = trace.SpanKind.CLIENT if creator.is_valid else trace.SpanKind.PRODUCER
+            links = [trace.Link(creator)] if creator.is_valid else []
+            place = plain(exchange or routing_key)
+            with span("publish", place, self._broker, message, kind=kind, links=links):
+                if isinstance(message, Content) and not creator.is_valid:
+                    headers = dict(given)
                     propagate.inject(headers)
                     message = msgspec.structs.replace(message, headers=headers)
                 super().basic_publish(message, exchange, routing_key, *args, **options)
@@ -87,9 +129,10 @@ def _traced() -> type[Channel]:
                 if is_of_workers(info["exchange"]):
                     callback(message)
                     return
-                context = propagate.extract(message.headers or {})
+                context = context_in(message.headers or {})
                 place = info["exchange"] or info["routing_key"]
-                with span("process", place, kind=trace.SpanKind.CONSUMER, context=context):
+                kind = trace.SpanKind.CONSUMER
+                with span("process", place, self._broker, message, kind=kind, context=context):
                     callback(message)
 
             return super()._receiver(consumer_tag, no_ack, process)

@@ -38,7 +38,29 @@ with Connection(sys.argv[1]) as connection:
             connection.Producer(exchange=exchange).publish({}, routing_key="worker.heartbeat")
             connection.drain_events(timeout=10)
     assert len(got) == 3
-publish, buy, process = seen.get_finished_spans()
+    first_spans = seen.get_finished_spans()
+    seen.clear()
+    parent = "00-" + "ab" * 16 + "-" + "cd" * 8 + "-01"
+    for headers in ({"traceparent": parent, "task": "pay", "id": "t1"}, {"traceparent": 7}):
+        connection.Producer().publish({}, routing_key="traced", headers=headers)
+        with connection.Consumer([Queue("traced")], callbacks=[take]):
+            connection.drain_events(timeout=10)
+    try:
+        connection.Producer().publish({}, exchange="missing", message_id="m1")
+    except connection.channel_errors:
+        pass
+linked, child, _, _, failed = seen.get_finished_spans()
+assert got[3]["traceparent"] == parent
+assert [link.context.span_id for link in linked.links] == [int("cd" * 8, 16)]
+assert child.parent.span_id == int("cd" * 8, 16)
+assert got[4]["traceparent"].startswith("00-")
+for span, id in ((linked, "t1"), (child, "t1"), (failed, "m1")):
+    assert span.attributes["messaging.message.id"] == id
+    host, port = span.attributes["server.address"], span.attributes["server.port"]
+    assert f"{host}:{port}" == sys.argv[2]
+assert failed.attributes["error.type"] == "amqp.exceptions.NotFound"
+assert "error.type" not in linked.attributes
+publish, buy, process = first_spans
 print([span.name for span in (publish, buy, process)])
 assert got[0]["a"] == "b" and "traceparent" in got[0]
 assert publish.parent.span_id == buy.context.span_id
@@ -53,8 +75,7 @@ assert process.attributes["messaging.operation.type"] == "process"
 @pytest.mark.slow
 def test_a_trace_goes_with_the_message(single: Cluster) -> None:
     pytest.importorskip("opentelemetry.sdk")
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, single.url], capture_output=True, text=True, timeout=60
-    )
+    command = [sys.executable, "-c", PROGRAM, single.url, single.nodes[0].address]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     assert done.stdout == "['publish traced', 'buy', 'process traced']\n"

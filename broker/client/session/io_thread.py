@@ -189,6 +189,12 @@ class IoThread:
         self.wait(call, None)
 
     @property
+    def node_address(self) -> str:
+        """host:port of the current link's node; "" between two links."""
+        link = self._link
+        return "" if link is None else link.node
+
+    @property
     def why_silent(self) -> str:
         """Why calls get no answer, if known: no node can serve, or no node can be reached."""
         return self.core.why or ("" if self.core.in_service else self._last_failure)

@@ -168,6 +168,11 @@ class Session:
         return "" if self._io is None else self._io.core.node
 
     @property
+    def node_address(self) -> str:
+        """host:port of the node that the session is connected or connecting to; "" if none."""
+        return "" if self._io is None else self._io.node_address
+
+    @property
     def body_bytes_max(self) -> int | None:
         """The largest body that the cluster accepts, in bytes; None before the session is open."""
         return None if self._io is None else self._io.core.body_bytes_max
