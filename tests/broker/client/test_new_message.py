@@ -48,7 +48,7 @@ def test_what_was_meant_for_the_old_message_goes() -> None:
     assert json.loads(new.body)[2] == {**links, "chain": chain, "chord": None}
 
 
-@pytest.mark.parametrize("body", [b"x\x9c\xff", b"[[NaN], {}, {}]", b"{}", b""])
+@pytest.mark.parametrize("body", [b"x\x9c\xff", b"[[NaN], {}]", b"{}", b""])
 def test_a_body_that_is_no_plain_json_stays(body: bytes) -> None:
     assert renewed(Content(JSON, HEADERS, body), "new").body == body
 

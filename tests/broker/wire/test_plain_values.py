@@ -43,7 +43,7 @@ def test_task_json_rejects_other_data(data: bytes) -> None:
 
 def test_rerun_with_surrogate_leaves_its_chord() -> None:
     def body(chord: Any, options: dict[str, Any]) -> list[Any]:
-        return [["caf\udce9"], {}, {"chord": chord, "chain": [{"options": options}]}]
+        return [["caf\udce9", math.inf], {}, {"chord": chord, "chain": [{"options": options}]}]
 
     old = body({"task": "sum"}, {"chord": {"task": "sum"}, "group_id": "g", "queue": "q"})
     content = Content({"content_type": "application/json"}, {"id": "a"}, json.dumps(old).encode())
