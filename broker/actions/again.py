@@ -12,7 +12,8 @@ from broker.actions.fields import ONLY_HTTP
 from broker.actions.history_as_text import counted
 from broker.actions.moments import DEPLOY
 from broker.actions.progress import say
-from broker.actions.run_filters import RunFilters, quoted
+from broker.actions.run_filters import RunFilters
+from broker.actions.shell_words import command_line
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.status import printable
@@ -86,7 +87,11 @@ class RunAgain(RunFilters, kw_only=True):
     def _chosen(self, client: Client) -> Selection:
         from broker.client.tasks.again import choose
 
-        return choose(client, self.wanted(client), say)
+        chosen = choose(client, self.wanted(client), say)
+        chosen.verdicts = {
+            run: verdict for run, verdict in chosen.verdicts.items() if self.selects_task(run.task)
+        }
+        return chosen
 
     def plan(self, client: Client) -> Plan:
         seen = _view(self._chosen(client), dry_run=True)
@@ -119,8 +124,8 @@ class RunAgain(RunFilters, kw_only=True):
         text = f"sent {counted(answer.sent, 'task')} again"
         text += f"; left out: {others}" if others else ""
         if answer.sent:
-            name = f" --task {quoted(*answer.names)}" if len(answer.names) == 1 else ""
-            text += f"\n`raftmq task history{name}` shows how they end"
+            name = next(iter(answer.names)) if len(answer.names) == 1 else ""
+            text += f"\n`{command_line('task history', exact_task=name)}` shows how they end"
         return Report(text, msgspec.structs.asdict(answer))
 
 

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 from broker.actions import history_as_text as as_text
 from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, InCommand
-from broker.actions.moments import check_moment, now_ms, with_deploy_named
+from broker.actions.moments import check_moment, check_not_split, now_ms, with_deploy_named
 from broker.actions.progress import say, searching
-from broker.actions.run_filters import RunFilters, Since, TaskName, Until, quoted, span_of
+from broker.actions.run_filters import RunFilters, Since, TaskName, Until, span_of
+from broker.actions.shell_words import command_line, quoted
 from broker.errors import ConfigError
 from broker.wire import tasks as wire
 from broker.wire.access import Role
@@ -39,6 +40,10 @@ class _Search(RunFilters, ReadAction, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if not all(word.strip() for word in self.words):
+            raise ConfigError("a search word is blank: give a value, or omit it")
+        check_not_split("since", self.since, self.words)
+        check_not_split("until", self.until, self.words)
         self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
 
     def _why_none(self, client: Client) -> str:
@@ -101,7 +106,8 @@ class ListRuns(_Search, kw_only=True):
     def _page(
         self, client: Client, wanted: TaskFilter, after: tuple[int, ...], limit: int
     ) -> RunPage:
-        return client.tasks.history(wanted, after=after, limit=limit, tracebacks=self.tracebacks)
+        page = client.tasks.history(wanted, after=after, limit=limit, tracebacks=self.tracebacks)
+        return replace(page, runs=[run for run in page.runs if self.selects_task(run.task)])
 
     def text(self, answer: RunPage) -> str:
         if not answer.runs:
@@ -109,7 +115,7 @@ class ListRuns(_Search, kw_only=True):
         lines = [as_text.runs_text(answer.runs)]
         if answer.next is not None:
             after = ",".join(map(str, answer.next))
-            lines += ["", f"Older runs: raftmq task history{self.options()} --after {after}"]
+            lines += ["", f"Older runs: {self.as_command('task history', after=after)}"]
         return "\n".join(lines)
 
     def note(self, client: Client, answer: RunPage) -> str:
@@ -136,7 +142,8 @@ class ListFailures(_Search, kw_only=True):
     ] = 20
 
     def act(self, client: Client) -> list[FailureCause]:
-        return client.tasks.failures(self.wanted(client), progress=searching)
+        causes = client.tasks.failures(self.wanted(client), progress=searching)
+        return [cause for cause in causes if self.selects_task(cause.task)]
 
     def act_in_command(self, client: Client) -> list[FailureCause]:
         # People use the commands below the table after they have deployed the fix.
@@ -148,15 +155,13 @@ class ListFailures(_Search, kw_only=True):
         if not answer:
             return "no failed task meets this" if self.filters() else "no task has failed"
         first = answer[0]
-        same = self.options(task=first.task, cause=first.cause)
+        same = {"task": "", "exact_task": first.task, "cause": first.cause}
         lines = [as_text.causes_text(answer, self.limit), "", "Of the first cause:"]
-        lines.append(f"  see one         raftmq task show {quoted(first.example_id)}")
-        if self.state:
-            lines.append(f"  list them       raftmq task history{same}")
-        else:
-            lines.append(f"  list them       raftmq task history{same} --state failed")
+        lines.append(f"  see one         {command_line('task show', first.example_id)}")
+        listing = self.as_command("task history", **same, state=self.state or "failed")
+        lines.append(f"  list them       {listing}")
         if self.are_failed():
-            lines.append(f"  run them again  raftmq task again{same}")
+            lines.append(f"  run them again  {self.as_command('task again', **same)}")
         return "\n".join(lines)
 
     def note(self, client: Client, answer: list[FailureCause]) -> str:
@@ -198,9 +203,11 @@ class ShowNumbers(ReadAction, kw_only=True):
         check_moment("since", self.since)
         check_moment("until", self.until)
         self._step_ms()
+        if self.task.isspace():
+            raise ConfigError("task is blank: give a value, or omit it")
 
     def _step_ms(self) -> int | None:
-        if not self.step.strip():
+        if not self.step:
             return None
         step_ms = _duration_ms("step", self.step)
         if not 0 < step_ms <= wire.SPANS_MS[wire.COARSE_MS] or step_ms % wire.FINE_MS:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
@@ -10,6 +9,7 @@ from msgspec import Meta
 from broker.actions.action import Action, DoneView, ReadAction, Report
 from broker.actions.fields import InCommand
 from broker.actions.queues import QUEUE
+from broker.actions.shell_words import command_line
 from broker.errors import ConfigError
 from broker.tables import Columns, pairs, table_of
 from broker.wire.access import Role
@@ -168,7 +168,7 @@ class HoldKey(Action):
         whose, seconds = _key_text(self.key, self.name), self._seconds()
         if not seconds:
             return Report(f"{whose} is not held", {"seconds": 0})
-        again = f"raftmq key hold {shlex.quote(self.name)} {shlex.quote(printable(self.key))} 0"
+        again = command_line("key hold", self.name, self.key, "0")
         text = f"{whose} waits for {age_text(seconds)}, or until `{again}`"
         return Report(text, {"seconds": seconds})
 

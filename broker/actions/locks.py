@@ -9,6 +9,7 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.locks_as_text import lock_lines
+from broker.actions.shell_words import command_line
 from broker.locks.graph import lock_text
 from broker.wire.locks import LockView
 
@@ -35,8 +36,8 @@ class ShowLock(ReadAction):
         return client.locks.show(self.name, self.domain)
 
     def text(self, answer: LockView) -> str:
-        of = f" --domain {self.domain}" if self.domain else ""
-        hint = f"\n\n`raftmq lock graph{of}` shows which clients wait for each other."
+        graph = command_line("lock graph", domain=self.domain)
+        hint = f"\n\n`{graph}` shows which clients wait for each other."
         return lock_lines(answer) + (hint if answer.waiting else "")
 
     def missing(self, client: Client) -> str:

@@ -9,6 +9,7 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.messages_as_text import message_text
+from broker.actions.shell_words import command_line
 from broker.wire.access import Role
 from broker.wire.queues import PREVIEW_MAX, MessageView
 
@@ -41,7 +42,7 @@ class ShowMessage(ReadAction):
         )
 
     def hint(self) -> str:
-        return f"`raftmq queue browse {self.name}` lists the messages"
+        return f"`{command_line('queue browse', self.name)}` lists the messages"
 
 
 ACTIONS: Final = (ShowMessage,)

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Iterable
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Final
 
+from broker.actions.shell_words import quoted
 from broker.errors import ConfigError, NotFound
 from broker.wire.status import excerpt
 from broker.wire.tasks import DAY_MS
@@ -26,6 +28,8 @@ UNIX_MS_MAX: Final = 253_402_300_800_000  #: the year 10000
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _DAYS_AGO: Final = {"today": 0, "yesterday": 1}
+_COMPACT_DATE: Final = re.compile(r"(20\d\d)(\d\d)(\d\d)(\d\d)(\d\d)?(\d\d)?", re.ASCII)
+_YEAR_MS: Final = 365 * DAY_MS
 _CALENDAR: Final = re.compile(
     r"(?P<day>\d{4}-\d\d-\d\d|today|yesterday)?[t ]?"
     r"(?:(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<part>\d{1,9}))?)?"
@@ -37,8 +41,32 @@ _CALENDAR: Final = re.compile(
 
 def check_moment(field: str, text: str) -> None:
     """Raise `ConfigError` unless the text is empty or a moment."""
-    if text.strip() and _deploy_in(text) is None:
+    if text and _deploy_in(text) is None:
         unix_ms_of(field, text, now_ms())
+
+
+def check_not_split(field: str, text: str, words: Iterable[str]) -> None:
+    """Raise `ConfigError` if a search word is the rest of a time that was not quoted.
+
+    The shell splits `--since yesterday 13:05` into the value `yesterday` and the word `13:05`.
+    """
+    if not text or _deploy_in(text) is not None:
+        return
+    for word in words:
+        # A plain number is an id, although `13:05 0100` would parse as a time with an offset.
+        if word.isdigit():
+            continue
+        whole = f"{text} {word}"
+        try:
+            unix_ms_of(field, whole, now_ms())
+        except ConfigError:
+            if word.lower() in ("am", "pm") and ":" in text:
+                raise
+        else:
+            raise ConfigError(
+                f"{quoted(word)} looks like part of the time: write --{field} {quoted(whole)}, or "
+                f"--text {quoted(word)} to search for it"
+            )
 
 
 def moment_ms(client: Client, field: str, text: str) -> int | None:
@@ -98,10 +126,22 @@ def _read(text: str, now_ms: int) -> int:
         number = float(text)
         if 0 < number < UNIX_S_LEAST:
             raise ValueError("it may be a year, an hour or a number of seconds")
-        return int(number if number >= UNIX_MS_LEAST else number * 1000)
+        unix_ms = int(number if number >= UNIX_MS_LEAST else number * 1000)
+        if abs(unix_ms - now_ms) > _YEAR_MS and _is_compact_date(text):
+            raise ValueError("a date without separators is more likely than this Unix time")
+        return unix_ms
     if found := _CALENDAR.fullmatch(text.lower()):
         return _by_calendar(found, now_ms)
     return now_ms - int(duration(text.removeprefix("-").removesuffix(" ago")) * 1000)
+
+
+def _is_compact_date(digits: str) -> bool:
+    """Return whether digits spell a date and a time of day, as in 203001310800."""
+    found = _COMPACT_DATE.fullmatch(digits)
+    if found is None:
+        return False
+    _, month, day, hour, minute, second = map(int, found.groups("0"))
+    return 1 <= month <= 12 and 1 <= day <= 31 and hour < 24 and minute < 60 and second < 60
 
 
 def _by_calendar(found: re.Match[str], now_ms: int) -> int:

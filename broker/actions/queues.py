@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 import msgspec
@@ -11,6 +10,7 @@ from msgspec import Meta
 from broker.actions.action import Action, Arguments, DoneView, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.queues_as_text import messages_text, queue_text
+from broker.actions.shell_words import command_line
 from broker.errors import ConfigError, NotFound, RaftMQError
 from broker.wire.access import Role
 from broker.wire.status import QueueStatus
@@ -165,7 +165,7 @@ class PauseQueue(Action):
         return DoneView()
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        again = f"raftmq queue resume {shlex.quote(self.name)}"
+        again = command_line("queue resume", self.name)
         text = f"queue '{self.name}' is paused: it takes messages and delivers none until `{again}`"
         return Report(text, {"paused": True})
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
-
 import msgspec
 
+from broker.actions.shell_words import command_line
 from broker.tables import fields, kind_text
 from broker.wire.status import QueueStatus, age_text
 
@@ -48,34 +47,38 @@ def queue_text(seen: QueueStatus) -> str:
 
 def _hints(seen: QueueStatus) -> list[str]:
     """Return what holds messages back, and which command helps."""
-    hints, name = [], shlex.quote(seen.name)
+
+    def command(verb: str, **options: str) -> str:
+        return f"`{command_line(f'queue {verb}', seen.name, **options)}`"
+
+    hints = []
     if seen.checked_out:
         hints.append(
-            f"Consumers have {messages_text(seen.checked_out)}: `raftmq queue browse {name} "
-            "--state checked_out` shows who."
+            f"Consumers have {messages_text(seen.checked_out)}: "
+            f"{command('browse', state='checked_out')} shows who."
         )
     if seen.scheduled and not seen.ready:
         hints.append(
-            f"{messages_text(seen.scheduled)} wait for their time: `raftmq queue browse {name} "
-            "--state scheduled` shows until when."
+            f"{messages_text(seen.scheduled)} wait for their time: "
+            f"{command('browse', state='scheduled')} shows until when."
         )
     if not (seen.ready or seen.scheduled or seen.checked_out or seen.parked or seen.publish_rate):
         hints.append(
-            f"No message comes here. `raftmq queue bindings {name}` shows which exchanges lead "
+            f"No message comes here. {command('bindings')} shows which exchanges lead "
             "here, and `raftmq queue list --all` where messages are."
         )
     if seen.parked:
         hints.append(
             f"{messages_text(seen.parked)} died, and no dead-letter exchange led to a queue: "
-            f"`raftmq queue browse {name} --state parked` shows why, `raftmq queue requeue "
-            f"{name}` makes them ready again."
+            f"{command('browse', state='parked')} shows why, {command('requeue')} "
+            "makes them ready again."
         )
     if seen.is_paused:
-        hints.append(f"To let it deliver again: `raftmq queue resume {name}`.")
+        hints.append(f"To let it deliver again: {command('resume')}.")
     if seen.ready and not seen.consumers:
         hints.append("This queue has no consumers: start a worker for it.")
     elif seen.ready and seen.keys is not None and not seen.is_paused:
-        hints.append(f"`raftmq queue keys {name}` shows whose messages wait, and for which limit.")
+        hints.append(f"{command('keys')} shows whose messages wait, and for which limit.")
     elif seen.ready and not seen.deliver_rate and not seen.is_paused:
         hints.append(
             "Its consumers take no more messages: they hold as many as they may, or hang. "

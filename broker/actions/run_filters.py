@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -11,8 +10,9 @@ from msgspec import Meta
 from broker.actions.action import Action
 from broker.actions.fields import InCommand
 from broker.actions.moments import check_moment, moment_ms
+from broker.actions.shell_words import command_line
 from broker.errors import ConfigError
-from broker.wire.status import excerpt, moment_text, printable
+from broker.wire.status import excerpt, moment_text
 from broker.wire.task_ends import FAILED, STATE_NAMES, EndState
 from broker.wire.tasks import TaskFilter
 
@@ -59,6 +59,9 @@ class RunFilters(Action, kw_only=True):
         InCommand(metavar="STATES"),
     ] = ""
     task: TaskName = ""
+    exact_task: Annotated[
+        str, Meta(description="The full task name, without wildcards or short names."), _NAME
+    ] = ""
     queue: Annotated[str, Meta(description="The queue that had the task."), _NAME] = ""
     worker: Annotated[str, Meta(description="The worker, as in w1@web1."), _NAME] = ""
     key: Annotated[str, Meta(description="The task's header x-key."), InCommand(metavar="KEY")] = ""
@@ -76,7 +79,15 @@ class RunFilters(Action, kw_only=True):
     def __post_init__(self) -> None:
         check_moment("since", self.since)
         check_moment("until", self.until)
-        states_in(self.state)
+        if not states_in(self.state) and self.state:
+            raise ConfigError(f"state '{excerpt(self.state)}' names no state")
+        if self.error.strip().endswith("."):
+            raise ConfigError(f"error '{excerpt(self.error)}' has no class name after the dot")
+        if self.task and self.exact_task:
+            raise ConfigError("task, exact_task: give only one of them")
+        for field in _FIELDS:
+            if getattr(self, field.name).isspace():
+                raise ConfigError(f"{field.encode_name} is blank: give a value, or omit it")
 
     def wanted(self, client: Client) -> TaskFilter:
         """Return the filter for the cluster."""
@@ -85,7 +96,7 @@ class RunFilters(Action, kw_only=True):
             since_ms=since_ms or 0,
             until_ms=until_ms,
             states=states_in(self.state),
-            task=self.task.strip(),
+            task=self.exact_task or self.task.strip(),
             queue=self.queue,
             worker=self.worker.strip(),
             key=self.key,
@@ -97,6 +108,14 @@ class RunFilters(Action, kw_only=True):
             group_id=self.group_id.strip(),
         )
 
+    def selects_task(self, name: str) -> bool:
+        """Whether a task name that the cluster has returned also passes `exact_task`.
+
+        Nodes match names as patterns, which selects a superset. Narrowing it here works with nodes
+        of every version.
+        """
+        return self.exact_task in ("", name)
+
     def are_failed(self) -> bool:
         """Whether `state` names no other states than those of failed tasks."""
         return set(states_in(self.state)) <= set(FAILED)
@@ -106,24 +125,13 @@ class RunFilters(Action, kw_only=True):
         given = {each.encode_name: getattr(self, each.name) for each in _FIELDS}
         return {name: value for name, value in given.items() if value.strip()}
 
-    def options(self, **other: str) -> str:
-        """Return the filters as options for a shell, each behind a blank. other: replace some."""
-        return "".join(
-            f" --{name.replace('_', '-')} {quoted(value)}"
-            for name, value in (self.filters() | other).items()
-            if value
-        )
+    def as_command(self, command: str, **overrides: str) -> str:
+        """Return a `raftmq` command with these filters as its options."""
+        return command_line(command, **(self.filters() | overrides))
 
 
 _FIELDS: Final = msgspec.structs.fields(RunFilters)
-
-
-def quoted(word: str) -> str:
-    """Return a word as one types it in a shell."""
-    word = printable(word)
-    if "'" in word and not set(word) & set('"$`\\!'):
-        return f'"{word}"'
-    return shlex.quote(word)
+FILTER_NAMES: Final = tuple(field.encode_name for field in _FIELDS)
 
 
 def span_of(client: Client, since: str, until: str) -> tuple[int | None, int]:

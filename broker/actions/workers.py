@@ -10,7 +10,8 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.history_as_text import counted
 from broker.actions.moments import check_moment, moment_ms
-from broker.actions.run_filters import Since, quoted
+from broker.actions.run_filters import Since
+from broker.actions.shell_words import command_line
 from broker.errors import Refused
 from broker.tables import Columns, listed
 from broker.wire.status import moment_text, printable, process_text
@@ -97,7 +98,7 @@ def _lines(gone: GoneWorker) -> list[str]:
     below = []
     if gone.tasks:
         below += "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
-        again = f"raftmq task again --state lost --worker {quoted(gone.worker)}"
+        again = command_line("task again", state="lost", worker=gone.worker)
         below.append(f"When another worker has ended them, run them again: {again}")
     if gone.went_back:
         below += "\n".join(

@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from broker.actions.locks_as_text import LOCKS, holder_text
+from broker.actions.shell_words import command_line
 from broker.cli.action_commands import add_actions
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, tell, url_option
@@ -119,9 +120,9 @@ def break_lock(
             return
         holders = [each for each in seen.holders if token is None or each.token == token]
         if token is not None and not holders:
+            show = command_line("lock show", name, domain=domain)
             raise click.ClickException(
-                f"nobody holds {what} with token {token} (any more); `raftmq lock show {name}"
-                f"{_of(domain)}` shows who holds it"
+                f"nobody holds {what} with token {token} (any more); `{show}` shows who holds it"
             )
         action = _action_text(what, holders, seen.held if token is None else 1)
         if dry_run:
@@ -173,10 +174,6 @@ def _named(holders: list[LockHolder], count: int) -> str:
 
 def _tell(broken: Broken, text: str, dry_run: bool, as_json: bool) -> None:
     tell({**msgspec.structs.asdict(broken), "dry_run": dry_run}, as_json, text)
-
-
-def _of(domain: str) -> str:
-    return f" --domain {domain}" if domain else ""
 
 
 add_actions(lock)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker.actions.history_as_text import clock_text, seconds_text, traceback_lines, why_text
-from broker.actions.run_filters import quoted
+from broker.actions.shell_words import command_line
 from broker.tables import Cell, Columns, fields, table_of
 from broker.wire.status import moment_text, printable
 
@@ -97,7 +97,7 @@ def _of_again(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
         and run.can_run_again
         and seen.state in ("FAILURE", "REJECTED", "LOST", "DEAD")
     ):
-        return [("run again", f"raftmq task again {quoted(seen.task_id)}")]
+        return [("run again", command_line("task again", seen.task_id))]
     return []
 
 

@@ -95,7 +95,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
 
 const FIELDS = { task: "Task", queue: "Queue", worker: "Worker", error: "Error" };
 /** Filters that links of other pages set. */
-const LINKED = { cause: "Cause", key: "Key", task_id: "Id", root_id: "Workflow", group_id: "Group" };
+const LINKED = { exact_task: "Task", cause: "Cause", key: "Key", task_id: "Id", root_id: "Workflow", group_id: "Group" };
 const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES).map(([id, [, word]]) => [id, word])];
 const FAILED = /^((failed|failure|rejected|lost),?)+$/;
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
