@@ -137,13 +137,16 @@ def seconds(text: str | None, option: str = "--older-than") -> float | None:
 
 
 def per_second(text: str | None) -> float | None:
-    """A rate: 50 or 50/s."""
+    """Parse a rate such as 50, 0.5/s or 600/min, and return it per second."""
     if text is None:
         return None
+    from broker.wire.rate_spellings import parse_rate  # late, to keep startup fast
+
     try:
         value = float(text.removesuffix("/s"))
     except ValueError:
-        value = 0.0
+        rate = parse_rate(text)
+        value = 0.0 if rate is None else float(1000 * rate[0] / rate[1])
     if not 0 < value < 1e6:
         raise click.BadParameter(
             f"{text!r} is not a rate; write 50/s for 50 messages a second", param_hint="--rate"

@@ -8,6 +8,8 @@ from typing import Any
 import click
 import msgspec
 
+from broker.cli.json_input import decode_json
+from broker.wire.booleans import parse_boolean
 from broker.wire.settings import POLICY_FLAGS, POLICY_NUMBERS
 
 DURATIONS = ("message-ttl", "expires", "deduplication-window", "rate-margin")
@@ -30,8 +32,8 @@ def settings_from(words: tuple[str, ...]) -> dict[str, Any]:
             raise click.BadParameter(hint, param_hint="settings")
         if name in settings:
             raise click.BadParameter(f"{name} is set twice", param_hint="settings")
-        if name in POLICY_FLAGS and text in ("true", "false"):
-            settings[name] = text == "true"
+        if name in POLICY_FLAGS and (flag := parse_boolean(text)) is not None:
+            settings[name] = flag
         else:
             settings[name] = _number(name, text) if name in POLICY_NUMBERS else text
     return settings
@@ -39,11 +41,12 @@ def settings_from(words: tuple[str, ...]) -> dict[str, Any]:
 
 def _from_json(text: str) -> dict[str, Any]:
     try:
-        return msgspec.json.decode(text, type=dict[str, Any])
+        settings: dict[str, Any] = decode_json(text, "settings", dict[str, Any])
+        return settings
     except msgspec.DecodeError as error:
         fault = f"not valid JSON: {error}"
     with suppress(msgspec.DecodeError):
-        msgspec.json.decode(text + "}")
+        decode_json(text + "}", "settings")
         fault = "not valid JSON: the last } is missing"
     if '"' not in text:
         fault += "; put names and texts in double quotes, and the whole value in single quotes"
@@ -75,11 +78,11 @@ def arguments_from(words: tuple[str, ...]) -> dict[str, Any] | None:
         name, sign, text = word.partition("=")
         if not name or not sign:
             raise click.BadParameter(f"{word!r} is not name=value", param_hint="--argument")
-        if name.removeprefix("x-") in POLICY_NUMBERS:  # may have a unit
+        if name.removeprefix("x-") in (*POLICY_NUMBERS, *POLICY_FLAGS):  # has several spellings
             found[name] = settings_from((word.removeprefix("x-"),))[name.removeprefix("x-")]
             continue
         try:
-            found[name] = msgspec.json.decode(text)
+            found[name] = decode_json(text, "--argument")
         except msgspec.DecodeError:
             found[name] = text
     return found or None

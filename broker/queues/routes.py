@@ -30,6 +30,7 @@ from broker.wire.commands import QueueFlag, command_for, encode, index_of
 from broker.wire.features import Feature
 from broker.wire.peers import ConfirmRecord, ReplyRecord
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, WORKER, WORKER_LOGGED
+from broker.wire.rate_spellings import canonical_rate, with_canonical_rates
 from broker.wire.settings import without_unlimited
 from broker.wire.task_ends import NAME_MAX, decode_end
 
@@ -70,6 +71,10 @@ class QueueRoutes:
                 raise plans.OperationRefused(
                     Code.INVALID_ARGUMENT, "the name of the queue is empty"
                 )
+            case p.DeclareQueue() | p.SetKey() if (
+                rewritten := self._with_canonical_rates(caller, operation)
+            ) is not None:
+                return self.plan(caller, rewritten, fresh)
             case p.DeclareQueue() if self._keys.has_limits(caller, operation):
                 return self._declare(caller, operation, has_limits=True)
             case p.DeclareQueue() if floor < seq or not self._is_there(caller, operation):
@@ -199,6 +204,23 @@ class QueueRoutes:
         if self._sessions.by_session[caller.session].may_be_done(operation.seq):
             return False  # an earlier copy could declare the queue after somebody has deleted it
         return self._topology.has(caller.vhost, _command(caller, operation))
+
+    def _with_canonical_rates(
+        self, caller: plans.Caller, operation: p.DeclareQueue | p.SetKey
+    ) -> p.DeclareQueue | p.SetKey | None:
+        """Return the operation with rates that all replicas parse, or None if nothing changes."""
+        if isinstance(operation, p.SetKey):
+            rate = canonical_rate(operation.rate)
+            return None if rate == operation.rate else msgspec.structs.replace(operation, rate=rate)
+        given = operation.arguments or {}
+        arguments = with_canonical_rates(given, "x-")
+        if arguments == given:
+            return None
+        # Releases without limits stored any value, and a redeclaration must still match it.
+        existing = self._topology.queue_named(caller.vhost, operation.name)
+        if existing is not None and existing.arguments == given:
+            return None
+        return msgspec.structs.replace(operation, arguments=arguments)
 
     def _declare(
         self, caller: plans.Caller, operation: p.DeclareQueue, *, has_limits: bool = False

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
+
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
@@ -36,6 +38,7 @@ from broker.wire.plans import (
     Send,
     Unneeded,
 )
+from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.settings import unknown_setting
 
 
@@ -95,6 +98,8 @@ class Router:
 
     def _limit(self, caller: Caller, operation: p.SetPolicy) -> Plan:
         """Set a policy with limits on running tasks or their starts."""
+        settings = with_canonical_rates(operation.settings)
+        operation = msgspec.structs.replace(operation, settings=settings)
         if fault := limits_fault(operation.settings):
             raise OperationRefused(Code.INVALID_ARGUMENT, f"policy '{operation.name}': {fault}")
         if not self._cluster.uses(Feature.KEYS):

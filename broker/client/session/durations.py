@@ -1,4 +1,4 @@
-"""Parses durations and sizes as people write them: `90`, `1.5h`, `1h30m`, `10MB`, `64 KiB`."""
+"""Parses durations and sizes as people write them: `90`, `1.5h`, `30 mins`, `10MB`, `2Gi`."""
 
 from __future__ import annotations
 
@@ -7,23 +7,21 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
-_SECONDS: Final = {
-    **dict.fromkeys(("ms",), 0.001),
-    **dict.fromkeys(("s", "sec", "second", "seconds"), 1.0),
-    **dict.fromkeys(("m", "min", "minute", "minutes"), 60.0),
-    **dict.fromkeys(("h", "hour", "hours"), 3600.0),
-    **dict.fromkeys(("d", "day", "days"), 86400.0),
-    **dict.fromkeys(("w", "week", "weeks"), 604800.0),
-}
-_BYTES: Final = {
-    "b": 1,
-    **{f"{sign}b": 1000**power for power, sign in enumerate("kmgt", 1)},
-    **{f"{sign}ib": 1024**power for power, sign in enumerate("kmgt", 1)},
-}
-_DURATION: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]+)?\s*[A-Za-z]+\s*)+", re.ASCII)
-_PART: Final = re.compile(r"([0-9.]+)\s*([A-Za-z]+)", re.ASCII)
+from broker.wire.time_units import unit_ms
 
-_SIZE: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]+)", re.ASCII)
+_BYTES: Final = {
+    **dict.fromkeys(("b", "byte", "bytes"), 1),
+    **{f"{sign}b": 1000**power for power, sign in enumerate("kmgt", 1)},
+    **{f"{sign}{end}": 1024**power for power, sign in enumerate("kmgt", 1) for end in ("i", "ib")},
+}
+_NUMBER: Final = r"[0-9]{1,30}(?:\.[0-9]+)?|\.[0-9]+"
+_PART: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]+)", re.ASCII)
+_DURATION: Final = re.compile(rf"(?:{_PART.pattern}\s*)+", re.ASCII)
+_THOUSANDS: Final = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
+"""In many locales, 60.000 means sixty thousand. Fractions of a millisecond or a byte are never
+meant, so such a number is rejected with these units."""
+_NUMBER_MAX: Final = 1e30
+"""Keeps the result finite when a caller converts it to a smaller unit."""
 
 
 def duration(text: str, unit_s: float = 1.0) -> float:
@@ -32,26 +30,39 @@ def duration(text: str, unit_s: float = 1.0) -> float:
     unit_s: the unit of a number without a unit, in seconds.
     """
     text = text.strip()
+    number = inf
     with suppress(ValueError):
-        if 0 <= (number := float(text)) < inf:
-            return number * unit_s
+        number = float(text)
+    if 0 <= number < _NUMBER_MAX:
+        if unit_s < 1 and (_THOUSANDS.fullmatch(text) or not number.is_integer()):
+            raise _ambiguous("milliseconds", "60000 or 60s")
+        return number * unit_s
     found = _PART.findall(text) if _DURATION.fullmatch(text) else []
-    # `M` may be meant as a month.
-    parts = [(number, unit if unit == "M" else unit.lower()) for number, unit in found]
-    if not parts or any(unit not in _SECONDS for _, unit in parts):
+    parts = [(digits, unit_ms(unit) or 0) for digits, unit in found]
+    if not parts or not all(length_ms for _, length_ms in parts):
         raise ValueError("not a duration: write 90s, 15m, 1h30m, 2h or 1d")
-    return sum(float(number) * _SECONDS[unit] for number, unit in parts)
+    if any(length_ms == 1 and _THOUSANDS.fullmatch(digits) for digits, length_ms in parts):
+        raise _ambiguous("milliseconds", "60000ms or 60s")
+    return sum(float(digits) * (length_ms / 1000) for digits, length_ms in parts)
 
 
 def size(text: str) -> int:
     """Parse a size, and return it in bytes. Raise `ValueError` if the text is not valid.
 
-    kB, MB and GB are powers of 1000; KiB, MiB and GiB are powers of 1024.
+    kB, MB and GB are powers of 1000; KiB, MiB and GiB (or Ki, Mi and Gi) are powers of 1024. A bare
+    K, M or G is rejected, because Kubernetes and Docker disagree about its meaning.
     """
     text = text.strip()
     if text.isascii() and text.isdigit():
         return int(text)
-    found = _SIZE.fullmatch(text)
+    found = _PART.fullmatch(text)
     if found is None or found[2].lower() not in _BYTES:
         raise ValueError("not a size: write 1000000, 10MB (of 1000 kB) or 10MiB (of 1024 KiB)")
-    return int(float(found[1]) * _BYTES[found[2].lower()])
+    unit = _BYTES[found[2].lower()]
+    if unit == 1 and _THOUSANDS.fullmatch(found[1]):
+        raise _ambiguous("bytes", "60000 or 60kB")
+    return int(float(found[1]) * unit)
+
+
+def _ambiguous(unit: str, examples: str) -> ValueError:
+    return ValueError(f"ambiguous: {unit} take no decimal or thousands separator; write {examples}")

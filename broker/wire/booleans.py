@@ -1,0 +1,15 @@
+"""Parses booleans as users write them in queries, options and settings."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_VALUES: Final = {
+    **dict.fromkeys(("1", "true", "yes", "on"), True),
+    **dict.fromkeys(("0", "false", "no", "off"), False),
+}
+
+
+def parse_boolean(text: str) -> bool | None:
+    """Return the boolean that a string spells, in any case, or None if it spells none."""
+    return _VALUES.get(text.strip().lower())
