@@ -12,15 +12,29 @@ from aiohttp import web
 from broker.actions.action import Action, ReadAction
 from broker.actions.fields import parts_of
 from broker.actions.nodes import LeaderChange, NodeAction, NodeChange
+from broker.actions.run_filters import FILTER_NAMES, RunFilters
 from broker.client.tasks.numbers import TaskNumbers
 from broker.client.tasks.runs import RunPage
 from broker.http.answers import or_not_found
-from broker.http.endpoints import ID_MAX, IDS, TEXT, YES, Body, Endpoint, Field, number
+from broker.http.endpoints import (
+    CURSOR,
+    ID_MAX,
+    IDS,
+    TEXT,
+    TEXT_OR_EMPTY,
+    YES,
+    Body,
+    Endpoint,
+    Field,
+    number,
+)
 from broker.http.node_pages import NodePages
 from broker.http.page_clients import PageClient
 from broker.http.shared_answers import SharedAnswers
 
 _IN_QUERY: Final[dict[Any, Field]] = {str: TEXT, bool: YES, tuple[int, ...]: IDS}
+_MAY_BE_EMPTY: Final = {"domain": TEXT_OR_EMPTY, "after": CURSOR}
+"""Query fields for which an empty value means the default lock domain, or the first page."""
 _LATE: Final = {"Client": PageClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
 """The types that actions name without importing them, so that commands start faster."""
 _NUMBER: Final = number(ID_MAX)
@@ -69,7 +83,8 @@ def endpoint(
     if action.method in ("GET", "DELETE"):
         query |= {each.encode_name: _in_query(each) for each in sent}
     elif sent:
-        body = Body(_body_type(action, sent), needed=_needed(sent))
+        filters = FILTER_NAMES if issubclass(action, RunFilters) else ()
+        body = Body(_body_type(action, sent), needed=_needed(sent), filters=filters)
     answer = answer or (act if issubclass(action, ReadAction) else after(act))
     return Endpoint(
         action.method,
@@ -88,7 +103,7 @@ def _in_query(field: msgspec.structs.FieldInfo) -> Field:
     kind, meta, _ = parts_of(field.type)
     if kind is int:
         return number(int(meta.le or ID_MAX), int(meta.ge or 0))
-    return _IN_QUERY[kind]
+    return _MAY_BE_EMPTY.get(field.name) or _IN_QUERY[kind]
 
 
 def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:

@@ -34,6 +34,7 @@ from broker.http.access import (
     told_as_json,
 )
 from broker.http.answers import error, failure
+from broker.http.audited import ACCEPTED_FIELDS, AcceptedFields
 from broker.http.endpoints import BODY_BYTES_MAX, OPEN
 from broker.http.known_hosts import KnownHosts
 from broker.http.known_hosts import known_hosts as known_hosts
@@ -124,6 +125,7 @@ def application(
     app[ACCESS] = WebAccess(users)
     app.on_response_prepare.append(hide_versions)
     app[OPEN_ANSWERS] = set()
+    app[ACCEPTED_FIELDS] = {}
     cluster = ClusterPages(engine_view)
     app.on_startup.append(cluster.begin)
     table = routes(NodePages(engine_view), cluster)
@@ -132,6 +134,8 @@ def application(
         if clients is not None or not route.asks_cluster:
             answer = route.handler(clients)
             app.add_routes([web.route(route.method, route.path, answer)])
+            accepted = AcceptedFields(tuple(route.query or ()), route.body_fields)
+            app[ACCEPTED_FIELDS][answer] = accepted
             if route.role is OPEN:
                 app[OPEN_ANSWERS].add(answer)
     if clients is not None:

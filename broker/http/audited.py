@@ -6,6 +6,7 @@
     all other requests                        a record
 
 `RECORDS` has a name for each change. The record of any other path is named after the path.
+A record has only fields that the route accepts; the outcome of a rejected request names the others.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from aiohttp import web
 
 from broker.actions.action import ReadAction
 from broker.actions.catalogue import ALL
+from broker.text_files import as_utf_8
 
 
 class Recorded(NamedTuple):
@@ -31,6 +33,17 @@ class Recorded(NamedTuple):
     name: str = "name"  #: the record's name for the field `{name}` of the path
     counts: tuple[str, ...] = ()  #: fields of the answer that are numbers of changed things
     is_routine: bool = False  #: a routine operation of applications
+
+
+class AcceptedFields(NamedTuple):
+    """The names of the fields that a route accepts."""
+
+    query: tuple[str, ...]
+    body: tuple[str, ...] | None  #: None: any names
+
+
+ACCEPTED_FIELDS: Final = web.AppKey("accepted_fields", dict[Any, AcceptedFields])
+"""By the handler of each route."""
 
 
 def _routine(did: str) -> Recorded:
@@ -133,12 +146,18 @@ async def audited(
 
 
 async def _sent(request: web.Request) -> Mapping[str, Any]:
-    """Return the fields of the request's body; none if the body is incomplete or not JSON."""
+    """Return the accepted fields of the body; none if the body is incomplete or not JSON."""
     try:
-        data = (await request.read()).removeprefix(BOM_UTF8)
-        return msgspec.json.decode(data, type=dict[str, Any])
-    except (msgspec.DecodeError, RecursionError, web.HTTPException, OSError):
+        data = as_utf_8((await request.read()).removeprefix(BOM_UTF8))
+        sent = msgspec.json.decode(data, type=dict[str, Any])
+    except (msgspec.DecodeError, UnicodeError, RecursionError, web.HTTPException, OSError):
         return {}
+    names = _accepted_fields(request).body
+    return {name: value for name, value in sent.items() if names is None or name in names}
+
+
+def _accepted_fields(request: web.Request) -> AcceptedFields:
+    return request.app[ACCEPTED_FIELDS][request.match_info.handler]
 
 
 async def _is_dry(request: web.Request) -> bool:
@@ -153,7 +172,8 @@ async def _fields(request: web.Request, action: Recorded) -> dict[str, Any]:
     fields |= action.more
     if action.is_routine:
         return fields
-    fields |= request.query
+    names = _accepted_fields(request).query
+    fields |= {name: value for name, value in request.query.items() if name in names}
     for name, value in (await _sent(request)).items():
         if "password" in name:
             value = "changed"

@@ -6,6 +6,10 @@ One answer for many is compressed once: the last ones are remembered by their ha
                                                                 compressed, with an ETag
 
 The types are also what `GET /openapi.json` says, so the document and the checks are the same.
+
+Every field of a request either applies or causes a 400. `Endpoint.handler` enforces this for all
+routes: it rejects unknown fields, repeated fields with different values, empty filters, and a body
+with fields on a route that reads none.
 """
 
 from __future__ import annotations
@@ -26,10 +30,13 @@ from aiohttp import web
 
 from broker.http import access
 from broker.http.answers import BadRequest, response
+from broker.http.body_checks import check_fields, empty_field
 from broker.http.page_clients import WebClients
 from broker.text_files import as_utf_8
 from broker.wire.access import EVERYWHERE, NODE, Role
+from broker.wire.booleans import parse_boolean
 from broker.wire.nesting import IS_UNLIMITED, refuse_deep_json
+from broker.wire.status import excerpt
 
 LEAST_BYTES: Final = 1400
 """What fits into one packet is not compressed."""
@@ -93,10 +100,17 @@ class Field(NamedTuple):
     read: Callable[[str, str], Any]  #: (its name, its text) -> its value; None: as if not given
     read_all: Callable[[str, list[str]], Any] | None = None
     """Of a list, in place of `read`: it may be given several times, once for each item."""
+    may_be_empty: bool = False  #: an empty value has a meaning, such as the first page
 
     def value_of(self, name: str, texts: list[str]) -> Any:
         """Return the value that a request gives. texts: each time that it has the field."""
-        return self.read_all(name, texts) if self.read_all else self.read(name, texts[0])
+        if "" in texts and not self.may_be_empty:
+            raise empty_field(name)
+        if self.read_all:
+            return self.read_all(name, texts)
+        if len(set(texts)) > 1:
+            raise BadRequest(f"{name} is repeated with different values: send one")
+        return self.read(name, texts[0])
 
 
 BODY_BYTES_MAX: Final = 64 << 10
@@ -117,6 +131,20 @@ class Body(NamedTuple):
     shown: Any = None  #: the type for documents, if `type` leaves checks to others
     rule: str = ""  #: what holds for several fields together, for people
     is_secret: bool = False  #: it may have a password, and must not cross the network in clear text
+    filters: tuple[str, ...] = ()  #: fields that would select everything if they were empty
+
+    @property
+    def non_empty(self) -> tuple[str, ...]:
+        """The fields that must be omitted rather than sent as `""` or `[]`."""
+        return (*self.filters, "vhost") if hasattr(self.type, "vhost") else self.filters
+
+
+class NoFields(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An empty object, `{}`.
+
+    A change is sent as JSON even if it has no fields, because a form on any website could send
+    other requests.
+    """
 
 
 class Endpoint(NamedTuple):
@@ -135,9 +163,8 @@ class Endpoint(NamedTuple):
     name: str  #: in generated clients, as in `sendTask`: programs use it, so it never changes
     role: Role | None
     answer: Callable[..., Any]
-    query: Mapping[str, Field] | None = None  #: None: there are no fields, and all are ignored
-    body: Body | None = None
-    unknown: str = "{} is none of {}"  #: the error for another field; "": it is ignored
+    query: Mapping[str, Field] | None = None  #: None: the query has no fields
+    body: Body | None = None  #: None: the body has no fields
     view: Any = None  #: the type of the answer, if the function that gives it does not say so
     about: str = ""  #: for people; "": the first paragraph of the docstring of what answers
     is_summary: bool = False
@@ -179,6 +206,13 @@ class Endpoint(NamedTuple):
         body = self.body.type if self.body is not None else None
         return "{vhost}" in self.path or "vhost" in (self.query or ()) or hasattr(body, "vhost")
 
+    @property
+    def body_fields(self) -> tuple[str, ...] | None:
+        """The names of the body's fields, or None if the body is an object with arbitrary keys."""
+        if self.body is None:
+            return ()
+        return getattr(self.body.type, "__struct_encode_fields__", None)
+
     def handler(self, clients: WebClients | None) -> Callable[[web.Request], Any]:
         """What answers requests in the application."""
         awaits_client, asks_cluster = self.awaits_client, self.asks_cluster
@@ -187,10 +221,9 @@ class Endpoint(NamedTuple):
         async def handle(request: web.Request) -> web.Response:
             if self.role and not asks_cluster:
                 access.permit(request, self.role, EVERYWHERE)
-            given = {**request.match_info, **self._asked(request)}
+            given = {**request.match_info, **self._parse_query(request)}
             if clients is None or not asks_cluster:
-                if self.body is not None:
-                    given["body"] = await _read(self.body, request)
+                given |= await self._parse_body(request)
                 return await self._sent(request, response(await self.answer(request, **given)))
             role, asker = self.role or USER, access.asker_of_request()
             vhost = given.pop("vhost", None) or "/"
@@ -198,11 +231,10 @@ class Endpoint(NamedTuple):
                 vhost = asker.place_for(role)
             if not in_body:
                 access.permit(request, role, vhost)
-            if self.body is not None:
-                body = given["body"] = await _read(self.body, request)
-                if in_body:
-                    vhost = body.vhost
-                    access.permit(request, role, vhost)
+            given |= await self._parse_body(request)
+            if in_body:
+                vhost = given["body"].vhost
+                access.permit(request, role, vhost)
             if self.is_summary and asker.role(vhost) < APP:
                 asker = asker._replace(reader=NODE)
             if awaits_client:
@@ -228,19 +260,39 @@ class Endpoint(NamedTuple):
             return compressed(answer, request.headers)
         return await asyncio.to_thread(compressed, answer, request.headers)
 
-    def _asked(self, request: web.Request) -> dict[str, Any]:
-        if self.query is None:
-            return {}
+    def _parse_query(self, request: web.Request) -> dict[str, Any]:
+        """Return the fields of the query as arguments for `answer`."""
+        fields = self.query or {}
         for name in request.query:
-            if name not in self.query and self.unknown:
-                names = ", ".join(self.query) or "the fields, for there are none"
-                raise BadRequest(self.unknown.format(name, names))
+            if name not in fields:
+                raise BadRequest(f"{excerpt(name)}: unknown query field; {self._usage()}")
         given = {
             name: field.value_of(name, request.query.getall(name))
-            for name, field in self.query.items()
+            for name, field in fields.items()
             if name in request.query
         }
         return {name: value for name, value in given.items() if value is not None}
+
+    async def _parse_body(self, request: web.Request) -> dict[str, Any]:
+        """Return the body as an argument for `answer`, or no arguments if the route reads none."""
+        if self.body is not None:
+            return {"body": await _read(self.body, request)}
+        if request.body_exists:
+            try:
+                # Many clients send `{}` or `null` with every request.
+                data = _normalize(await request.read()).strip() or b"{}"
+                msgspec.json.decode(data, type=NoFields | None)
+            except (msgspec.DecodeError, UnicodeError, RecursionError) as fault:
+                why = excerpt(str(fault), 128)
+                raise BadRequest(f"body: must be empty ({why}); {self._usage()}") from fault
+        return {}
+
+    def _usage(self) -> str:
+        """Return which fields the route accepts and where, for error messages."""
+        in_body = ("its fields",) if self.body_fields is None else self.body_fields
+        places = (("query", tuple(self.query or ())), ("JSON body", in_body))
+        accepted = [f"{', '.join(names)} in the {place}" for place, names in places if names]
+        return f"this route accepts {' and '.join(accepted) or 'no fields'}"
 
 
 async def _while_asked(
@@ -269,13 +321,22 @@ async def _read(body: Body, request: web.Request) -> Any:
     return _decoded(body, data)
 
 
+def _normalize(data: bytes) -> bytes:
+    """Return a body in UTF-8, without the byte order mark that editors on Windows write."""
+    data = as_utf_8(data.removeprefix(BOM_UTF8))
+    if IS_UNLIMITED:
+        refuse_deep_json(data)
+    return data
+
+
 def _decoded(body: Body, data: bytes) -> Any:
-    data = data.removeprefix(BOM_UTF8)  # of a file that an editor on Windows has written
     try:
-        data = as_utf_8(data)
-        if IS_UNLIMITED:
-            refuse_deep_json(data)
-        return msgspec.json.decode(data if body.needed else data or b"{}", type=body.type)
+        data = _normalize(data) or (b"" if body.needed else b"{}")
+        value = msgspec.json.decode(data, type=body.type)
+        check_fields(data, value, body.non_empty)
+        return value
+    except UnicodeError as fault:
+        raise BadRequest("body: not valid UTF-8") from fault
     except msgspec.DecodeError as fault:
         # Name the field that msgspec complains of, as far as it says.
         found = re.search(r"\$\.([a-z_]+)|field `([a-z_]+)`", str(fault))
@@ -337,13 +398,16 @@ def read_seconds(name: str, text: str) -> float:
 
 
 def read_yes(name: str, text: str) -> bool:
-    if text not in ("1", "true", "0", "false"):
-        raise BadRequest(f"{name} '{text}' is neither 1 nor 0")
-    return text in ("1", "true")
+    value = parse_boolean(text)
+    if value is None:
+        raise BadRequest(f"{name} '{excerpt(text)}' is not a boolean: send true or false")
+    return value
 
 
-TEXT: Final = Field(str, lambda _, text: text)
-TEXTS: Final = Field(list[str], lambda _, text: [text], lambda _, texts: texts)
+TEXT: Final = Field(Annotated[str, msgspec.Meta(min_length=1)], lambda _, text: text)
+TEXT_OR_EMPTY: Final = Field(str, TEXT.read, may_be_empty=True)
+TEXTS: Final = Field(list[str], lambda _, text: [text], lambda _, texts: texts, may_be_empty=True)
 IDS: Final = Field(list[int], read_ids, read_all_ids)
+CURSOR: Final = IDS._replace(may_be_empty=True)
 SECONDS: Final = Field(Annotated[float, msgspec.Meta(ge=0, le=1e12)], read_seconds)
 YES: Final = Field(bool, read_yes)

@@ -11,7 +11,8 @@ from msgspec import Meta
 from broker.client import Client
 from broker.client.queues import selection
 from broker.http.answers import BadRequest
-from broker.wire.queues import PageView
+from broker.wire.queues import STATES, PageView
+from broker.wire.status import excerpt
 
 CHOSEN_MAX: Final = 1000
 """Most messages that one request changes. `next` of its answer continues after them."""
@@ -27,6 +28,9 @@ MESSAGE_CHANGES: Final[Mapping[str, str]] = {
     "redrive": "Without to and exchange, the messages return to the queues where they died.",
 }
 """Change of messages -> the rule for its fields."""
+
+FILTERS: Final = ("ids", "task", "task_id")
+"""Fields of `MessageChoice` that would select all messages if they were empty."""
 
 RATE_S: Final = 5.0
 """Longest time for which a request with a rate runs."""
@@ -66,7 +70,10 @@ class ChosenView(msgspec.Struct, frozen=True):
 
 def messages(client: Client, name: str, **chosen: Any) -> PageView:
     """A page of messages."""
-    return PageView(**client.browse(name, **chosen)._asdict())
+    page = client.browse(name, **chosen)
+    if "ids" in chosen and "state" in chosen:
+        page = selection.in_state(page, chosen["state"])
+    return PageView(**page._asdict())
 
 
 def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str) -> ChosenView:
@@ -78,6 +85,10 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
     has_target = body.to is not None or body.exchange is not None
     if has_target and verb not in ("move", "redrive"):
         raise BadRequest(f"to, exchange: {verb} does not move messages; use move")
+    if body.routing_key is not None and not has_target:
+        raise BadRequest("routing_key can only be used with exchange")
+    if body.state and body.state not in STATES:
+        raise BadRequest(f"state '{excerpt(body.state)}' is not one of {', '.join(STATES)}")
     chosen = selection.Selection(
         name,
         body.state or ("parked" if verb == "requeue" else "ready"),
@@ -85,6 +96,7 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         body.task_id,
         body.older_than,
         body.ids,
+        ids_in_state=bool(body.state),
     )
     if verb == "delete" and chosen.is_all:
         text = "ids, task, task_id, older_than: give one to delete, or post to purge for all"

@@ -15,7 +15,7 @@ from typing import Any, Final, get_type_hints
 import msgspec
 from aiohttp import web
 
-from broker.http.endpoints import Body, Endpoint
+from broker.http.endpoints import Body, Endpoint, NoFields
 from broker.http.field_texts import structs_in, texts_of
 from broker.version import __version__
 from broker.wire.access import Role
@@ -26,7 +26,8 @@ NUMBER: Final = r"\d+"
 """The only pattern for a part of a path."""
 ABOUT: Final = (
     "Each node of a cluster serves this API, and answers for the whole cluster. In a path, write "
-    "the virtual host / as %2F. Times are Unix times in milliseconds (_ms)."
+    "the virtual host / as %2F. Times are Unix times in milliseconds (_ms). Unknown fields "
+    "and empty filters are rejected with status 400."
 )
 
 
@@ -34,14 +35,6 @@ class ErrorView(msgspec.Struct, frozen=True):
     """An error."""
 
     error: str
-
-
-class NoFields(msgspec.Struct, frozen=True):
-    """An empty object, `{}`.
-
-    A change is sent as JSON even if it has no fields, because a form on any web page could send
-    other requests.
-    """
 
 
 def document(table: Iterable[Endpoint]) -> dict[str, Any]:
@@ -60,6 +53,10 @@ def document(table: Iterable[Endpoint]) -> dict[str, Any]:
     for route in routes:
         path = _PARAMETER.sub(r"{\1}", route.path)
         paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, in_turn, fault)
+    components = _with_texts({name: plain(named[name]) for name in named}, types)
+    for route in routes:
+        if route.body is not None:
+            _forbid_empty_values(components, route.body)
     return {
         "openapi": "3.1.0",
         "info": {"title": "RaftMQ", "version": __version__, "description": ABOUT},
@@ -68,7 +65,7 @@ def document(table: Iterable[Endpoint]) -> dict[str, Any]:
         "security": [{"user": []}, {}],
         "paths": paths,
         "components": {
-            "schemas": _with_texts({name: plain(named[name]) for name in named}, types),
+            "schemas": components,
             "securitySchemes": {"user": {"type": "http", "scheme": "basic"}},
         },
     }
@@ -76,6 +73,17 @@ def document(table: Iterable[Endpoint]) -> dict[str, Any]:
 
 def _body_of(route: Endpoint) -> Body | None:
     return route.body or (Body(NoFields) if route.method in ("POST", "PUT") else None)
+
+
+def _forbid_empty_values(schemas: dict[str, Any], body: Body) -> None:
+    """Add a minimum length to the fields of a body that must not be empty."""
+    for name in body.non_empty:
+        field = schemas[body.type.__name__]["properties"][name]
+        if field.get("default") in ("", [], ()):
+            del field["default"]
+        for schema in field.get("anyOf", [field]):
+            if keyword := {"string": "minLength", "array": "minItems"}.get(schema["type"]):
+                schema[keyword] = 1
 
 
 def _with_texts(schemas: dict[str, Any], types: Iterable[Any]) -> dict[str, Any]:

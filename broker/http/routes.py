@@ -31,6 +31,7 @@ from broker.http.action_endpoints import endpoint, node_endpoint
 from broker.http.endpoints import (
     ADMIN,
     APP,
+    CURSOR,
     IDS,
     LARGE_BODY_BYTES_MAX,
     MONITOR,
@@ -38,6 +39,7 @@ from broker.http.endpoints import (
     OPERATOR,
     SECONDS,
     TEXT,
+    TEXT_OR_EMPTY,
     TEXTS,
     TOKEN_MAX,
     USER,
@@ -68,7 +70,7 @@ from broker.wire.status import ClusterStatus, NodeStatus, QueueStatus, SessionSt
 
 PAGE: Final = {
     "state": word(*STATES),
-    "after": IDS,
+    "after": CURSOR,
     "limit": number(LIMIT_MAX, 1),
     "task": TEXT,
     "task_id": TEXT,
@@ -78,17 +80,17 @@ PAGE: Final = {
 }
 LOCKS: Final = {
     "vhost": TEXT,
-    "domain": TEXT,
-    "prefix": TEXT,
+    "domain": TEXT_OR_EMPTY,
+    "prefix": TEXT_OR_EMPTY,
     "waiting": YES,
-    "after_domain": TEXT,
+    "after_domain": TEXT_OR_EMPTY,
     "after": TEXTS,
     "limit": number(LOCKS_MAX, 1),
 }
-WAITS: Final = {"vhost": TEXT, "domain": TEXT, "format": word("json", "text", "dot")}
+WAITS: Final = {"vhost": TEXT, "domain": TEXT_OR_EMPTY, "format": word("json", "text", "dot")}
 DEADLOCKS: Final = {**WAITS, "format": word("json", "text")}
-BREAK: Final = {"domain": TEXT, "token": number(TOKEN_MAX)}
-PREFIX: Final = {"prefix": TEXT}
+BREAK: Final = {"domain": TEXT_OR_EMPTY, "token": number(TOKEN_MAX)}
+PREFIX: Final = {"prefix": TEXT_OR_EMPTY}
 OF_VHOST: Final = {"vhost": TEXT}
 GO_ON: Final = "send the value of `next` from the previous answer"
 BY: Final = text(
@@ -108,7 +110,8 @@ LIMITS: Final = Body(
     dict[str, msgspec.Raw], "send an object of limits and numbers", shown=dict[str, int]
 )
 CHOSEN: Final = {
-    verb: Body(messages.MessageChoice, rule=rule) for verb, rule in messages.MESSAGE_CHANGES.items()
+    verb: Body(messages.MessageChoice, rule=rule, filters=messages.FILTERS)
+    for verb, rule in messages.MESSAGE_CHANGES.items()
 }
 PULL: Final = Body(BackupPull, "send ticket and wish")
 LOGIN: Final = Body(access.Credentials, "send user and password")
@@ -230,13 +233,12 @@ def _of_queues(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpo
         for verb in messages.MESSAGE_CHANGES
     }
     listed = list[QueueStatus]
-    unknown = "{}: there is no such field; the fields are {}"
     return (
         Endpoint("GET", "/queues", "listQueues", MONITOR, cluster.queues, view=listed),
         *_made(cluster, "queue", {"queue show": cluster.queue}),
         *_made(cluster, "key"),
         Endpoint("GET", f"{QUEUE}/load", "getQueueLoad", MONITOR, cluster.load, view=QueueLoad),
-        Endpoint("GET", MESSAGES, "listMessages", APP, messages.messages, PAGE, unknown=unknown),
+        Endpoint("GET", MESSAGES, "listMessages", APP, messages.messages, PAGE),
         *_made(cluster, "message"),
         Endpoint(
             "GET",
@@ -281,7 +283,7 @@ def _of_tasks(cluster: ClusterPages) -> tuple[Endpoint, ...]:
     show = tasks.TaskPages(cluster.worker).show
     return (
         Endpoint("POST", "/tasks", "sendTask", APP, tasks.send, body=TASK),
-        Endpoint("GET", "/tasks/{id}", "getTask", MONITOR, show, OF_VHOST, unknown=""),
+        Endpoint("GET", "/tasks/{id}", "getTask", MONITOR, show, OF_VHOST),
         Endpoint(
             "POST",
             "/tasks/{id}/again",

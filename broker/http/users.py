@@ -10,6 +10,7 @@ from msgspec import Meta
 from broker.actions.action import DoneView
 from broker.client.access import KEEP_S_MAX
 from broker.errors import AccessRefused, Code, Refused
+from broker.http.answers import BadRequest
 from broker.http.new_messages import Name
 from broker.http.page_clients import EVERYBODY, PageClient
 from broker.wire.access import PASSWORD_BYTES, SecurityView, not_ready
@@ -51,6 +52,8 @@ def add(client: PageClient, body: NewUser) -> DoneView:
 
 def change(client: PageClient, name: str, body: UserChange) -> DoneView:
     """Give a user another password or other roles."""
+    if body.keep_old and body.password is None:
+        raise BadRequest("keep_old can only be used with password")
     client.set_user(name, password=body.password, keep_old=body.keep_old, grants=body.grants)
     return DoneView()
 

@@ -6,6 +6,7 @@ Each test fails if the page writes an error to the console, or asks any host but
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -34,6 +35,7 @@ EXPECTED = (
     *("status of 400", "status of 401", "status of 404", "status of 409"),
 )
 """What the browser itself writes when a node has gone, refuses a wish or wants a login."""
+FIELD_ERROR = re.compile(r"unknown (?:query )?field|must be empty|is repeated|is empty: send")
 
 
 @pytest.fixture(scope="session")
@@ -76,6 +78,7 @@ def look(chromium: Any, cluster: Cluster) -> Iterator[Open]:
         page.listener = lambda told: faults.append(told.text) if told.type == "error" else None
         page.on("console", page.listener)
         page.on("request", lambda request: faults.extend(strangers(request.url, cluster)))
+        page.on("response", lambda response: faults.extend(rejected_fields(response)))
         page.goto(f"{(node or cluster.nodes[0]).http_url}/{place}")
         page.get_by_role("heading", level=1).wait_for()
         return page
@@ -84,6 +87,13 @@ def look(chromium: Any, cluster: Cluster) -> Iterator[Open]:
     for context in contexts:
         context.close()
     assert [fault for fault in faults if not any(word in fault for word in EXPECTED)] == []
+
+
+def rejected_fields(response: Any) -> list[str]:
+    """Return the error if the dashboard has sent an unknown, repeated or empty field."""
+    if response.status != 400:
+        return []
+    return [f"{response.url}: {found}" for found in FIELD_ERROR.findall(response.text())]
 
 
 def strangers(url: str, cluster: Cluster) -> list[str]:

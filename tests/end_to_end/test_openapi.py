@@ -47,7 +47,7 @@ def answered(case: Any, checks: Any) -> None:
     if isinstance(case.body, dict) and isinstance(case.body.get("wait"), float | int):
         case.body["wait"] = 0
     if "NoFields" in str(case.operation.definition.raw.get("requestBody")):
-        # What is sent where there is nothing to say has never been looked at.
+        # Such a route also accepts `null` and no body at all, which the schema does not say.
         checks = [*checks, schemathesis.checks.negative_data_rejection]
     response = case.call(timeout=60)
     if len(response.request.url) < 8000:  # longer ones do not reach the application

@@ -65,22 +65,27 @@ SHARED = {
 def bodies(table: Iterable[Endpoint]) -> Iterator[tuple[str, str, list[tuple[str, str, str, str]]]]:
     """Of each body its paths, what it is, and (field, type, default, meaning) of its fields."""
     paths: dict[type, list[str]] = {}
+    filters: dict[type, tuple[str, ...]] = {}
     for route in table:
         if route.body is not None and isinstance(route.body.type, type(msgspec.Struct)):
             path = re.sub(r":[^}]+", "", route.path)
             paths.setdefault(route.body.type, []).append(f"`{route.method} {path}`")
+            filters[route.body.type] = route.body.filters
     for kind, of in paths.items():
         about = re.sub(r"\s+", " ", cleandoc(kind.__doc__ or ""))
-        yield ", ".join(of), about, list(_fields(kind))
+        yield ", ".join(of), about, list(_fields(kind, filters[kind]))
 
 
-def _fields(kind: type[msgspec.Struct]) -> Iterator[tuple[str, str, str, str]]:
+def _fields(
+    kind: type[msgspec.Struct], filters: tuple[str, ...]
+) -> Iterator[tuple[str, str, str, str]]:
     (_,), schemas = msgspec.json.schema_components([kind])
     schema = schemas[kind.__name__]
     texts = texts_of(kind)
     for name, field in schema.get("properties", {}).items():
         needed = name in schema.get("required", ())
         default = "required" if needed else f"`{_json(field.get('default'))}`"
+        default = "no filter" if name in filters else default
         described = field.get("description", "").removesuffix(".")
         yield f"`{name}`", _type(field), default, described or texts.get(name) or SHARED[name]
 

@@ -39,6 +39,7 @@ class Selection(NamedTuple):
     task_id: str | None = None
     older_than: float | None = None  #: least seconds since the message was published
     ids: tuple[int, ...] = ()  #: only these messages, in any state
+    ids_in_state: bool = False  #: `state` also restricts the messages with these ids
 
     @property
     def is_all(self) -> bool:
@@ -86,10 +87,15 @@ def pages(
                 ids=ids,
                 preview=0,
             )
-            yield page
+            yield in_state(page, chosen.state) if ids and chosen.ids_in_state else page
             after = page.next
             if after is None:
                 break
+
+
+def in_state(page: Page, state: str) -> Page:
+    """Drop the messages in other states from a page. A lookup by ids ignores the state."""
+    return page._replace(messages=[each for each in page.messages if each.state == state])
 
 
 def act(

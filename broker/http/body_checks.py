@@ -1,0 +1,60 @@
+"""Checks of JSON bodies for input that decoding would silently drop."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final
+
+import msgspec
+
+from broker.http.answers import BadRequest
+from broker.wire.status import excerpt
+
+_EMPTY_VALUES: Final = ("", ())
+
+
+class _FieldName:
+    """An object key that is compared by identity, so that a dict keeps repeated keys apart."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+_decode_fields = msgspec.json.Decoder(
+    dict[_FieldName, msgspec.Raw], dec_hook=lambda _, text: _FieldName(text)
+).decode
+
+
+def check_fields(data: bytes, body: Any, non_empty: Collection[str]) -> None:
+    """Raise `BadRequest` if a JSON object repeats a field or has an empty filter.
+
+    data: the object. body: its decoded value. non_empty: fields for which `""` or `[]` would
+    select everything, or the default virtual host.
+    """
+    sent: dict[str, msgspec.Raw] = {}
+    for name, value in _decode_fields(data).items():
+        if sent.setdefault(name.text, value) != value:
+            raise BadRequest(f"{excerpt(name.text)} is repeated with different values: send one")
+    if not non_empty:
+        return
+    # Not `msgspec.structs.fields`, which evaluates all annotations on every call.
+    attributes = dict(zip(body.__struct_encode_fields__, body.__struct_fields__, strict=True))
+    for field in non_empty:
+        is_empty = field in sent and getattr(body, attributes[field]) in _EMPTY_VALUES
+        if is_empty and not _has_every_default(body, sent):
+            raise empty_field(field)
+
+
+def empty_field(name: str) -> BadRequest:
+    """Return the error for a field that must not be empty."""
+    return BadRequest(f"{name} is empty: send a value, or omit the field")
+
+
+def _has_every_default(body: msgspec.Struct, sent: Collection[str]) -> bool:
+    """Return whether a request has every field whose default is not null.
+
+    Generated clients serialize their whole model, with `""` and `[]` for the filters that the
+    caller left unset. In such a request an empty filter is not a sign of a mistake.
+    """
+    fields = msgspec.structs.fields(body)
+    return all(field.encode_name in sent for field in fields if field.default is not None)
