@@ -38,6 +38,7 @@ begin with RAFTMQ_, a file `.env` in the working directory, the defaults.
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from pathlib import Path
@@ -221,6 +222,8 @@ for _command in (
 
 def main() -> None:
     """Run the `raftmq` command. Print each error as one sentence. Wrong usage has exit code 2."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")  # names may not fit the locale's encoding
     try:
         if COMPLETE in os.environ:
             load_env_file(Path(ENV_FILE))  # it may have the address of the cluster
@@ -239,6 +242,22 @@ def main() -> None:
         _fail(error.format_message(), error.exit_code)
     except (click.Abort, KeyboardInterrupt):
         _fail("interrupted", 130)
+    except UnicodeEncodeError as error:
+        _fail(_encoding_error(error), 2)
+
+
+def _encoding_error(error: UnicodeEncodeError) -> str:
+    """Explain an argument or setting that the locale cannot represent.
+
+    The message omits the value, because it may be a password.
+    """
+    encoding = sys.getfilesystemencoding()
+    if encoding != "utf-8":
+        return (
+            f"an argument or setting has characters that this locale ({encoding}) cannot "
+            "represent: set PYTHONUTF8=1, or use a UTF-8 locale"
+        )
+    return f"an argument or setting is not valid UTF-8 ({error.reason})"
 
 
 def _fail(sentence: str, code: int) -> NoReturn:

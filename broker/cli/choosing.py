@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
+from click.core import ParameterSource
 
 from broker.actions.queues_as_text import messages_text
 from broker.cli.confirmation import confirm
@@ -76,7 +77,10 @@ def selection(
     tasks = [id for id in ids if not id.isdecimal()]
     chosen = [Selection(queue, state, task, id, age) for id in tasks]
     if numbers:
-        chosen.append(Selection(queue, state, task, None, age, numbers))
+        # Message numbers apply in any state, unless the user has named one.
+        source = click.get_current_context().get_parameter_source("state")
+        has_state = source is ParameterSource.COMMANDLINE
+        chosen.append(Selection(queue, state, task, None, age, numbers, ids_in_state=has_state))
     return chosen or [Selection(queue, state, task, None, age)]
 
 

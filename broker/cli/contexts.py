@@ -77,6 +77,8 @@ def read() -> Contexts:
         said = json.loads(text, object_pairs_hook=_once) if text.strip() else {}
     except json.JSONDecodeError as error:
         raise ConfigError(f"{path} {json_fault(error)}") from error
+    except RecursionError as error:
+        raise ConfigError(f"{path}: the JSON is nested too deeply") from error
     except _Twice as error:
         raise ConfigError(f"{path}{_line_of(text, error.name)} is there twice") from error
     return _checked(path, text, said)

@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from broker.cli.contexts import context_names
-from broker.cli.output import EVERY_S, FORMATS, is_number
+from broker.cli.output import EVERY_S, FORMATS, is_interval
 
 OPTIONS: Final[Sequence[click.Option]] = (
     click.Option(["--url"], help="Any address of the cluster."),
@@ -61,7 +61,7 @@ def _first_option(rest: list[str]) -> list[str]:
         return []
     after = rest[1] if len(rest) > 1 else None
     if name == "--watch" and not equals:
-        has_length = after is not None and is_number(after)
+        has_length = after is not None and is_interval(after)
         del rest[: 1 + has_length]
         return [f"--watch={after if has_length else f'{EVERY_S:g}'}"]
     count = 1 if equals or _KNOWN[name].is_flag else 2

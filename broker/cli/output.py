@@ -12,16 +12,19 @@ that only show something, and adds the option --watch.
 from __future__ import annotations
 
 import io
+import re
 import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, redirect_stderr, redirect_stdout, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
 
+from broker.actions.shell_words import targeting
+from broker.cli.option_checks import Values, check_values, given_values
 from broker.errors import RaftMQError
 
 if TYPE_CHECKING:
@@ -31,6 +34,8 @@ FORMATS = ("table", "json", "jsonl")
 SENTENCE_MAX: Final = 200
 EVERY_S: Final = 2.0
 EVERY_S_MIN: Final = 0.5
+_PASSWORD: Final = re.compile(r"(://[^:@]*):.*@", re.DOTALL)
+_INTERVAL: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ms|s|secs?|m|mins?|h)?")
 _FORMAT: Final = "broker.cli.output.format"
 _EVERY: Final = "broker.cli.output.every"
 _CLIENTS: Final = "broker.cli.output.clients"
@@ -116,6 +121,19 @@ def tell_pages(
 class Group(click.Group):
     """A group of commands. Its help has the whole first sentence of each command."""
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command, and reject the empty or repeated values that it would drop."""
+        name, command, rest = super().resolve_command(ctx, args)
+        if command is not None and not ctx.resilient_parsing:
+            context = click.Context(command, ctx, name, **command.context_settings)
+            words = _with_watch_value(rest) if isinstance(command, RepeatableCommand) else rest
+            given = given_values(context, words)
+            check_values(context, given)
+            ctx.with_resource(targeting(_cluster_options(given)))
+        return name, command, rest
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Like click's method, which cuts each sentence to one line."""
         listed = [
@@ -125,6 +143,16 @@ class Group(click.Group):
         ]
         with formatter.section("Commands"):
             formatter.write_dl(listed)
+
+
+def _cluster_options(given: Values) -> dict[str, str]:
+    """Return --url and --context if the command line has them, with a password masked."""
+    return {
+        option: _PASSWORD.sub(r"\1:***@", values[0])
+        for param, values in given.items()
+        for option in ("url", "context")
+        if f"--{option}" in param.opts
+    }
 
 
 # --- repeated commands --------------------------------------------------------------------
@@ -138,7 +166,7 @@ class RepeatableCommand(click.Command):
     ) -> None:
         watch = click.Option(
             ["--watch"],
-            type=click.FloatRange(min=EVERY_S_MIN),
+            type=_Interval(min=EVERY_S_MIN),
             metavar="[SECONDS]",
             expose_value=False,
             callback=_note(_EVERY),
@@ -147,12 +175,8 @@ class RepeatableCommand(click.Command):
         super().__init__(name, params=[*(params or []), watch], **how)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Like click's method, but the next word belongs to `--watch` only if it is a number."""
-        words = [
-            f"{word}={EVERY_S:g}" if word == "--watch" and not is_number(after) else word
-            for word, after in zip(args, [*args, ""][1:], strict=True)
-        ]
-        return super().parse_args(ctx, words)
+        """Like click's method, but the next word belongs to `--watch` only if it is a time."""
+        return super().parse_args(ctx, _with_watch_value(args))
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command once; with --watch, repeat it until Ctrl-C."""
@@ -176,13 +200,33 @@ class RepeatableCommand(click.Command):
         time.sleep(length_s)
 
 
+def _with_watch_value(args: list[str]) -> list[str]:
+    return [
+        f"{word}={EVERY_S:g}" if word == "--watch" and not is_interval(after) else word
+        for word, after in zip(args, [*args, ""][1:], strict=True)
+    ]
+
+
 def _close(clients: dict[str, Client]) -> None:
     for client in clients.values():
         client.close()
 
 
-def is_number(word: str) -> bool:
-    return word.replace(".", "", 1).isdecimal()
+def is_interval(word: str) -> bool:
+    """Return whether the word after `--watch` is its value rather than an argument."""
+    return _INTERVAL.fullmatch(word) is not None
+
+
+class _Interval(click.FloatRange):
+    """A number of seconds, or a duration with a unit."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and value[-1:].isalpha():
+            from broker.client.session.durations import duration  # late, to keep startup fast
+
+            with suppress(ValueError):
+                value = duration(value)
+        return super().convert(value, param, ctx)
 
 
 def repeat_every(context: click.Context, every_s: float) -> None:

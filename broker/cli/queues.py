@@ -8,7 +8,6 @@ create, bind, pause, delete    the queue itself
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -17,6 +16,7 @@ import msgspec
 from broker.actions.messages_as_text import MESSAGES, PEEKED
 from broker.actions.queues import queue_status
 from broker.actions.queues_as_text import messages_text
+from broker.actions.shell_words import command_line, quoted
 from broker.cli.action_commands import add_actions
 from broker.cli.choosing import (
     change_messages,
@@ -131,7 +131,8 @@ def peek(name: str, count: int, url: str, as_json: bool) -> None:
     """Show the next ready messages with the beginning of their bodies. They stay in the queue."""
     with connected(url) as client:
         page = client.browse(name, limit=count)
-    nothing = f"queue '{name}' has no message that is ready; see `raftmq queue show {name}`"
+    show = command_line("queue show", name)
+    nothing = f"queue '{name}' has no message that is ready; see `{show}`"
     tell(
         page.messages,
         as_json,
@@ -167,6 +168,8 @@ def browse(
     as_json: bool,
 ) -> None:
     """Show the messages of a queue page by page. They stay in the queue."""
+    from broker.client.queues.selection import in_state
+
     chosen = selection(name, state, task, older_than, ids)
     place = _place(after)
     messages: list[MessageView] = []
@@ -184,7 +187,7 @@ def browse(
                     older_than=each.older_than,
                     ids=each.ids,
                 )
-                messages += page.messages
+                messages += (in_state(page, state) if each.ids_in_state else page).messages
                 looked, place = looked + page.looked, page.next
                 if place is None or len(messages) >= limit:
                     break
@@ -196,7 +199,8 @@ def browse(
         whole = PageView(messages=messages, next=place, looked=looked)
         tell(whole, as_json, lambda: table_of(messages, MESSAGES), messages)
     elif place is None:
-        more = "" if looked else f"; `raftmq queue show {name}` counts those in other states"
+        show = command_line("queue show", name)
+        more = "" if looked else f"; `{show}` counts those in other states"
         click.echo(f"no message matches; looked at {messages_text(looked)} in state {state}{more}")
     if place is not None and not as_json:
         where = ",".join(map(str, place))
@@ -238,7 +242,7 @@ def move(name: str, **how: Any) -> None:
     """Move ready messages to another queue or exchange. None is lost or doubled."""
     extra = click.get_current_context().args
     if extra:
-        to_whom = shlex.quote(extra[0])
+        to_whom = quoted(extra[0])
         raise click.UsageError(f"to move the messages to queue {to_whom}, add --to {to_whom}")
     change_messages(name, "move", **how)
 

@@ -16,6 +16,7 @@ import click
 from click.core import ParameterSource
 
 from broker.cli.directory import directory
+from broker.cli.option_checks import NodeSetting
 from broker.config import (
     PEER_PORT,
     SECRETS,
@@ -62,7 +63,7 @@ class _Integer(click.types.IntParamType):
             self.fail(f"{value!r} is {why}", param, ctx)
 
 
-class _Setting(click.Option):
+class _Setting(NodeSetting):
     """An option for a setting. Error messages name its environment variable, but the help does
     not."""
 

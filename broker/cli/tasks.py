@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from contextlib import suppress
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -12,12 +11,13 @@ import msgspec
 
 from broker.actions.again import RunAgain
 from broker.actions.messages_as_text import note_of
-from broker.actions.run_filters import quoted
+from broker.actions.shell_words import command_line, quoted
 from broker.actions.stories import TellStory
 from broker.actions.tasks import RESULT_KEY
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
 from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
+from broker.cli.json_input import decode_json
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.task_as_text import loss_text, task_text
 from broker.errors import AccessRefused, ConfigError, NotFound, Refused
@@ -73,9 +73,10 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         tell(plain, as_json, lambda: table(heads, cells), lines)
     for id, (status, how) in ended.items():
         # On standard error also with --json: there, a task without messages has always been [].
-        name, more = shlex.quote(id), ""
+        more = ""
         if status in ("FAILURE", "REJECTED", "LOST"):
-            more = f"; `raftmq task again {name}` runs it again, `raftmq task show {name}` says why"
+            rerun, details = command_line("task again", id), command_line("task show", id)
+            more = f"; `{rerun}` runs it again, `{details}` says why"
         click.echo(f"in no queue any more: {id}, {how}{more}", err=True)
     unknown = [id for id in missing if id not in ended]
     if unknown and not as_json:
@@ -154,10 +155,11 @@ def _of_unknown(client: Client, id: str) -> str:
     try:
         story = TellStory(id=id, limit=1).act(client)
     except NotFound:
-        return f"no task has this id; `raftmq task history {quoted(id)}` searches for it as a word"
+        search = command_line("task history", id)
+        return f"no task has this id; `{search}` searches for it as a word"
     except (Refused, ConfigError):  # the user may not see stories, or it cannot be an id
         return ""
-    return f"{printable(story.sentence)}\n`raftmq task story {quoted(id)}` says more"
+    return f"{printable(story.sentence)}\n`{command_line('task story', id)}` says more"
 
 
 def _worker_of(client: Client, message: MessageView | None) -> str:
@@ -218,7 +220,8 @@ def again(
     if new.already and not as_json:
         click.echo(
             "this failed run was sent again before, so nothing was sent now: "
-            f"`raftmq task show {new.task_id}` shows the new task, and --force sends another",
+            f"`{command_line('task show', new.task_id)}` shows the new task, and --force sends "
+            "another",
             err=True,
         )
 
@@ -276,7 +279,7 @@ def _literal(option: str, text: str, kind: type[_T]) -> _T:
     """Return the value of an option that is JSON."""
     what = "a list, as in '[1, 2]'" if kind is list else "an object, as in '{\"x\": 1}'"
     try:
-        value = msgspec.json.decode(text)
+        value = decode_json(text, option)
     except msgspec.DecodeError as error:
         raise click.BadParameter(f"not valid JSON: {error}", param_hint=option) from error
     if not isinstance(value, kind):

@@ -50,7 +50,7 @@ def test_a_context_is_saved_for_its_owner_alone_and_shown_without_its_password(f
     assert read().current == ""
 
 
-@pytest.mark.parametrize("url", ["redis://a:1", "raftmq://a:none", "http://u:secret@a:1", ""])
+@pytest.mark.parametrize("url", ["redis://a:1", "raftmq://a:none", "http://u:secret@a:1", " "])
 def test_what_is_no_address_is_not_saved(url: str, file: Path) -> None:
     result = CliRunner().invoke(cli, ["context", "add", "prod", url])
     assert isinstance(result.exception, ConfigError)
