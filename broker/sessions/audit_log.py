@@ -48,6 +48,12 @@ DECISIONS: Final[Mapping[type, str]] = {
 }
 """Operation -> what the log calls it."""
 
+AUDITED: Final = {**DECISIONS, p.DeleteResult: "forget task"}
+"""Applications delete results routinely, so that is recorded only for the `raftmq` command."""
+COMMAND_NAME: Final = "raftmq"
+"""The client name of the `raftmq` command."""
+_RESULT_KEY: Final = "celery-task-meta-"
+
 CHECKS: Final = (p.RemoveMessages, p.WakeMessages, p.MoveMessages)
 """Without ids these only tell whether they could be done."""
 
@@ -67,17 +73,26 @@ class AuditLog:
 
     def asked(self, local: LocalSession, operation: Any) -> None:
         """Note a decision. Its record is written once there is an outcome."""
-        if _is_of_http(local) or (type(operation) in CHECKS and not operation.ids):
+        if _is_of_http(local) or not self._is_decision(local, operation):
             return
         session, cluster = local.caller.session, self._cluster
         registered = cluster.registry.get(session)
         record = self._record(
             registered.user if registered is not None else "",
             self._auth.origin(local.link.identity).address if local.link is not None else "",
-            DECISIONS[type(operation)],
+            AUDITED[type(operation)],
             {"vhost": local.caller.vhost, **_fields(operation)},
         )
         self.waiting.setdefault(session, {})[operation.seq] = record
+
+    def _is_decision(self, local: LocalSession, operation: Any) -> bool:
+        kind = type(operation)
+        if kind in DECISIONS:
+            return kind not in CHECKS or bool(operation.ids)
+        if kind is not p.DeleteResult or not operation.key.startswith(_RESULT_KEY):
+            return False
+        session = self._cluster.registry.get(local.caller.session)
+        return session is not None and session.client.get("name") == COMMAND_NAME
 
     def answered(self, local: LocalSession, frame: bytes) -> None:
         """Look for the outcomes of decisions in a frame for a client."""
@@ -121,7 +136,8 @@ class AuditLog:
 
     def role_missing(self, local: LocalSession, user: str, operation: Any, why: str) -> None:
         """Write the record of an operation that is no decision, and needs a higher role."""
-        if type(operation) not in DECISIONS and not _is_of_http(local):
+        is_recorded = type(operation) in DECISIONS or self._is_decision(local, operation)
+        if not is_recorded and not _is_of_http(local):
             address = self._auth.origin(local.link.identity).address if local.link else ""
             self._refused(user, address, local.caller.vhost, type(operation).__name__, why)
 
@@ -161,6 +177,8 @@ def _is_of_http(local: LocalSession) -> bool:
 
 def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     """Return what an operation says: no passwords, numbers in place of lists, no long texts."""
+    if isinstance(operation, p.DeleteResult):
+        return shown({"id": operation.key.removeprefix(_RESULT_KEY)})
     fields: dict[str, Any] = {}
     for name in operation.__struct_fields__:
         value = getattr(operation, name)

@@ -11,7 +11,7 @@ from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.sessions.affinity import Affinity
 from broker.sessions.answers import ShardAnswers
-from broker.sessions.audit_log import DECISIONS, AuditLog
+from broker.sessions.audit_log import AUDITED, AuditLog
 from broker.sessions.combined_status import Known
 from broker.sessions.effects import Effects
 from broker.sessions.expiry import Expiry
@@ -108,7 +108,7 @@ class Clients:
                 else:
                     local.repeated.add(seq)
             kind = type(operation)
-            if kind in DECISIONS:
+            if kind in AUDITED:
                 self.audit.asked(local, operation)
             if local.role < least[kind]:
                 self._refuse(local, operation)

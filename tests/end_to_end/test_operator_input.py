@@ -1,0 +1,199 @@
+"""Input of operators against a real node: it applies, and the audit log records the change."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+from click.testing import CliRunner
+
+from broker.actions.action import ReadAction
+from broker.actions.catalogue import OF_CLIENTS
+from broker.cli import cli
+from broker.client import Client, TaskFilter
+from broker.wire.task_ends import EndState, KeptMessage, TaskEnd, encode_end
+from tests.cluster import Cluster, eventually
+from tests.end_to_end.test_http_programs import call, done
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("operator"), nodes=1) as cluster:
+        cluster.wait_ready()
+        yield cluster
+
+
+def run(cluster: Cluster, line: str) -> str:
+    result = CliRunner().invoke(cli, [*shlex.split(line), "--url", cluster.url])
+    assert result.exit_code == 0, (line, result.output, result.exception)
+    return result.stdout
+
+
+def audit_log(cluster: Cluster) -> list[dict]:
+    return done(cluster.nodes[0], "GET", "/audit")
+
+
+def test_every_changing_action_is_audited_from_the_command_line(cluster: Cluster) -> None:
+    with Client(cluster.url) as client, Client(cluster.url) as other:
+        client.declare_queue("of-application")
+        client.results.put("celery-task-meta-of-application", b"{}")
+        client.results.delete("celery-task-meta-of-application")
+        assert "of-application" not in json.dumps(audit_log(cluster))
+
+        result = {"status": "SUCCESS", "name": "pay", "args": [], "kwargs": {}}
+        result |= {"queue": "of-application", "exchange": ""}
+        client.results.put("celery-task-meta-paid", json.dumps(result).encode())
+        record_failures(cluster, "failing", [("pay", "timeout")])
+        client.declare_queue("q")
+        client.declare_exchange("e", "direct")
+        client.add_user("ann", {"/": "app"}, "a long password")
+        done(
+            cluster.nodes[0],
+            "POST",
+            "/tasks",
+            {"task": "t", "task_id": "t", "queue": "of-application"},
+        )
+        other.declare_queue("of-application", passive=True)
+        session = max(
+            each["id"] for each in client.inspect("sessions") if not each["client"]["name"]
+        )
+        arguments = {
+            "queue pause": "q",
+            "queue resume": "q",
+            "key set": "q k --weight 2",
+            "key hold": "q k 1m",
+            "exchange delete": "e --yes",
+            "policy set": "p ^q$ max-length=9",
+            "policy delete": "p --yes",
+            "queue delete": "q --yes",
+            "task again": "--queue failing --yes",
+            "task forget": "paid --yes",
+            "task revoke": "t --yes",
+            "task history-limits": "--keep 30d --yes",
+            "deploy mark": "v1",
+            "cache flush": "--cache c --yes",
+            "user delete": "ann --yes",
+            "session end": f"{session} --yes",
+        }
+        actions = {
+            action.command: action
+            for action in OF_CLIENTS
+            if not issubclass(action, ReadAction) and not action.is_routine
+        }
+        assert set(arguments) == set(actions)
+        for command, words in arguments.items():
+            before = audit_log(cluster)
+            run(cluster, f"{command} {words}")
+            new = [record["did"] for record in audit_log(cluster) if record not in before]
+            assert new == [actions[command].name_in_records()], command
+    forgotten = next(each for each in audit_log(cluster) if each["did"] == "forget task")
+    assert forgotten["what"] == {"vhost": "/", "id": "paid"}
+
+
+def test_rate_spellings_apply_to_policies_queues_and_keys(cluster: Cluster) -> None:
+    for _ in range(2):
+        run(cluster, "queue create rated --argument x-rate=0.5/s")
+    run(cluster, "policy set rated ^rated$ rate-per-key=100/H")
+    run(cluster, "key set rated k --rate 60/Min")
+    view = json.loads(run(cluster, "queue keys rated --key k --json"))
+    assert view["limits"] == {"rate": "1/2s", "rate-per-key": "100/h"}
+    assert [key["rate"] for key in view["keys"]] == ["60/m"]
+    too_fast = {"key": "k", "rate": "2000000.5/S"}
+    status, answer = call(cluster.nodes[0], "PUT", "/queues/%2F/rated/keys", too_fast)
+    assert status == 400 and "must allow 1 to 1000000 starts" in answer["error"]
+
+
+def test_state_restricts_messages_that_are_selected_by_id(cluster: Cluster) -> None:
+    node, queue = cluster.nodes[0], "/queues/%2F/mixed"
+    done(node, "PUT", queue, {})
+    done(node, "POST", f"{queue}/publish", {"body": "later", "delay": 3600})
+    (message,) = done(node, "GET", f"{queue}/messages?state=scheduled")["messages"]
+    id = message["id"]
+    assert done(node, "GET", f"{queue}/messages?state=ready&ids={id}")["messages"] == []
+    assert done(node, "POST", f"{queue}/delete", {"state": "ready", "ids": [id]})["done"] == 0
+    for options, expected in (("--state ready", 0), ("--state scheduled", 1), ("", 1)):
+        browsed = run(cluster, f"queue browse mixed --id {id} {options} --json")
+        purged = run(cluster, f"queue purge mixed --id {id} {options} --dry-run --json")
+        assert len(json.loads(browsed)["messages"]) == json.loads(purged)["matched"] == expected
+    assert done(node, "POST", f"{queue}/delete", {"ids": [id]})["done"] == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "field"),
+    [
+        ("POST", "/queues/%2F/q/redrive", {"routing_key": "k"}, "routing_key"),
+        ("POST", "/queues/%2F/q/delete", {"ids": [1], "state": "gone"}, "state"),
+        ("PUT", "/users/ann", {"keep_old": 60}, "keep_old"),
+        ("POST", "/cluster/limits", {"surprise": 1}, "surprise"),
+    ],
+)
+def test_field_without_effect_is_rejected(
+    cluster: Cluster, method: str, path: str, body: dict, field: str
+) -> None:
+    status, answer = call(cluster.nodes[0], method, path, body)
+    assert status == 400 and field in answer["error"]
+
+
+def test_printed_command_targets_the_same_cluster(cluster: Cluster) -> None:
+    run(cluster, "queue create 'a b'")
+    assert f"`raftmq queue resume 'a b' --url {cluster.url}`" in run(cluster, "queue pause 'a b'")
+    url = cluster.url.replace("://", "://ann:s3cret@")
+    output = CliRunner().invoke(cli, ["queue", "show", "a b", "--url", url]).output
+    assert "ann:***@" in output and "s3cret" not in output
+
+
+def record_failures(cluster: Cluster, queue: str, failures: list[tuple[str, str]]) -> None:
+    """Report a failed run for each (task name, error message), as a worker does."""
+    with Client(cluster.url) as client:
+        client.declare_queue(queue)
+        channel = client.channel()
+        for name, message in failures:
+            id = done(cluster.nodes[0], "POST", "/tasks", {"task": name, "queue": queue})["task_id"]
+            delivery = channel.get(queue)
+            kept = KeptMessage("", queue, 0, delivery.message.payload)
+            end = TaskEnd(
+                name, id, EndState.FAILURE, error="ValueError", message=message, kept=kept
+            )
+            delivery.end = encode_end(end)
+            delivery.ack()
+        eventually(
+            lambda: len(list(client.tasks.runs(TaskFilter(queue=queue)))) == len(failures),
+            30,
+            "the failed runs",
+        )
+
+
+@pytest.mark.parametrize(
+    ("queue", "task", "similar_task", "message"),
+    [
+        ("suffix", "orders.sync", "legacy.orders.sync", "timeout"),
+        ("wildcard", "orders.*", "orders.sync", "it's $HOME"),
+        ("no-break-space", "pay", "old.pay", "Montant invalide\u00a0: trop grand"),
+        ("control", "pay", "old.pay", "bad\trow \x1b[m"),
+    ],
+)
+def test_printed_retry_command_selects_exactly_its_cause(
+    cluster: Cluster, queue: str, task: str, similar_task: str, message: str
+) -> None:
+    others = [(similar_task, message), (task, "another cause")]
+    record_failures(cluster, queue, [(task, message), (task, message), *others])
+    output = run(cluster, f"task failures --queue {queue}")
+
+    def paste(label: str, *more: str) -> dict:
+        line = re.search(rf"{label} +raftmq (.*)", output)[1]
+        shell = subprocess.run(
+            ["bash", "-c", f"printf '%s\\0' {line}"], capture_output=True, check=True
+        )
+        words = shell.stdout.decode().split("\0")[:-1]
+        return json.loads(run(cluster, shlex.join([*words, *more, "--json"])))
+
+    assert [each["task"] for each in paste("list them")["runs"]] == [task, task]
+    assert paste("run them again", "--yes")["names"] == {task: 2}
+    queued = done(cluster.nodes[0], "GET", f"/queues/%2F/{queue}/messages")["messages"]
+    assert [each["task"] for each in queued] == [task, task]
