@@ -158,6 +158,8 @@ class ListFailures(_Search, kw_only=True):
         same = {"task": "", "exact_task": first.task, "cause": first.cause}
         lines = [as_text.causes_text(answer, self.limit), "", "Of the first cause:"]
         lines.append(f"  see one         {command_line('task show', first.example_id)}")
+        if first.folded:  # no filter selects exactly these runs
+            return "\n".join(lines)
         listing = self.as_command("task history", **same, state=self.state or "failed")
         lines.append(f"  list them       {listing}")
         if self.are_failed():

@@ -55,7 +55,7 @@ const BUTTONS = 5; // findings with buttons; each costs the node a search
 function TaskFinding({ finding, hasButtons, decide }) {
   const { about, name, severity, text } = finding;
   const isSlow = name === "RaftMQTasksSlower";
-  const filters = hasButtons && !isSlow && about?.vhost && hasRole(about.vhost, "app") ? about : null;
+  const filters = hasButtons && !isSlow && about?.vhost && hasRole(about.vhost, "app") ? { ...about, task: "", exact_task: about.task } : null;
   const { data } = useCauses(filters, idOf(finding));
   return html`<li class=${`headline ${isSlow ? severity : "critical"}`}>
     <a href=${linkOf(finding)}><bdi>${text}</bdi></a>
@@ -75,7 +75,7 @@ function Summary({ numbers: { total }, causes, filters, since, decide }) {
     <a href=${linkTo(["failures"], { vhost: filters.vhost, since })}>
       ${exact(total.failed)} of ${plural(total.runs, "run")} failed ${words}${where}${first && html`, ${exact(first.count)} of them in <bdi>${first.task}</bdi> with <bdi>${first.cause}</bdi>`}.
     </a>
-    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: first?.task, cause: first?.cause }} decide=${!first?.folded && decide} main />
+    <${FailureButtons} causes=${first && [first]} filters=${{ ...filters, task: "", exact_task: first?.task, cause: first?.cause }} decide=${!first?.folded && decide} main />
   </li>`;
 }
 
