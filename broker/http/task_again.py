@@ -76,7 +76,7 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
     if failed is None:
         return _from_result(client, id, past, how.queue, origin)
     content, priority = _message_of(client, failed, origin)
-    run = FailedRun.of(failed, has_message=True)
+    run = FailedRun.of(failed, has_message=True, content=content)
     queue = how.queue or run.queue
     if how.force:
         again.announce(client, TaskFilter(task_id=id), 1)

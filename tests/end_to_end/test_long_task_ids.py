@@ -32,3 +32,4 @@ def test_long_id_that_is_queued_again_is_not_resent(shop: Shop) -> None:  # noqa
     shop.app.send_task(PAY, (1,), task_id=id, countdown=3600)
     assert run_again(shop.client, TaskFilter(key="queued"))["already"] == 1
     assert shop.json("task", "show", id)["task_id"] == id
+    assert "is in a queue again" in shop.says("task", "again", id, code=1)
