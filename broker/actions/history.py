@@ -129,7 +129,8 @@ class ListFailures(_Search, kw_only=True):
     """Count the failed tasks by their cause, the most frequent first.
 
     A cause is the error and its message, with # in place of numbers and ids. Failed tasks are those
-    in the states failure, rejected and lost; `--state retry` counts the causes of retries.
+    in the states failure, rejected and lost; `--state retry` counts the causes of retries. Beyond
+    the 200 most frequent causes, the rest are summed up by task and exception class.
     """
 
     command = "task failures"

@@ -21,7 +21,7 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
   const of = ({ task, cause }) => ({ ...filters, task: "", exact_task: task, cause });
   const time = (name, field, rank) => ({ name, rank, number: true, by: (each) => each[field], cell: (each) => html`<${Time} ms=${each[field]} />` });
   // No filter selects exactly the runs of a folded row, so it links to a wider list and offers no retry.
-  const listOf = (each) => (each.folded ? { ...filters, ...(each.error && { task: each.task, error: each.error }) } : of(each));
+  const listOf = (each) => (each.folded ? { ...filters, ...(each.error && { task: "", exact_task: each.task, error: each.error }) } : of(each));
   const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${!each.folded && setAgain} />`;
   const columns = [
     {
