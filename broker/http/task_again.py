@@ -6,6 +6,7 @@ anything else, or `force`              --> a new task each time, from its result
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import uuid4
 
@@ -165,5 +166,9 @@ def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     new_id, content, options = message_of(task, origin)
     content.headers |= _displayed_arguments(result, past.last)
+    # A cluster that is being upgraded from a version without the history has no such record.
+    with suppress(PreconditionFailed):
+        client.tasks.size()  # raises before an old node receives an operation that it cannot decode
+        again.announce(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     return NewRun(new_id, target.routing_key)

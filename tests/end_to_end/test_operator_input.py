@@ -46,9 +46,7 @@ def test_every_changing_action_is_audited_from_the_command_line(cluster: Cluster
         client.results.delete("celery-task-meta-of-application")
         assert "of-application" not in json.dumps(audit_log(cluster))
 
-        result = {"status": "SUCCESS", "name": "pay", "args": [], "kwargs": {}}
-        result |= {"queue": "of-application", "exchange": ""}
-        client.results.put("celery-task-meta-paid", json.dumps(result).encode())
+        client.results.put("celery-task-meta-paid", b"{}")
         record_failures(cluster, "failing", [("pay", "timeout")])
         client.declare_queue("q")
         client.declare_exchange("e", "direct")
@@ -94,6 +92,17 @@ def test_every_changing_action_is_audited_from_the_command_line(cluster: Cluster
             assert new == [actions[command].name_in_records()], command
     forgotten = next(each for each in audit_log(cluster) if each["did"] == "forget task")
     assert forgotten["what"] == {"vhost": "/", "id": "paid"}
+
+
+def test_rerun_of_a_successful_task_is_audited(cluster: Cluster) -> None:
+    result = {"status": "SUCCESS", "name": "pay", "args": [], "kwargs": {}, "queue": "reruns"}
+    with Client(cluster.url) as client:
+        client.declare_queue("reruns")
+        client.results.put("celery-task-meta-succeeded", json.dumps(result).encode())
+    run(cluster, "task again succeeded")
+    record = audit_log(cluster)[0]
+    assert (record["did"], record["outcome"]) == ("run tasks again", "done")
+    assert record["what"] == {"vhost": "/", "chosen": {"task_id": "succeeded"}, "tasks": 1}
 
 
 def test_rate_spellings_apply_to_policies_queues_and_keys(cluster: Cluster) -> None:
