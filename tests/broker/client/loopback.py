@@ -47,7 +47,6 @@ class Loopback:
     """`with Loopback() as node:` serves at `node.url`."""
 
     def __init__(self, port: int | None = None, *, expire: bool = False) -> None:
-        self.sessions = 0
         self.resumed = 0
         self.goodbyes = 0
         self.published: list[bytes] = []
@@ -73,8 +72,14 @@ class Loopback:
         self._consumers: list[list[Any]] = []  # queue, id, window, held, identity
         self._held: dict[int, list[Any]] = {}
         self._ids = 0
+        self._by_token: dict[bytes, int] = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._serve, daemon=True)
+
+    @property
+    def sessions(self) -> int:
+        """Number of sessions opened."""
+        return len(self._by_token)
 
     def __enter__(self) -> Loopback:
         self._thread.start()
@@ -110,9 +115,9 @@ class Loopback:
                 if op.session and self.expire:
                     answers.append(Denied(320, "the session is over"))
                     return
-                self.sessions += not op.session
                 self.resumed += bool(op.session)
-                session = op.session or self.sessions
+                # Like a real node, return the same session to a client that repeats its Hello.
+                session = op.session or self._by_token.setdefault(op.token, self.sessions + 1)
                 answers.append(Welcome(session, op.token, 1, "loop", 1, 5000, 1 << 20, []))
                 answers.append(Beat(True))
             case Goodbye():

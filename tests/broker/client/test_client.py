@@ -182,6 +182,7 @@ def test_get(client: Client, node: Loopback) -> None:
     until(lambda: len(node.settled) == 1)
 
 
+@pytest.mark.timing
 def test_a_deadline_passes_and_the_client_lives(client: Client, node: Loopback) -> None:
     client.open()
     began = time.monotonic()
@@ -228,6 +229,7 @@ def test_closed_clients_keep_no_descriptors(node: Loopback) -> None:
         gc.enable()
 
 
+@pytest.mark.timing
 def test_nobody_there() -> None:
     with Loopback() as gone:
         url = gone.url
@@ -263,6 +265,7 @@ def test_a_thread_does_not_fail_with_another_that_had_less_time_to_connect(node:
         assert client.is_open and isinstance(hasty.error, ConnectFailed)
 
 
+@pytest.mark.timing
 def test_a_dead_host_does_not_cost_much(node: Loopback) -> None:
     with Loopback() as gone:
         dead = gone.port
@@ -348,9 +351,9 @@ def test_a_nearer_node_that_cannot_be_reached_changes_nothing(there: bool) -> No
         with Loopback() as first, Client(first.url, timeout=SECONDS) as client:
             first.nearer = f"127.0.0.1:{port}"
             client.publish(b"", routing_key="q")
-            ends = time.monotonic() + 0.7
-            while time.monotonic() < ends:
-                client.publish(b"", routing_key="q")
+            io = client.io_thread()
+            until(lambda: io._move_at > 0)  # the attempt to move has failed
+            client.publish(b"", routing_key="q")
             assert client.is_linked
             assert first.sessions == 1
             assert first.resumed == client.resumed == 0
@@ -375,16 +378,14 @@ def test_an_expired_session_fails_everyone() -> None:
         assert isinstance(client.error, SessionExpired)
 
 
-def test_a_client_that_reopens_fails_once() -> None:
+def test_expired_session_is_reopened_unless_it_had_consumers() -> None:
     with Loopback() as first:
         client, consumer = (Client(first.url, timeout=SECONDS, reopens=True) for _ in range(2))
         client.open()
         consumer.channel().consume("q")
         port = first.port
     with Loopback(port, expire=True) as second:
-        for each in (client, consumer):
-            with pytest.raises(SessionExpired):
-                each.next_event(SECONDS)
+        until(lambda: all(isinstance(each.error, SessionExpired) for each in (client, consumer)))
         client.publish(b"1", routing_key="q")
         assert client.error is None and second.published == [b"1"] and second.sessions == 1
         with pytest.raises(SessionExpired):
