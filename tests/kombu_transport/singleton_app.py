@@ -24,8 +24,8 @@ app.conf.update(
 app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
 
 TTL_S = 2.0
-LONG_TTL_S = 8.0
-"""A dead worker's task comes back before its lease has run out: that takes some 5 s."""
+LONG_TTL_S = 600.0
+"""Outlasts any test, so a dead worker's task is redelivered while its lease is still valid."""
 QUICK: dict[str, Any] = {"ttl": TTL_S, "countdown": 0.2, "countdown_max": 0.4, "bind": True}
 
 
@@ -39,14 +39,14 @@ def stay(task: Any, path: str, number: int, until: str, seconds: float = 60.0) -
 
 
 @singleton(app.task, key="key", **QUICK)
-def one(self: Any, path: str, number: int, key: str, seconds: float) -> int:
-    stay(self, path, number, "/none", seconds)
+def one(self: Any, path: str, number: int, key: str, seconds: float, until: str = "/none") -> int:
+    stay(self, path, number, until, seconds)
     return number
 
 
 @singleton(app.task, key="key", limit=2, **QUICK)
-def two(self: Any, path: str, number: int, key: str, seconds: float) -> int:
-    stay(self, path, number, "/none", seconds)
+def two(self: Any, path: str, number: int, key: str, seconds: float, until: str = "/none") -> int:
+    stay(self, path, number, until, seconds)
     return number
 
 

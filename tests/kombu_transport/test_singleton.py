@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
-import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -95,14 +95,21 @@ def most_at_a_time(path: Path) -> int:
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_no_two_run_for_one_key(triple: Cluster, app: Celery, tmp_path: Path, pool: str) -> None:
     queue = f"singleton-{uuid.uuid4().hex}"
-    ones, twos = tmp_path / "ones", tmp_path / "twos"
+    ones, twos, gate = tmp_path / "ones", tmp_path / "twos", tmp_path / "gate"
     with worker_of(triple, tmp_path, app, f"no-two-{pool}", pool=pool, queue=queue) as worker:
         worker.wait_ready()
         sent = [
-            task.apply_async([str(path), number, "k", 0.3], queue=queue)
+            task.apply_async([str(path), number, "k", 60, str(gate)], queue=queue)
             for number in range(5)
             for task, path in ((tasks.one, ones), (tasks.two, twos))
         ]
+        eventually(
+            lambda: len(set(re.findall(r"\[(\S+)\] tries again", worker.log()))) >= 7,
+            SOON_S,
+            "all but three tasks to wait for a lock",
+        )
+        eventually(lambda: len(lines_of(ones) + lines_of(twos)) == 3, SOON_S, "three to start")
+        gate.touch()
         assert sorted(each.get(timeout=60) for each in sent) == sorted([*range(5)] * 2)
     assert sorted(lines(ones, "ends")) == [*range(5)]
     assert most_at_a_time(ones) == 1
@@ -157,7 +164,9 @@ def test_it_is_rejected_while_another_runs(app: Celery, worker: Worker, tmp_path
 
 
 @slow
-@pytest.mark.parametrize("how", ["fails", "retries", "soft"])
+@pytest.mark.parametrize(
+    "how", ["fails", *(pytest.param(how, marks=pytest.mark.timing) for how in ("retries", "soft"))]
+)
 def test_it_is_released_however_it_ends(
     app: Celery, worker: Worker, tmp_path: Path, how: str
 ) -> None:
@@ -166,10 +175,8 @@ def test_it_is_released_however_it_ends(
     limits = {"soft_time_limit": 1, "time_limit": 60} if how == "soft" else {}
     tasks.ends.apply_async([str(path), 1, key, how], **limits)
     eventually(lambda: lines(path, "begins") == [1], SOON_S, "the first to run")
-    began = time.monotonic()
+    # The lease cannot have expired instead: it is renewed while the process lives.
     tasks.ends.delay(str(path), 2, key, "returns").get(timeout=SOON_S)
-    # Not by its lease: that is renewed while the process lives.
-    assert time.monotonic() - began < SOON_S
     if how == "retries":
         assert lines(path, "ends") == [2]
         eventually(lambda: lines(path, "ends") == [2, 1], SOON_S, "the retry")
@@ -178,6 +185,7 @@ def test_it_is_released_however_it_ends(
 
 
 @slow
+@pytest.mark.timing
 def test_a_child_that_is_ended_leaves_it_to_the_next(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
@@ -214,17 +222,19 @@ def test_a_task_whose_worker_dies_is_not_skipped_because_of_itself(
         worker_of(triple, tmp_path, app, "lives", queue=queue, concurrency=1) as lives,
     ):
         dies.wait_ready()
-        sent = tasks.skip.apply_async([str(path), 1, "k", str(gate)], queue=queue)
+        sent = tasks.skip.apply_async([str(path), 1, "orphan", str(gate)], queue=queue)
         eventually(lambda: lines(path, "begins") == [1], SOON_S, "it to run")
         lives.wait_ready()
         holder, other = (dies, lives) if sent.id in dies.log() else (lives, dies)
         holder.kill()
+        waits = "an earlier run of this task still holds the lock"
+        eventually(lambda: waits in other.log(), SOON_S, "the redelivered task to wait")
+        locks_of(app).locks.break_('(key="orphan")', tasks.skip.name)
         eventually(lambda: lines(path, "begins") == [1, 1], SOON_S, "it to run again")
         gate.touch()
         assert sent.get(timeout=SOON_S) == 1
     first, second = tokens(path)
     assert second > first
-    assert "an earlier run of this task still holds the lock" in other.log()
 
 
 @slow
@@ -299,18 +309,20 @@ def test_it_may_wait_in_its_slot_first(app: Celery, worker: Worker, tmp_path: Pa
 def test_what_waits_keeps_its_chain_and_expires(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
-    path = tmp_path / "lines"
-    first = tasks.one.delay(str(path), 1, "chain", 3.0)
+    path, gate = tmp_path / "lines", tmp_path / "gate"
+    first = tasks.one.delay(str(path), 1, "chain", 60, str(gate))
     eventually(lambda: lines(path, "begins") == [1], SOON_S, "the first to run")
     whole = (tasks.one.s(str(path), 2, "chain", 0.0) | tasks.times.s(10)).apply_async()
     late = tasks.one.apply_async([str(path), 3, "chain", 0.0], expires=1.5)
     with pytest.raises(TaskRevokedError, match="expired"):
         late.get(timeout=SOON_S)
+    second_wait = f"[{whole.parent.id}] tries again in 0.4 s"
+    eventually(lambda: second_wait in worker.log(), SOON_S, "the backoff to double")
+    gate.touch()
     assert whole.get(timeout=SOON_S) == 20
     assert first.get(timeout=SOON_S) == 1
     assert lines(path, "begins") == [1, 2]
     assert f"[{whole.parent.id}] tries again in 0.2 s" in worker.log()
-    assert f"[{whole.parent.id}] tries again in 0.4 s" in worker.log()
 
 
 @slow
@@ -345,12 +357,14 @@ def test_the_cluster_is_away_when_it_begins(app: Celery, tmp_path: Path) -> None
 
 @slow
 def test_what_waits_is_no_duplicate_of_itself(app: Celery, worker: Worker, tmp_path: Path) -> None:
-    path = tmp_path / "lines"
+    path, gate = tmp_path / "lines", tmp_path / "gate"
     headers = {"x-deduplication-id": uuid.uuid4().hex}
-    tasks.one.delay(str(path), 1, "dedup", 2.0)
+    tasks.one.delay(str(path), 1, "dedup", 60, str(gate))
     eventually(lambda: lines(path, "begins") == [1], SOON_S, "the first to run")
     second = tasks.one.apply_async([str(path), 2, "dedup", 0.0], headers=headers)
     tasks.one.apply_async([str(path), 3, "dedup", 0.0], headers=headers)  # is one
+    eventually(lambda: f"[{second.id}] tries again" in worker.log(), SOON_S, "the second to wait")
+    gate.touch()
     assert second.get(timeout=SOON_S) == 2
     assert tasks.one.delay(str(path), 4, "dedup", 0.0).get(timeout=SOON_S) == 4
     assert lines(path, "begins") == [1, 2, 4]
