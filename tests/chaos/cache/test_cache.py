@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,13 @@ from tests.chaos.cache.run import run
 def test_nothing_stale_is_read_while_nodes_and_callers_are_killed_and_stopped(
     tmp_path: Path,
 ) -> None:
-    report = run(tmp_path, seconds=20, processes=6, threads=2, seed=4, think_s=0.03)
-    print("\n".join(report.lines()))
-    assert not report.violations
-    assert report.verdict.calls > 1000
-    assert sum(report.faults.values()) > 3
+    calls = faults = 0
+    for seed in count(4):  # a slow machine needs more than one round
+        folder = tmp_path / str(seed)
+        report = run(folder, seconds=20, processes=6, threads=2, seed=seed, think_s=0.03)
+        print("\n".join(report.lines()))
+        assert not report.violations
+        calls += report.verdict.calls
+        faults += sum(report.faults.values())
+        if calls > 1000 and faults > 3:
+            break
