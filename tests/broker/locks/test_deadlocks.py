@@ -6,7 +6,6 @@ import gc
 import os
 import subprocess
 import sys
-import time
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable
@@ -133,16 +132,16 @@ def test_circles_are_found_on_long_walks() -> None:
 
 
 def test_a_circle_of_ten_is_found_and_quickly() -> None:
-    locker, took = Locker(10), []
+    locker, costs = Locker(10), []
     for ring in range(20):
         for session in range(1, 11):
             locker.lock(session, f"{ring}-{session}", agent=ring)
         for session in range(1, 10):
             assert locker.lock(session, f"{ring}-{session + 1}", agent=ring)[0] == 1
         closing = locker.acquire(10, f"{ring}-1", agent=ring)
-        start = time.process_time()
-        (answer,) = locker.do(closing)
-        took.append(time.process_time() - start)
+        answers = []
+        costs.append(events_of(lambda: answers.extend(locker.do(closing)))["line"])  # noqa: B023
+        (answer,) = answers
         outcome, token, count, cycle = answer.value
         assert (outcome, token, count) == (LockOutcome.DEADLOCK, 0, 0)
         assert [turn[0] for turn in cycle] == [10, *range(1, 10)]
@@ -150,7 +149,7 @@ def test_a_circle_of_ten_is_found_and_quickly() -> None:
         for at, turn in enumerate(cycle):  # what the one before waits for, this one holds
             lock = locker.machine[LockMachine].registry.lock("/", "", cycle[at - 1][3])
             assert lock is not None and next(iter(lock.holds())).token == turn[5]
-    assert min(took) < 0.001
+    assert max(costs) < 2000, "lines executed; earlier cycles must not add to them"
     counts = locker.machine[LockMachine].take_counts()
     assert counts.deadlocks == 20
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-import time
+from functools import partial
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.locks.graph import circles, deadlock_text, graph_dot, graph_text
 from broker.wire.locks import CycleStep, DeadlockView, Party, WaitEdge, Waits
+from tests.traced import events_of
 
 NASTY = 'a"]; n9 -> n8 [label="\\N\n\x1b[2J\u202e→ö\\'
 
@@ -141,9 +142,9 @@ def test_circles_are_found_where_there_are_any(pairs: list[tuple[int, int]]) -> 
         rest = {pair for pair in rest if pair[1] not in ends_}
 
 
-def test_a_long_queue_takes_no_time() -> None:
+def test_cycle_search_is_linear_in_queue_length() -> None:
     edges = [edge(number + 1, number) for number in range(1, 20_000)]
-    began = time.process_time()
     assert circles(edges) == []
     assert len(circles([*edges, edge(1, 20_000)])) == 1
-    assert time.process_time() - began < 5
+    small, large = (events_of(partial(circles, edges[:count]))["line"] for count in (200, 2000))
+    assert large < 11 * small

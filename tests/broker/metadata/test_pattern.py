@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import time
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.metadata.pattern import PATTERN_BYTES_MAX, Pattern, PatternFault
+from tests.traced import events_of
 
 
 @pytest.mark.parametrize(
@@ -88,9 +88,9 @@ def test_what_is_no_pattern_is_explained(text: str, because: str) -> None:
 def test_no_pattern_takes_long(text: str) -> None:
     """Python's own expressions would take longer than anybody waits for some of these."""
     pattern = Pattern(text)
-    begun = time.process_time()
     assert pattern.matches("a" * 254 + "b") == text.startswith("^.")
-    assert time.process_time() - begun < 1.0
+    lines = events_of(lambda: Pattern(text).matches("a" * 254 + "b"))["line"]
+    assert lines < 200_000
 
 
 def pieces() -> st.SearchStrategy[str]:

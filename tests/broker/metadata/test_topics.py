@@ -1,12 +1,11 @@
 from __future__ import annotations
 
-import time
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.metadata.topics import Words, matches, words_of
+from tests.traced import events_of
 
 
 def by_definition(pattern: Words, key: Words) -> bool:
@@ -51,6 +50,5 @@ def test_examples(pattern: str, key: str, expected: bool) -> None:
 
 def test_many_wildcards_stay_cheap() -> None:
     pattern, key = words_of("#.a." * 60 + "#.z"), words_of(".".join("a" * 120))
-    begin = time.process_time()
     assert not matches(pattern, key)
-    assert time.process_time() - begin < 0.5
+    assert events_of(lambda: matches(pattern, key))["line"] < 10 * len(pattern) * len(key)
