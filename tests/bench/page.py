@@ -16,12 +16,14 @@ README_COLUMNS = {
     goals.OURS: "{}",
     goals.RABBITMQ: "{}, quorum queue",
     goals.SYNCING_REDIS: "{}, 1 node",
+    "Redis, no fsync": "{}, 1 node",
 }
 README_ROWS = {
-    "Celery: tasks a second": "Celery tasks with results",
-    "Celery: tasks a second, results ignored": "Celery tasks without results",
-    "publish in batches of 100": "confirmed publish, batches of 100",
-    "confirmed publish, 1 thread": "confirmed publish, one by one",
+    "Celery: tasks a second": "drain a queue, with results (tasks/s)",
+    "Celery: tasks a second, results ignored": "drain a queue, without results (tasks/s)",
+    "publish in batches of 100": "publish in batches of 100 (messages/s)",
+    "confirmed publish, 1 thread": "publish one by one (messages/s)",
+    "Celery: delay().get(), ms": "`delay().get()` latency (ms, lower is better)",
 }
 
 

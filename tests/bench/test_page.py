@@ -103,7 +103,24 @@ def test_the_readme_gets_only_whole_figures_of_a_quiet_machine(tmp_path: Path) -
     assert readme.read_text() == README.read_text()
     seen.rows["confirmed publish, 1 thread"] = figures
     assert write_readme(seen, readme) == ""
-    assert "| confirmed publish, one by one | 1,000 | 2 | 3 |" in readme.read_text()
+    assert "| publish one by one (messages/s) | 1,000 | 2 | 3 | 4 |" in readme.read_text()
+
+
+def test_readme_repeats_the_figures_of_the_performance_page(tmp_path: Path) -> None:
+    block = blocks.PAGE.read_text().partition(blocks.markers(BLOCK)[0])[2]
+    table = block[block.index("\n|") + 1 :].partition("\n\n")[0]
+    brokers, _, *rows = [line.strip("| ").split(" | ") for line in table.splitlines()]
+    figures = {
+        name: {
+            broker: [float(cell.replace(",", ""))]
+            for broker, cell in zip(brokers, cells, strict=True)
+        }
+        for name, *cells in rows
+        if name in README_ROWS
+    }
+    readme = Path(shutil.copy(README, tmp_path))
+    assert write_readme(Comparison("", "", [0.0], figures), readme) == ""
+    assert readme.read_text() == README.read_text()
 
 
 def test_the_worst_queue_decides_about_a_slow_disk() -> None:
