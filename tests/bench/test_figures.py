@@ -30,6 +30,7 @@ def test_cpu_is_counted_per_message() -> None:
     assert seen.other_cores == pytest.approx(0.2)
 
 
+@pytest.mark.timing
 def test_a_meter_sees_the_cpu_of_a_process_from_outside_as_from_inside() -> None:
     with Meter([os.getpid()]) as meter:
         ends = time.process_time() + 0.2

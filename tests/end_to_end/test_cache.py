@@ -231,6 +231,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.timing
 def test_what_a_killed_process_owned_is_free_after_its_lease(
     calm_cluster: Cluster, client: Client
 ) -> None:
@@ -259,6 +260,7 @@ while True:
 """
 
 
+@pytest.mark.timing
 def test_a_stopped_process_delays_a_write_by_its_lease_and_reads_nothing_old_then(
     calm_cluster: Cluster, client: Client
 ) -> None:
@@ -303,9 +305,11 @@ def test_copies_stay_true_while_leaders_are_killed(cluster: Cluster) -> None:
                     written[0] = writer.incr("n")
                 cluster.restart(victim)
                 cluster.wait_ready()
-            ended.set()
+            try:
+                eventually(lambda: reader.stats().hits > 1_000, 60, "reads from the local copy")
+            finally:
+                ended.set()
             for each in readers:
                 each.result(SOON_S)
         assert wrong == [] and written[0] == 200
         eventually(lambda: reader.get("n") == 200, SOON_S, "the last number is read")
-        assert reader.stats().hits > 1_000

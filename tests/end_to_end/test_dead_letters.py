@@ -126,16 +126,18 @@ def test_each_dead_letter_arrives_once_while_leaders_are_killed(cluster: Cluster
     client.close()
 
 
+@pytest.mark.timing
 def test_schedules_and_lifetimes_go_on_over_a_restart_of_all_nodes(cluster: Cluster) -> None:
     with Client(cluster.url, timeout=30.0) as client:
         client.declare_queue("later")
         client.declare_queue("dead")
         client.declare_queue("short", arguments=dead_letters("dead", **{"x-message-ttl": 4000}))
-        due_ms = int(time.time() * 1000) + 30_000
+        due_ms = int(time.time() * 1000) + 15_000
         for number in range(100):
             options = {"not_before_ms": due_ms + number}
-            client.publish(b"%d" % number, "", "later", options=options)
-            client.publish(Content({}, {}, b"%d" % number), "", "short")
+            client.publish_nowait(b"%d" % number, "", "later", options=options)
+            client.publish_nowait(Content({}, {}, b"%d" % number), "", "short")
+        client.flush()
     for node in cluster.nodes:
         cluster.kill(node)
     time.sleep(4)  # the time goes on without them
@@ -160,6 +162,7 @@ def test_schedules_and_lifetimes_go_on_over_a_restart_of_all_nodes(cluster: Clus
     assert sorted(late)[50] < 1000
 
 
+@pytest.mark.timing
 def test_a_queue_that_expires_is_gone_and_one_that_is_used_is_not(calm_cluster: Cluster) -> None:
     cluster = calm_cluster
     with Client(cluster.url, timeout=30.0) as client:

@@ -147,6 +147,7 @@ def steady(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.timing
 def test_a_rolling_restart_costs_no_election_timeout_and_no_message(steady: Cluster) -> None:
     cluster = steady
     with Publisher(cluster.url, "work") as publisher:

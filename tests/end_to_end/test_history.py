@@ -240,6 +240,7 @@ def test_many_callers_run_each_failed_task_again_once(shop: Shop) -> None:
     assert records and all(each["what"] == {"key": "many"} for each in records)
 
 
+@pytest.mark.timing
 def test_one_task_runs_again_once_unless_it_is_forced(shop: Shop) -> None:
     options = {"headers": {"x-deduplication-id": "pay-1"}, "expires": 3}
     ((id, order),) = shop.failed("one", **options).items()

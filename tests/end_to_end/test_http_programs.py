@@ -99,6 +99,7 @@ def test_several_messages_are_acknowledged_in_one_request(
     assert sorted(message["body"] for message in again) == ["c", "d"]
 
 
+@pytest.mark.timing
 def test_a_message_comes_back_when_its_time_is_over_unless_it_is_kept(
     calm_cluster: Cluster, queue: str
 ) -> None:
@@ -113,6 +114,7 @@ def test_a_message_comes_back_when_its_time_is_over_unless_it_is_kept(
     done(node, "POST", f"{queue}/ack", {"receipt": taken[0]["receipt"]})
 
 
+@pytest.mark.timing
 def test_who_goes_away_while_he_waits_gets_nothing(calm_cluster: Cluster, queue: str) -> None:
     node = calm_cluster.nodes[0]
     lock = f"/locks/%2F/{uuid.uuid4().hex}"
@@ -270,6 +272,7 @@ def test_dead_letters_of_all_queues_are_counted(calm_cluster: Cluster, queue: st
 # --- locks and caches ---------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_a_lock_is_held_as_long_as_it_is_renewed(calm_cluster: Cluster) -> None:
     one, other, *_ = calm_cluster.nodes
     path = f"/locks/%2F/{uuid.uuid4().hex}"

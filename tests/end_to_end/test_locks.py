@@ -63,6 +63,7 @@ def wait_until_free(client: Client, name: str) -> None:
 # --- one process ------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_a_block_holds_the_lock_and_leaves_it(client: Client, other: Client) -> None:
     lock = client.lock("block", note="reindexing")
     assert (lock.state, lock.held, lock.token, lock.mode) == (
@@ -237,6 +238,7 @@ def test_a_broken_lock_is_lost_and_said_to_be(client: Client, other: Client) -> 
         assert "is lost" in caught.value.__notes__[0]
 
 
+@pytest.mark.timing
 def test_a_callback_that_blocks_holds_up_nobody(client: Client, other: Client) -> None:
     blocked, go_on = threading.Event(), threading.Event()
 
@@ -594,6 +596,7 @@ def test_turns_are_kept_while_nodes_are_killed(cluster: Cluster, tmp_path: Path)
         wait_until_free(client, "processes")
 
 
+@pytest.mark.timing
 def test_without_a_majority_a_holder_is_told_in_time_and_gets_it_back(cluster: Cluster) -> None:
     told = threading.Event()
     with Client(cluster.url, timeout=30, connect_timeout=30, reconnect=120) as client:

@@ -645,6 +645,7 @@ def test_a_node_whose_queues_were_looked_at_stops_as_ever(cluster: Cluster) -> N
     eventually(lambda: not cluster.status(other).sessions, LIMIT_S, "the end of the session")
 
 
+@pytest.mark.timing
 def test_looking_through_a_long_queue_holds_nobody_up(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:

@@ -72,6 +72,7 @@ def refusals(node: ClusterNode) -> list[str]:
     return [line for line in node.log().splitlines() if "closed a link from" in line]
 
 
+@pytest.mark.timing
 def test_the_secret_is_replaced_under_traffic(cluster: Cluster, trust: Trust) -> None:
     """One node after the other, in three steps, and no link is refused."""
     ended, sent = threading.Event(), [0]
@@ -109,6 +110,7 @@ def test_a_node_with_another_secret_stays_out(cluster: Cluster, trust: Trust) ->
     n1, n2, n3 = cluster.nodes
     cluster.terminate(n3)
     write(n3, "a-secret-of-somebody-else")
+    started = time.monotonic()
     cluster.restart(n3)
     told = "the secrets of both nodes differ: use the same --cluster-secret-file on all nodes"
     eventually(lambda: told in n1.log() and told in n2.log(), WAIT_S, "a line in the log")
@@ -117,7 +119,8 @@ def test_a_node_with_another_secret_stays_out(cluster: Cluster, trust: Trust) ->
     time.sleep(3)
     assert n3.http("/ready")[0] == 503
     for node in (n1, n2):
-        assert 1 <= len(refusals(node)) < 8, "one line a second at most"
+        lines = len(refusals(node))
+        assert 1 <= lines <= 1 + (time.monotonic() - started), "one line a second at most"
     write(n3, FIRST)
     cluster.wait_ready()
 

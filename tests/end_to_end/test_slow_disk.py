@@ -69,6 +69,7 @@ def test_status_and_metrics_show_the_slow_and_then_stalled_disk_of_a_node(tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.timing
 def test_doctor_accepts_the_disk_of_a_laptop_but_no_slow_one(tmp_path: Path, nodes: int) -> None:
     with stalling_cluster(tmp_path, nodes) as cluster:
         cluster.wait_ready()
@@ -83,6 +84,7 @@ def test_doctor_accepts_the_disk_of_a_laptop_but_no_slow_one(tmp_path: Path, nod
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_client_of_the_slow_node_stops_waiting_for_its_disk(tmp_path: Path) -> None:
     with stalling_cluster(tmp_path) as cluster:
         cluster.wait_ready()

@@ -42,6 +42,7 @@ def _mb(node: ClusterNode) -> float:
     return int(status.partition("RssAnon:")[2].split()[0]) / 1024
 
 
+@pytest.mark.timing
 def test_a_client_that_does_not_read_costs_little_and_gives_back_what_it_holds(
     cluster: Cluster,
 ) -> None:

@@ -57,6 +57,7 @@ def _leader_seen_by(cluster: Cluster, nodes: list[ClusterNode], shard: int) -> s
 
 
 @pytest.mark.parametrize("stop", [_pause, _stall])
+@pytest.mark.timing
 def test_a_leader_that_stands_still_is_replaced_and_wakes_harmlessly(
     cluster: Cluster, stop: Callable[[Cluster, ClusterNode], Callable[[], None]]
 ) -> None:
@@ -152,6 +153,7 @@ def steady(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.timing
 def test_a_follower_with_a_stalled_disk_is_not_noticed(steady: Cluster) -> None:
     cluster = steady
     with Client(cluster.url) as client:

@@ -9,7 +9,7 @@ from typing import Any
 from kombu_transport import app_cache
 from tests.celery_app import app, append
 
-LEASE_S = 20.0
+LEASE_S = 60.0
 """A writer that has to wait for one shows."""
 
 cache = app_cache(app, "tasks", lease=LEASE_S)

@@ -56,7 +56,7 @@ def test_tasks_read_from_memory_what_is_true(triple: Cluster, tmp_path: Path, po
         assert worker.stop() == 0
         begun = time.monotonic()
         cache.put("a", 0)  # nobody has a copy any more, nor a lease to wait for
-        assert time.monotonic() - begun < LEASE_S / 2
+        assert time.monotonic() - begun < SOON_S < LEASE_S
 
 
 def test_one_session_for_an_application_that_is_configured_later() -> None:

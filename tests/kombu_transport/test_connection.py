@@ -52,6 +52,7 @@ def test_connect_close_and_connect_again(connection: Connection) -> None:
         lambda connection: connection.ensure_connection(max_retries=1, interval_start=0),
     ],
 )
+@pytest.mark.timing
 def test_nobody_there(connect: Callable[[Connection], Any]) -> None:
     url = f"raftmq://127.0.0.1:{free_port()}//"
     connection = Connection(url, connect_timeout=0.5, transport_options={"max_retries": 1})

@@ -40,6 +40,7 @@ def app(triple: Cluster) -> Celery:
     return app
 
 
+@pytest.mark.timing
 def test_a_countdown_is_not_delayed_twice(app: Celery) -> None:
     name = app.conf.task_default_queue
     began = time.monotonic()

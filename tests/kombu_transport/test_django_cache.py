@@ -135,6 +135,7 @@ def test_threads_share_the_copies_of_their_process(cache: Any) -> None:
     assert (after.hits - before.hits, after.misses) == (50, before.misses)
 
 
+@pytest.mark.timing
 def test_times_to_live(cache: Any) -> None:
     short: Any = caches["short"]
     assert short.default_timeout == 0  # Django takes whole seconds there

@@ -157,6 +157,7 @@ def test_a_value_is_computed_in_the_background(url: str) -> None:
     assert not region.key_is_locked("a") and region.get("a", expiration_time=60) == "new"
 
 
+@pytest.mark.timing
 def test_the_cluster_forgets_after_the_ttl(url: str) -> None:
     backend = RaftMQBackend({"url": url, "name": "ttl", "ttl": 1.0})
     backend.set_serialized("a", b"1")

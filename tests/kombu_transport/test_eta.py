@@ -80,6 +80,7 @@ def test_a_countdown_costs_the_worker_nothing(
 
 
 @pytest.mark.parametrize(("lead_s", "countdown_s"), [(None, 7.0), (0.0, 2.0)])
+@pytest.mark.timing
 def test_a_countdown_ends_in_time(
     triple: Cluster,
     queue: str,
@@ -161,7 +162,9 @@ def test_an_eta_survives_the_end_of_all_nodes(tmp_path: Path, queue: str) -> Non
             cluster.kill(node)
         cluster.start()
         cluster.wait_ready()
-        eventually(lambda: scheduled(cluster, queue) == 20, 10, "them to be scheduled")
+        eventually(
+            lambda: (seen := cluster.queue(queue)).scheduled + seen.ready == 20, 10, "all messages"
+        )
         with worker_of(cluster, tmp_path, queue, name="late", concurrency=2):
             eventually(lambda: len(lines_of(path)) == 20, 40, "all to run")
         assert sorted(int(line[0]) for line in lines_of(path)) == list(range(20)), "each once"
@@ -218,6 +221,7 @@ def test_a_revoked_task_is_removed_from_the_broker(
     assert [line[0] for line in lines_of(path)] == ["4"]
 
 
+@pytest.mark.timing
 def test_revoking_what_a_worker_has_works_as_ever(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path
 ) -> None:

@@ -95,6 +95,7 @@ def key(name: object) -> dict[str, Any]:
         pytest.param(500, {}, 5, marks=LONG, id="defaults"),
     ],
 )
+@pytest.mark.timing
 def test_a_flood_holds_up_nobody(
     triple: Cluster, tmp_path: Path, flood: int, settings: dict[str, Any], lengths: int
 ) -> None:
@@ -127,6 +128,7 @@ def test_a_flood_holds_up_nobody(
         pytest.param(20, 1, (10, 1), 3, 20, {}, 0.95, marks=LONG, id="full"),
     ],
 )
+@pytest.mark.timing
 def test_a_rate_holds_at_the_api_while_leaders_are_killed(
     tmp_path: Path,
     workers: int,

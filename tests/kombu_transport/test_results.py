@@ -139,6 +139,7 @@ def test_nothing_overwrites_a_success(app: Celery) -> None:
         assert backend.get_task_meta(id, cache=False)["status"] == states.SUCCESS
 
 
+@pytest.mark.timing
 def test_what_is_forgotten_or_expired_is_gone(app: Celery, triple: Cluster) -> None:
     backend = backend_of(app, triple.url, result_expires=1)
     ids = [uuid.uuid4().hex for _ in range(3)]
@@ -316,6 +317,7 @@ def test_a_result_is_kept_for_its_callback_and_not_for_a_wait_that_ended(
     assert task_id not in concrete
 
 
+@pytest.mark.timing
 def test_a_wait_ends_in_time_though_no_node_says_a_word(app: Celery) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         away = backend_of(

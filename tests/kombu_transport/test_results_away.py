@@ -43,6 +43,7 @@ def running(task: Any) -> Iterator[None]:
         task.pop_request()
 
 
+@pytest.mark.timing
 def test_reading_a_state_fails_soon() -> None:
     app = app_at(free_port())
     began = time.monotonic()
@@ -51,6 +52,7 @@ def test_reading_a_state_fails_soon() -> None:
     assert time.monotonic() - began < SOON_S
 
 
+@pytest.mark.timing
 def test_forgetting_a_result_fails_soon() -> None:
     app = app_at(free_port())
     began = time.monotonic()
@@ -59,6 +61,7 @@ def test_forgetting_a_result_fails_soon() -> None:
     assert time.monotonic() - began < SOON_S
 
 
+@pytest.mark.timing
 def test_reading_fails_soon_where_somebody_listens_and_says_nothing() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         app = app_at(silent.getsockname()[1], connect_timeout=0.5)

@@ -205,6 +205,7 @@ def test_a_refused_result_becomes_a_failure(
     assert "the store is full" in caplog.text
 
 
+@pytest.mark.timing
 def test_results_that_cannot_be_stored_are_given_up_together(
     node: Loopback, caplog: pytest.LogCaptureFixture
 ) -> None:

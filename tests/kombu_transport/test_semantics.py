@@ -346,6 +346,7 @@ def test_the_fencing_token_grows_with_each_delivery(single: Cluster, exclusive: 
 
 
 @needs_batches
+@pytest.mark.timing
 def test_an_eta_is_held_also_in_memory(connect: Connect, exclusive: bool) -> None:
     """Whatever else waits in the queue; in a batch as well."""
     connection = connect(eta_lead=0)

@@ -8,6 +8,7 @@ import threading
 import time
 from typing import Any, cast
 
+import pytest
 from msgspec.structs import replace
 
 from broker.http import cached_page, overview
@@ -51,6 +52,7 @@ def count(pages: ClusterPages) -> int:
     return len(json.loads(pages.queues(cast(PageClient, Asked()))))
 
 
+@pytest.mark.timing
 def test_who_waits_at_the_same_time_gets_one_look_and_never_an_old_one() -> None:
     async def main() -> None:
         nodes = Nodes()
@@ -69,6 +71,7 @@ def test_who_waits_at_the_same_time_gets_one_look_and_never_an_old_one() -> None
     asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_a_look_that_costs_much_is_kept_for_a_while_unless_somebody_changes_something(
     monkeypatch: Any,
 ) -> None:

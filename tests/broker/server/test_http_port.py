@@ -115,6 +115,7 @@ UNFINISHED = {
 }
 
 
+@pytest.mark.timing
 def test_who_sends_no_whole_request_is_closed(run, contexts, impatient, caplog) -> None:
     async def main() -> None:
         async with web(contexts[0]) as (number, port):
@@ -155,6 +156,7 @@ def test_who_begins_a_handshake_and_stops_is_closed(run, trust: Trust, impatient
     run(main)
 
 
+@pytest.mark.timing
 def test_who_is_only_slow_or_idle_stays(run, contexts, impatient) -> None:
     async def main() -> None:
         async with web(contexts[0]) as (number, _):

@@ -280,6 +280,7 @@ def test_who_closes_without_reading_its_answers_is_heard_to_its_end_too() -> Non
     run(main)
 
 
+@pytest.mark.timing
 def test_silence_is_the_end_and_an_answer_to_a_ping_is_none() -> None:
     async def main() -> None:
         async with node() as it:

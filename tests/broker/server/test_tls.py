@@ -247,6 +247,7 @@ def test_a_client_waits_anew_when_the_node_has_begun_its_handshake(trust: Trust)
             until(link, lambda: link.is_delayed)
 
 
+@pytest.mark.timing
 def test_what_is_said_last_arrives_although_nobody_has_read_the_answers(trust: Trust) -> None:
     heard: list[bytes] = []
     with Echo(server_context(trust, NAMES)) as echo, linked(trust, echo.number) as link:
@@ -265,6 +266,7 @@ def test_what_is_said_last_arrives_although_nobody_has_read_the_answers(trust: T
             time.sleep(0.01)
 
 
+@pytest.mark.timing
 def test_a_node_that_reads_slowly_does_not_hold_up_a_client_that_ends(trust: Trust) -> None:
     own, other = socket.socketpair()
     ended = threading.Event()
@@ -427,6 +429,7 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
+@pytest.mark.timing
 def test_a_forked_child_does_not_keep_the_connection_open(trust: Trust) -> None:
     with Echo(server_context(trust, NAMES)) as echo:
         echo.port._on_messages = lambda: None  # the client waits for an answer

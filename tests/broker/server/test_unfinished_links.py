@@ -36,6 +36,7 @@ SILENT_MAX = 3
 @pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.new_event_loop])
 @pytest.mark.parametrize("stalled_max", [STALLED_BEATS, 0], ids=["clients", "peers"])
 @pytest.mark.parametrize("is_secured", [False, True], ids=["clear", "tls"])
+@pytest.mark.timing
 def test_who_stops_in_the_middle_is_closed(
     new_loop: Callable[[], asyncio.AbstractEventLoop],
     stalled_max: int,

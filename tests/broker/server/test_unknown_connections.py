@@ -145,6 +145,7 @@ def test_a_stranger_costs_little_memory() -> None:
     run(main)
 
 
+@pytest.mark.timing
 def test_little_of_a_stranger_waits_to_be_taken() -> None:
     async def main(watch: Watch) -> None:
         number = free_port()
@@ -237,6 +238,7 @@ def test_without_descriptors_strangers_make_room(caplog: pytest.LogCaptureFixtur
     assert not caplog.messages
 
 
+@pytest.mark.timing
 def test_http_shakes_few_hands_at_a_time(trust: Trust) -> None:
     """Many that begin in the same moment do not hold up the node."""
     server, client = server_context(trust, NAMES), client_context(trust, NAMES)

@@ -162,6 +162,7 @@ def test_more_numbers_than_fit_on_a_page_are_all_taken() -> None:
     assert sorted(fake.messages) == list(range(500))
 
 
+@pytest.mark.timing
 def test_a_rate_is_kept() -> None:
     fake = FakeQueue([message(id) for id in range(40)])
     steps: list[int] = []

@@ -56,6 +56,7 @@ def io_thread(hosts: str, names: Names, connect_s: float = SECONDS) -> IoThread:
     )
 
 
+@pytest.mark.timing
 def test_a_name_without_an_answer_costs_little_before_the_next_node(node: Loopback) -> None:
     servers = Servers()
     names = Names(servers)
@@ -69,6 +70,7 @@ def test_a_name_without_an_answer_costs_little_before_the_next_node(node: Loopba
     servers.end()
 
 
+@pytest.mark.timing
 def test_a_link_is_down_at_once_when_an_answer_is_late_already() -> None:
     servers = Servers()
     names = Names(servers, patience_s=0)
