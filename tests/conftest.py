@@ -3,6 +3,7 @@ programs that start warm; files side by side, those that compute beside those th
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import signal
@@ -15,12 +16,17 @@ from hypothesis import HealthCheck, settings
 
 from tests.warm_start import Starter
 
-# Shared machines are slow at times; a test that is too slow meets pytest's own limit.
+# Hypothesis has no deadline, because pytest-timeout already catches a test that hangs. Every run
+# generates the same examples, unless `--hypothesis-profile explore` asks for new ones.
 settings.register_profile(
-    "default", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
+    "explore",
+    deadline=None,
+    derandomize=False,
+    suppress_health_check=[HealthCheck.too_slow],
+    print_blob=True,
 )
-settings.register_profile("ci", settings.get_profile("default"), derandomize=True)
-settings.load_profile("ci" if os.environ.get("CI") else "default")
+settings.register_profile("repeatable", settings.get_profile("explore"), derandomize=True)
+settings.load_profile("repeatable")
 
 Starter.warm = True
 
@@ -60,6 +66,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     place = {path: 2 * number for number, (path, _) in enumerate(waiting.most_common())}
     place |= {path: 4 * number + 3 for number, path in enumerate(others)}
     items.sort(key=lambda item: place[item.path])
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests and their modules from garbage collection.
+
+    A full collection of these objects suspends all threads, including those of the clients and
+    servers that a test runs in this process.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 def _waits(item: pytest.Item) -> bool:
