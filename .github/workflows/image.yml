@@ -7,7 +7,12 @@ permissions:
   contents: read
   packages: write
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+    permissions:
+      contents: read
   publish:
+    needs: test
     runs-on: ubuntu-latest
     environment: release
     steps:
