@@ -9,12 +9,18 @@ PACKAGES := raftlog broker kombu_transport
 CODE := $(PACKAGES) $(wildcard tests examples deploy)
 # Ends a run that hangs in spite of the limit on every single test.
 TEST_LIMIT ?= 50m
+LIMITED := timeout --foreground --kill-after=30s $(TEST_LIMIT)
 # Files of tests run side by side: auto is two or three for each core, 0 one after the other.
 AT_ONCE ?= auto
 PYTEST := -m pytest -q -n $(AT_ONCE) --dist loadfile --no-loadscope-reorder
-QUICK := not slow and not long and not containers and not browser
+# Tests that depend on wall-clock time run one at a time, after the others.
+PYTEST_SERIAL := -m pytest -q
+REGULAR := not long and not containers and not browser
+QUICK := not slow and $(REGULAR)
+TESTS ?= tests
 LOWEST := $(VENV)/lowest
-LOWEST_AGAIN := $(LOWEST)/bin/python -m pytest -q --last-failed --last-failed-no-failures none tests
+LOWEST_TESTS := tests/kombu_transport tests/broker/cli tests/broker/http/test_app.py \
+	tests/broker/server/test_router_socket.py
 OLDEST ?= python3.10
 TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml
 VENDOR := broker/page/vendor
@@ -33,8 +39,8 @@ JOBS ?= 1
 
 help:
 	@echo "make demo             three nodes and a Celery worker on this machine, and a node killed"
-	@echo "make check            format, lint, types, imports and the fast tests: some two minutes"
-	@echo "make test             the whole test suite, side by side: some twelve minutes on two cores"
+	@echo "make check            format, lint, types, imports and the fast tests: about four minutes"
+	@echo "make test             the whole test suite: about 20 minutes on two cores"
 	@echo "make test-lowest      the quick part of it on the lowest versions that setup.cfg allows"
 	@echo "make test-long        tests of minutes each; make sim, chaos-* and peer-suites go further"
 	@echo "make docs             docs/reference anew, from the help texts in the code"
@@ -110,16 +116,12 @@ docs: $(STAMP)
 	$(BIN)/python -m tests.reference
 
 fast-tests: $(STAMP)
-	$(BIN)/python $(PYTEST) -m "$(QUICK)" tests/raftlog tests/broker tests/mutants tests/histories tests/reference tests/upgrade
+	$(BIN)/python $(PYTEST) -m "$(QUICK) and not timing" \
+		tests/raftlog tests/broker tests/suite tests/mutants tests/histories tests/reference tests/upgrade
 
-# What fails is tried once more, alone: it may have met a busy machine.
 test: $(STAMP)
-	@timeout --foreground --kill-after=30s $(TEST_LIMIT) \
-		$(BIN)/python $(PYTEST) -m "not containers and not long and not browser" --durations=40 tests; \
-	code=$$?; test $$code -eq 1 || exit $$code; \
-	echo "once more, alone:"; \
-	timeout --foreground --kill-after=30s 15m \
-		$(BIN)/python -m pytest -q --last-failed --last-failed-no-failures none tests
+	$(LIMITED) $(BIN)/python $(PYTEST) -m "$(REGULAR) and not timing" --durations=20 $(TESTS)
+	$(LIMITED) $(BIN)/python $(PYTEST_SERIAL) -m "$(REGULAR) and timing" --durations=10 $(TESTS)
 
 # The product on the lowest versions of all that it needs, Python 3.10 among them where it is
 # installed. They have wheels for Python up to 3.12.
@@ -128,14 +130,13 @@ test-lowest: $(STAMP)
 	$(BIN)/python tests/lowest_versions.py django dogpile > $(LOWEST)/versions.txt
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
 		--requirement $(LOWEST)/versions.txt $(TEST_TOOLS)
-	$(LOWEST)/bin/python $(PYTEST) -m "$(QUICK)" \
-		tests/kombu_transport tests/broker/cli tests/broker/http/test_app.py \
-		tests/broker/server/test_router_socket.py || $(LOWEST_AGAIN)
-	$(LOWEST)/bin/python $(PYTEST) -n 2 tests/kombu_transport/test_results.py \
-		tests/kombu_transport/test_celery.py || $(LOWEST_AGAIN)
+	$(LOWEST)/bin/python $(PYTEST) -m "$(QUICK) and not timing" $(LOWEST_TESTS)
+	$(LOWEST)/bin/python $(PYTEST) -n 2 -m "not timing" tests/kombu_transport/test_results.py \
+		tests/kombu_transport/test_celery.py
+	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m "$(QUICK) and timing" $(LOWEST_TESTS)
 
 test-long: $(STAMP)
-	$(BIN)/python -m pytest -q -m long tests
+	$(BIN)/python $(PYTEST_SERIAL) -m long tests
 
 sim: $(STAMP)
 	$(BIN)/python -m tests.simulation run $(SEEDS) --level $(LEVEL) $(if $(HOURS),--hours $(HOURS))
@@ -229,8 +230,7 @@ test-containers:
 # Chromium is Debian's package of this name; where it is not on the path, name it in CHROMIUM.
 # PICTURES=docs makes the picture of the manual anew.
 test-page: $(STAMP)
-	PICTURES="$(abspath $(PICTURES))" $(BIN)/python -m pytest -q -m browser tests/browser || \
-	$(BIN)/python -m pytest -q -m browser --last-failed --last-failed-no-failures none tests/browser
+	PICTURES="$(abspath $(PICTURES))" $(BIN)/python -m pytest -q -m browser tests/browser
 
 # They are in the repository: this is for who wants other versions, and changes SHA256SUMS too.
 vendor:

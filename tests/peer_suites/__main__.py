@@ -19,12 +19,10 @@ from pathlib import Path
 from tests.cluster import ROOT, Cluster
 from tests.peer_suites import redis_server
 from tests.peer_suites.suites import RELEASES, SUITES, Suite, Surroundings, run_suite
-from tests.peer_suites.verdict import Outcome, judge, lines
+from tests.peer_suites.verdict import judge, lines
 from tests.peer_suites.workshop import Workshop, WorkshopError
 
 SLOWEST = 10
-AGAIN_MAX = 5
-"""So many tests that fail may have failed by chance, and are tried again."""
 
 
 def main(words: list[str]) -> int:
@@ -87,9 +85,6 @@ def _run(
         around = Surroundings(nodes, backend, port)
         code, outcomes = run_suite(suite, workshop, around, (*paths, *more))
         whole = paths == suite.paths and not more
-        failed = judge(outcomes, suite.expected, whole=False).unexpected
-        if 0 < len(failed) <= AGAIN_MAX:
-            outcomes = _again(suite, workshop, around, outcomes, [one for one, _ in failed])
         took = time.monotonic() - begun
     verdict = judge(outcomes, suite.expected, whole=whole)
     print(f"\n--- {suite.project} {RELEASES[suite.project]} against raftmq:// ---")
@@ -99,27 +94,6 @@ def _run(
     print(f"{took:.0f} s; pytest ended with {code}")
     # 0 and 1 say how the tests ended; anything else, that pytest itself did not get through.
     return 0 if verdict.good and code in (0, 1) else 1
-
-
-def _again(
-    suite: Suite,
-    workshop: Workshop,
-    around: Surroundings,
-    outcomes: list[Outcome],
-    failed: list[Outcome],
-) -> list[Outcome]:
-    """What became of each test, when those that failed have been tried a second time, alone.
-
-    The suites are full of waits of so many seconds, which a busy machine outlasts. That a test
-    needed a second try is said.
-    """
-    names = [one.test for one in failed]
-    print(f"\nonce more: {', '.join(names)}", flush=True)
-    _, anew = run_suite(suite, workshop, around, tuple(map(suite.path_of, names)))
-    second = {one.test: one for one in anew}
-    for name in names:
-        print(f"second try of {name}: {second[name].outcome if name in second else 'not run'}")
-    return [second.get(one.test, one) if one.test in names else one for one in outcomes]
 
 
 def _stop(cluster: Cluster, directory: Path) -> None:

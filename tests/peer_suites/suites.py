@@ -36,11 +36,6 @@ class Suite(NamedTuple):
     expected: tuple[Expected, ...]
     needs_redis: bool
 
-    def path_of(self, test: str) -> str:
-        """What pytest calls a test whose outcome is known by this name."""
-        first = self.paths[0]
-        return f"{first}::{test.partition('::')[2]}" if first.endswith(".py") else f"{first}/{test}"
-
 
 KOMBU = Suite(
     project="kombu",

@@ -127,11 +127,3 @@ def test_a_gate_opens_to_its_own_question_alone() -> None:
     assert not url.startswith("redis://")
     assert not url.startswith("rpc")
     assert url == "raftmq://h:1//"
-
-
-def test_a_test_is_found_again_by_the_name_of_its_outcome() -> None:
-    kombu, celery = SUITES["kombu"], SUITES["celery"]
-    assert kombu.path_of("kombu_classes.py::TestA::test_b[1]") == (
-        f"{kombu.paths[0]}::TestA::test_b[1]"
-    )
-    assert celery.path_of("test_tasks.py::test_c") == "t/integration/test_tasks.py::test_c"
