@@ -66,7 +66,6 @@ def test_days_on_which_clocks_are_changed(day: str, hours: int) -> None:
 def test_they_do_not_depend_on_the_clock(late: int, kind: str) -> None:
     one: Any = every(61.5) if kind == "interval" else cron("*/7", "*/3")
     first = next_due(one, START)
-    one.nowfun.held = None
     again = every(61.5) if kind == "interval" else cron("*/7", "*/3")
     again.nowfun = lambda: START + timedelta(seconds=late)
     assert next_due(again, START) == first > START
@@ -102,6 +101,34 @@ def test_what_is_made_up_for(one: Any, late_s: int, catch_up_s: int) -> None:
         assert all((time - START) % one.run_every == timedelta() for time in fired)
         assert bool(fired) == (now - START >= one.run_every)
         assert all(time > now - max(catch_up, one.run_every) for time in fired)
+
+
+ZONES = ["UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "America/Santiago"]
+
+
+@given(
+    st.sampled_from([("*/7", "*/3"), ("5,50", "4,23", "1"), ("0", "0", "*", "31", "1,3")]),
+    st.integers(0, 400 * 86_400),
+)
+def test_crontab_matches_celery_without_clock_changes(fields: tuple[str, ...], after: int) -> None:
+    one = cron(*fields, zone="Asia/Kathmandu")
+    last = (START + timedelta(seconds=after)).astimezone(one.tz)
+    one.nowfun = lambda: last
+    assert next_due(one, last) == last + one.remaining_estimate(last)
+
+
+@pytest.mark.parametrize("zone", ZONES)
+def test_relative_day_stays_at_local_midnight_after_a_pause(zone: str) -> None:
+    weekly = schedule(timedelta(days=7), relative=True, app=cron(zone=zone).app)
+    monday = datetime(2027, 1, 4, tzinfo=ZoneInfo(zone))
+    now = datetime(2027, 7, 8, tzinfo=UTC)
+    assert due_after(weekly, monday, now, MINUTE) == monday.replace(month=7, day=5)
+
+
+def test_crontab_finds_the_rarest_date() -> None:
+    leap_monday = cron("0", "0", "mon", "29", "2")
+    last = datetime(2072, 2, 29, tzinfo=UTC)
+    assert next_due(leap_monday, last) == datetime(2112, 2, 29, tzinfo=UTC)
 
 
 def test_a_month_of_seconds_is_passed_over_at_once() -> None:
