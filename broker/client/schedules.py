@@ -26,6 +26,11 @@ DESCRIBED_S: Final = 30 * 86_400.0
 """An application without a scheduler is forgotten after this time."""
 ENTRIES_MAX: Final = 2000
 """Entries of one application that are described."""
+DATABASE_IGNORED: Final = (
+    "does not send the periodic tasks that django-celery-beat stores in the database. Move them to "
+    "beat_schedule, or use django-celery-beat's DatabaseScheduler instead."
+)
+"""The warning for a project with django-celery-beat. Its subject is the scheduler."""
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -55,6 +60,7 @@ class Description(msgspec.Struct, frozen=True):
     token: int  #: of that scheduler's lock
     entries: list[DescribedEntry]
     left_out: int = 0
+    ignores_database: bool = False  #: the application has django-celery-beat installed
 
 
 def record_key(name: str, entry: str) -> str:

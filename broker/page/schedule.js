@@ -22,7 +22,7 @@ export function Schedule({ vhost }) {
       <${Table}
         label="Periodic tasks" columns=${entryColumns(data, vhost)} rows=${data.entries} id=${(entry) => `${entry.scheduler} ${entry.name}`}
         sort=${sort} onSort=${setSort}
-        empty=${schedulers.length ? "No entries are known." : html`No scheduler is known. <code>celery -A app beat -S raftmq</code> starts one.`}
+        empty=${schedulers.length ? "No entries are known." : html`No RaftMQ scheduler is known; <code>celery -A app beat -S raftmq</code> starts one. The periodic tasks of other schedulers, such as django-celery-beat, are not shown here.`}
       />
     </section>
     <section>

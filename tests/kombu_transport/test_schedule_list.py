@@ -93,7 +93,10 @@ def test_entries_have_their_last_and_next_runs_until_the_scheduler_stops(
     finally:
         beat.end()
     view = seen(client, lambda view: view.schedulers[0].overdue == 3)
-    sentence = "No scheduler of shop is active, so its periodic tasks are not sent. 3 entries are"
+    sentence = (
+        "No RaftMQ scheduler of shop is active. Runs sent by other schedulers, such as "
+        "django-celery-beat, are not shown here. Unless one of them has taken over, 3 entries are"
+    )
     output = CliRunner().invoke(cli, ["schedule", "list", "--url", url]).output
     assert output.startswith(sentence) and output.count("overdue by") == 3
     answer = json.loads(single.nodes[0].http(f"/schedule?vhost={tmp_path.name}", 10)[1])

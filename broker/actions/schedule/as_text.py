@@ -10,7 +10,10 @@ from broker.actions.story.sentences import error_text
 from broker.tables import Columns, listed, table_of
 from broker.wire.status import age_text, moment_text, printable
 
-NO_SCHEDULER: Final = "No scheduler is known. `celery -A app beat -S raftmq` starts one."
+NO_SCHEDULER: Final = (
+    "No RaftMQ scheduler is known; `celery -A app beat -S raftmq` starts one. The periodic tasks "
+    "of other schedulers, such as django-celery-beat, are not shown here."
+)
 
 
 def schedule_text(view: ScheduleView) -> str:

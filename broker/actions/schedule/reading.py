@@ -18,6 +18,7 @@ from broker.actions.story.traces import json_of, present
 from broker.actions.story.views import UNKNOWN, TaskLine
 from broker.client import Client
 from broker.client.schedules import (
+    DATABASE_IGNORED,
     DOMAIN,
     DescribedEntry,
     Description,
@@ -85,6 +86,8 @@ class ScheduleReader:
             )
         if description is None:
             return []
+        if description.ignores_database:
+            self._limits.miss(f"The RaftMQ scheduler of {name} {DATABASE_IGNORED}")
         if description.left_out:
             self._limits.miss(f"{description.left_out:,} entries of {name} are left out.")
         values = results.get_many(record_key(name, each.name) for each in description.entries)
@@ -165,12 +168,18 @@ def _scheduler(name: str, lock: LockView | None, entries: list[EntryView]) -> Sc
     holder = lock.holders[0] if lock is not None and lock.holders else None
     standby = 0 if lock is None else lock.waiting
     overdue = sum(entry.is_overdue for entry in entries)
-    text = f"No scheduler of {name} is active, so its periodic tasks are not sent."
-    if holder is not None:
+    late = "1 entry is overdue." if overdue == 1 else f"{overdue:,} entries are overdue."
+    if holder is None:
+        text = (
+            f"No RaftMQ scheduler of {name} is active. Runs sent by other schedulers, such as "
+            "django-celery-beat, are not shown here."
+        )
+        late = f"Unless one of them has taken over, {late}"
+    else:
         others = f"{standby:,} more {'is' if standby == 1 else 'are'}" if standby else "no other is"
         text = f"The scheduler of {name} on {holder.note} is active, and {others} on standby."
     if overdue:
-        text += " 1 entry is overdue." if overdue == 1 else f" {overdue:,} entries are overdue."
+        text += f" {late}"
     return SchedulerView(
         name=name,
         sentence=text,
