@@ -10,12 +10,15 @@ with a confirm and a deduplication id. The id consists of the entry and its due 
 and is remembered for an hour. If the active scheduler dies or pauses, the next one continues after
 the last saved due time. If both send the same task, the broker drops the second message.
 
+If the application overrides `is_due`, due times cannot be computed. Such an entry is polled as
+Celery's scheduler polls it, and its deduplication id contains the time of the previous run.
+
 The active scheduler also describes its entries in the cluster, for `raftmq schedule list`.
 """
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 
 from celery.beat import Scheduler, SchedulingError
@@ -23,15 +26,18 @@ from celery.schedules import crontab
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 from kombu.utils.objects import cached_property
+from msgspec.structs import replace
 
-from broker.client.schedules import describe
+from broker.client.schedules import DATABASE_IGNORED, describe
 from broker.client.session.checks import bounded
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
 from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, cut, name_of
-from kombu_transport.beat_due import due_after, from_us, next_due, to_us
+from kombu_transport.beat_due import due_after, from_us, next_due, to_schedule_time, to_us, to_utc
 from kombu_transport.beat_election import DOMAIN, BeatElection, BeatState
+from kombu_transport.beat_extensions import has_django_celery_beat, overrides_is_due
 from kombu_transport.beat_options import beat_options
+from kombu_transport.beat_queue import DueQueue
 from kombu_transport.beat_records import Record, Records
 from kombu_transport.beat_words import description_of
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
@@ -46,6 +52,8 @@ PAUSE_S = 1.0
 RENEWED_S = 86_400.0
 """Records are written again after this time, before they expire."""
 DEDUPLICATION_ID_MAX = 250
+POLL_MIN_S = 0.01
+"""Shortest pause between two calls of an entry's `is_due`, so that an answer of 0 cannot spin."""
 
 
 class Firing(NamedTuple):
@@ -65,7 +73,9 @@ class RaftMQScheduler(Scheduler):
         self.options = beat_options(app)
         self.duties = BeatElection(app, self.options)
         self.records = Records(self.options.name)
-        self._dues: dict[str, tuple[Any, Any]] = {}
+        self._queue = DueQueue(self._wakeup_time)
+        self._outcome: Any = None  #: the result or error of the last `apply_async`
+        self._declined: set[str] = set()  #: entries whose `is_due` skipped their estimated time
         self._firings: dict[str, Firing] = {}  #: the last one of each entry
         self._described: set[str] = set()  #: the entries that the cluster knows
         self._knows = False  #: whether the records were read since the last election
@@ -75,6 +85,20 @@ class RaftMQScheduler(Scheduler):
     @property
     def info(self) -> str:
         return f"    . lock -> {self.options.name} (domain {DOMAIN})"
+
+    def setup_schedule(self) -> None:
+        super().setup_schedule()
+        if has_django_celery_beat():
+            logger.warning("beat: this scheduler %s", DATABASE_IGNORED)
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Send the task of an entry, and keep the outcome, which `apply_entry` only logs."""
+        try:
+            self._outcome = super().apply_async(*args, **kwargs)
+        except SchedulingError as error:
+            self._outcome = error.__context__ or error
+            raise
+        return self._outcome
 
     def tick(self, *_: Any, **__: Any) -> float:
         """Send one due task. Return the seconds until the next call.
@@ -123,21 +147,21 @@ class RaftMQScheduler(Scheduler):
 
     def _take_over(self) -> None:
         """Continue where the last active scheduler stopped. New entries begin now."""
-        self._dues = {}
+        self._queue, self._declined = DueQueue(self._wakeup_time), set()
         known = self.records.load(self.duties.client, self.schedule)
         self._firings = {name: Firing(r.task_id, r.sent_us, r.fault) for name, r in known.items()}
         for name, entry in list(self.schedule.items()):
             record = known.get(name)
             if record is None:
-                self._advance(entry, self.app.now(), 0)
+                self._advance(entry, self._now(), 0)
             else:
-                self._advance(entry, from_us(record.due_us, self.app.timezone), record.count)
+                self._advance(entry, from_us(record.due_us, timezone.utc), record.count)
         self._note_all()
         self._knows = True
 
     def _note_all(self) -> None:
         """Write the records of all entries, also those that exist already."""
-        self._renewed = self.app.now()
+        self._renewed = self._now()
         for entry in list(self.schedule.values()):
             self._note(entry)
         self.records.settle(self.duties.client)
@@ -146,52 +170,76 @@ class RaftMQScheduler(Scheduler):
     def _describe(self) -> None:
         """Tell the cluster the entries. Tasks are sent even if it refuses that."""
         entries = dict(self.schedule)
-        description = description_of(entries.values(), self.duties.token)
+        polled = {entry.name for entry in entries.values() if overrides_is_due(self, entry)}
+        description = replace(
+            description_of(entries.values(), self.duties.token, polled),
+            ignores_database=has_django_celery_beat(),
+        )
         try:
             describe(self.duties.client.results, self.options.name, description)
         except (Refused, UnicodeError) as error:
             logger.warning("beat: `raftmq schedule list` will not show this schedule: %s", error)
         self._described = set(entries)
 
+    def _now(self) -> datetime:
+        return to_utc(self.app.now())
+
     def _turn(self) -> float:
-        now = self.app.now()
-        is_old = now - self._renewed > timedelta(seconds=RENEWED_S)
-        if is_old or self.schedule.keys() != self._described:
-            self._note_all()
-        due, entry = min(
-            ((self._due(entry, now), entry) for entry in self.schedule.values()),
-            key=lambda each: each[0],
-            default=(None, None),
-        )
-        wait = self.max_interval if due is None else (due - now).total_seconds()
-        if wait > 0:
-            self.records.settle(self.duties.client)
-            # Do not sleep longer, because the scheduler may lose its lock meanwhile and must be a
-            # candidate again.
-            return float(min(wait, self.max_interval, STANDBY_S))
-        self._fire(entry, due, now)
+        now = self._now()
+        if not self._queue:
+            is_old = now - self._renewed > timedelta(seconds=RENEWED_S)
+            if is_old or self.schedule.keys() != self._described:
+                self._note_all()
+            wakeup = self._queue.scan(self.schedule, now)
+            if wakeup is None or wakeup > now:
+                self.records.settle(self.duties.client)
+                wait = self.max_interval if wakeup is None else (wakeup - now).total_seconds()
+                # Do not sleep longer, because the scheduler may lose its lock meanwhile and must be
+                # a candidate again.
+                return float(min(wait, self.max_interval, STANDBY_S))
+        entry = self._queue.pop(self.schedule)
+        if entry is None:
+            return 0.0
+        if overrides_is_due(self, entry):
+            self._poll(entry, now)
+        elif (due := self._due_after(entry, now)) <= now:
+            self._fire(entry, due, now)
+        else:
+            self._queue.defer(entry, due)
         return 0.0
 
-    def _due(self, entry: Any, now: Any) -> Any:
-        """Return the next due time of an entry. It is remembered until the entry changes."""
-        known = self._dues.get(entry.name)
-        if known is not None and known[0] is entry and known[1] > now:
-            return known[1]
-        due = self._due_after(entry, now)
-        self._dues[entry.name] = entry, due
-        return due
+    def _wakeup_time(self, entry: Any, now: datetime) -> datetime:
+        return now if overrides_is_due(self, entry) else self._due_after(entry, now)
 
-    def _due_after(self, entry: Any, now: Any) -> Any:
+    def _due_after(self, entry: Any, now: datetime) -> datetime:
         catch_up = timedelta(seconds=self.options.catch_up)
         try:
-            last = entry.schedule.maybe_make_aware(entry.last_run_at)
-            return due_after(entry.schedule, last, now, catch_up)
+            return due_after(entry.schedule, entry.last_run_at, now, catch_up)
         except Exception:
             # One faulty schedule must not stop the others.
             logger.exception("beat: cannot compute when %r is due; check its schedule", entry.name)
             return now + timedelta(seconds=self.max_interval)
 
-    def _fire(self, entry: Any, due: Any, now: Any) -> None:
+    def _poll(self, entry: Any, now: datetime) -> None:
+        """Call the application's `is_due`, and publish the task if it returns true."""
+        try:
+            is_due, delay = self.is_due(entry)
+            delay = min(self.max_interval, self.max_interval if delay is None else float(delay))
+        except Exception:
+            logger.exception("beat: cannot compute when %r is due; check its schedule", entry.name)
+            is_due, delay = False, self.max_interval
+        if is_due:
+            now = self._now()  # `is_due` has read a later clock, and must not see this run as early
+            firing = self._publish(entry, now, f"after:{to_us(to_utc(entry.last_run_at))}")
+            if firing is None:
+                return
+            entry = self._record_run(entry, now, firing)
+        elif entry.name not in self._declined and self._next_us(entry) <= to_us(now):
+            self._declined.add(entry.name)
+            self._note(entry)  # otherwise `schedule list` would show it as overdue
+        self._queue.defer(entry, now + timedelta(seconds=max(POLL_MIN_S, delay)))
+
+    def _fire(self, entry: Any, due: datetime, now: datetime) -> None:
         """Publish the task, unless its deadline is over. In both cases this due time is done."""
         deadline = self.app.conf.get("beat_cron_starting_deadline")
         late = (now - due).total_seconds()
@@ -204,64 +252,82 @@ class RaftMQScheduler(Scheduler):
             )
             firing: Firing | None = Firing(fault="beat_cron_starting_deadline was over")
         else:
-            firing = self._publish(entry, due)
-        if firing is None:
-            return
-        self._firings[entry.name] = firing
-        self._note(self._advance(entry, due, entry.total_run_count + 1))
+            firing = self._publish(entry, due, str(to_us(due)))
+        if firing is not None:
+            self._record_run(entry, due, firing)
 
-    def _publish(self, entry: Any, due: Any) -> Firing | None:
+    def _record_run(self, entry: Any, at: datetime, firing: Firing) -> Any:
+        """Advance an entry past a run and save its record. Return the new entry."""
+        self._firings[entry.name] = firing
+        self._declined.discard(entry.name)
+        entry = self._advance(entry, at, entry.total_run_count + 1)
+        self._note(entry)
+        return entry
+
+    def _publish(self, entry: Any, due: datetime, run_id: str) -> Firing | None:
         """Publish the task. Return None if this scheduler is not active any more. Raise an error
-        if the broker cannot be reached."""
+        if the broker cannot be reached.
+
+        run_id: identifies this run of the entry, and is the same in every scheduler.
+        """
         producer = self.producer  # connects
         if not self.duties.is_active():
             return None
-        logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         id = f"beat:{self.options.name}:{entry.name}:"
         headers = {
-            DEDUPLICATION_ID: bounded(id, DEDUPLICATION_ID_MAX - 20) + str(to_us(due)),
+            DEDUPLICATION_ID: bounded(id, DEDUPLICATION_ID_MAX - max(20, len(run_id))) + run_id,
             DEDUPLICATION_WINDOW: WINDOW_MS,
-            BEAT_DUE: due.isoformat(),
+            BEAT_DUE: due.astimezone(self.app.timezone).isoformat(),
             **(entry.options.get("headers") or {}),
         }
         # No retries, because a retry connects again after a pause of any length.
         options = {**entry.options, "headers": headers, "retry": False}
         sent = type(entry)(**dict(entry, options=options))
-        sent_us = to_us(self.app.now())
+        sent_us, self._outcome = to_us(self._now()), None
         try:
-            result = self.apply_async(sent, producer=producer, advance=False)
-        except SchedulingError as error:
-            cause = error.__context__
-            connection = self.connection
-            if isinstance(
-                cause,
-                (
-                    Unavailable,
-                    OperationalError,
-                    OSError,
-                    *connection.recoverable_connection_errors,
-                    *connection.recoverable_channel_errors,
-                ),
-            ):
-                raise OperationalError(str(error)) from error
-            logger.exception("beat: cannot send %s; this run is skipped", entry.name)
-            return Firing(fault=cut(f"{type(cause).__name__}: {cause}", MESSAGE_MAX))
-        return Firing(name_of(getattr(result, "id", None)), sent_us)
+            # Monitors such as Sentry wrap this method, and expect the producer as a keyword.
+            self.apply_entry(sent, producer=producer)
+        except Exception as error:
+            logger.exception("beat: apply_entry failed for %s", entry.name)
+            if self._outcome is None:
+                self._outcome = error
+        outcome, self._outcome = self._outcome, None
+        if not isinstance(outcome, Exception):
+            return Firing(name_of(getattr(outcome, "id", None)), sent_us)
+        if isinstance(outcome, self._transient_errors()):
+            raise OperationalError(f"cannot send {entry.name}: {outcome}") from outcome
+        logger.error("beat: cannot send %s; this run is skipped", entry.name)
+        return Firing(fault=cut(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))
 
-    def _advance(self, entry: Any, last: Any, count: int) -> Any:
+    def _transient_errors(self) -> tuple[type[Exception], ...]:
+        return (
+            Unavailable,
+            OperationalError,
+            OSError,
+            *self.connection.recoverable_connection_errors,
+            *self.connection.recoverable_channel_errors,
+        )
+
+    def _advance(self, entry: Any, last: datetime, count: int) -> Any:
         """Replace the entry by one that was sent last at this time, and return it."""
+        last = to_schedule_time(entry.schedule, last)
         new = type(entry)(**dict(entry, last_run_at=last, total_run_count=count))
         self.schedule[entry.name] = new
         return new
 
-    def _note(self, entry: Any) -> None:
-        last = entry.schedule.maybe_make_aware(entry.last_run_at)
+    def _next_us(self, entry: Any) -> int:
+        """Return the next due time for `schedule list`, or 0 if it is unknown."""
+        if entry.name in self._declined:
+            return 0
         try:
-            next_us = to_us(next_due(entry.schedule, last))
-        except Exception:  # noqa: BLE001  `_due_after` logs it
-            next_us = 0
+            return to_us(next_due(entry.schedule, entry.last_run_at))
+        except Exception:  # noqa: BLE001  `_due_after` logs it, and `is_due` needs no estimate
+            return 0
+
+    def _note(self, entry: Any) -> None:
+        last_us = to_us(to_utc(entry.last_run_at))
         firing = self._firings.get(entry.name, Firing())
-        record = Record(to_us(last), entry.total_run_count, next_us, *firing)
+        record = Record(last_us, entry.total_run_count, self._next_us(entry), *firing)
         self.records.save(self.duties.client, entry.name, record)
 
     def _disconnect(self) -> None:

@@ -23,14 +23,19 @@ TIMES_MAX: Final = 6
 """Times of day that are named one by one."""
 
 
-def description_of(entries: Collection[Any], token: int) -> Description:
-    """Return the description of a scheduler's entries. token: of its lock."""
+def description_of(
+    entries: Collection[Any], token: int, polled: Collection[str] = ()
+) -> Description:
+    """Return the description of a scheduler's entries.
+
+    token: of its lock. polled: the names of the entries with a custom `is_due`.
+    """
     described = [
         DescribedEntry(
             str(entry.name),
             cut(str(entry.task), NAME_MAX),
             cut(schedule_text(entry.schedule), NAME_MAX),
-            _every_us(entry.schedule),
+            0 if entry.name in polled else _every_us(entry.schedule),
         )
         for entry in list(entries)[:ENTRIES_MAX]
     ]

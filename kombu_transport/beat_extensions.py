@@ -1,0 +1,33 @@
+"""Detects the ways in which an application extends Celery's scheduler."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+
+from celery.beat import ScheduleEntry, Scheduler
+from celery.schedules import BaseSchedule, crontab, schedule, solar
+
+_STANDARD_IS_DUE: Final = frozenset(
+    kind.is_due for kind in (Scheduler, ScheduleEntry, BaseSchedule, schedule, crontab, solar)
+)
+
+
+def overrides_is_due(scheduler: Any, entry: Any) -> bool:
+    """Whether the application decides when an entry is due: in its schedule, the entry or the
+    scheduler."""
+    methods = (getattr(each, "is_due", None) for each in (entry.schedule, entry, scheduler))
+    return any(
+        method is not None and getattr(method, "__func__", None) not in _STANDARD_IS_DUE
+        for method in methods
+    )
+
+
+def has_django_celery_beat() -> bool:
+    """Whether this is a Django project with django-celery-beat among its installed apps.
+
+    Its tables are not queried, because rows can be added at any time and a slow database must not
+    delay the scheduler.
+    """
+    module = sys.modules.get("django.apps")
+    return bool(module and module.apps.ready and module.apps.is_installed("django_celery_beat"))

@@ -1,0 +1,57 @@
+"""Selects the next entry of a schedule to process, at a constant cost for each due entry."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from typing import Any, NamedTuple
+
+
+class Wakeup(NamedTuple):
+    """When an entry needs attention. It is valid while the entry and its schedule are the same."""
+
+    at: datetime
+    entry: Any
+    schedule: Any
+
+
+class DueQueue:
+    """The entries that were due at the last scan, the earliest first.
+
+    Applications add, replace and remove entries without notice, so only a scan finds all changes.
+    One scan serves every entry that is due at that time.
+    """
+
+    def __init__(self, compute: Callable[[Any, datetime], datetime]) -> None:
+        """compute: returns when an entry needs attention, given the entry and the current time."""
+        self._compute = compute
+        self._wakeups: dict[str, Wakeup] = {}
+        self._due: deque[Wakeup] = deque()
+
+    def __len__(self) -> int:
+        return len(self._due)
+
+    def scan(self, entries: Mapping[str, Any], now: datetime) -> datetime | None:
+        """Queue the due entries. Return the earliest time of any entry, or None without entries."""
+        cached, self._wakeups = self._wakeups, {}
+        for entry in list(entries.values()):
+            wakeup = cached.get(entry.name)
+            if wakeup is None or wakeup.entry is not entry or wakeup.schedule is not entry.schedule:
+                wakeup = Wakeup(self._compute(entry, now), entry, entry.schedule)
+            self._wakeups[entry.name] = wakeup
+        due = (wakeup for wakeup in self._wakeups.values() if wakeup.at <= now)
+        self._due = deque(sorted(due, key=lambda wakeup: wakeup.at))
+        return min((wakeup.at for wakeup in self._wakeups.values()), default=None)
+
+    def pop(self, entries: Mapping[str, Any]) -> Any:
+        """Return the next due entry that is still in the schedule, or None."""
+        while self._due:
+            entry = self._due.popleft().entry
+            if entries.get(entry.name) is entry:
+                return entry
+        return None
+
+    def defer(self, entry: Any, until: datetime) -> None:
+        """Leave an entry out of the scans before this time."""
+        self._wakeups[entry.name] = Wakeup(until, entry, entry.schedule)
