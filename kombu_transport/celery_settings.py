@@ -5,7 +5,10 @@ docs/celery.md explains the reason and the cost of each.
 
 from __future__ import annotations
 
+import logging
 from typing import Any
+
+logger = logging.getLogger(__name__)
 
 SAFE: dict[str, Any] = {
     "task_acks_late": True,
@@ -15,10 +18,16 @@ SAFE: dict[str, Any] = {
 }
 """Settings of Celery. `safe_defaults` also sets the transport option `confirm_publish`."""
 
+_OPTIONS = "broker_transport_options"
+_UNSET = object()
+
 
 def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
-    """Apply the safe settings to a Celery application. Settings that the program changes later take
-    effect.
+    """Apply the safe settings to a Celery application.
+
+    A value in the application's configuration source, such as Django's `CELERY_*` settings, takes
+    precedence, and so does one assigned to `app.conf` after this call. A different value that was
+    assigned to `app.conf` before is replaced, with a warning.
 
     A worker acknowledges a task when it is done and reserves one task at a time. If the process
     that runs a task dies, another worker gets the task. Every publish waits for its confirm.
@@ -32,12 +41,44 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     from kombu_transport.cancellation import offer_to_tasks  # late: see `__init__`
 
     offer_to_tasks()  # a worker does so too, but a task may also be called directly
-    app.conf.update(SAFE)
-    options = dict(app.conf.broker_transport_options or {})
-    options["confirm_publish"] = True
-    app.conf.broker_transport_options = options
+    defaults = {**SAFE, "result_extended": True} if keep_failed else SAFE
+
+    def apply(**_: Any) -> None:
+        _apply_defaults(app.conf, defaults)
+
+    app.conf.finalize()
+    apply()
+    # A later `config_from_object` builds the configuration again.
+    app.on_after_configure.connect(apply, weak=False)
     if keep_failed:
         from kombu_transport.failed_tasks import KeepFailedTasks  # it imports Celery's worker
 
-        app.conf.result_extended = True
         app.steps["consumer"].add(KeepFailedTasks)
+
+
+def _apply_defaults(conf: Any, defaults: dict[str, Any]) -> None:
+    # The first map has the values assigned to `app.conf`, and the last one Celery's defaults. The
+    # views also find a setting under its namespace and its old name.
+    assigned = type(conf)({}, conf.maps[:1], conf._keys, conf.prefix)
+    source = type(conf)({}, conf.maps[1:-1], conf._keys, conf.prefix)
+    for name, safe in defaults.items():
+        before, configured = assigned.get(name, _UNSET), source.get(name, _UNSET)
+        if configured is _UNSET:
+            _warn_if_replaced(name, before, safe)
+            conf[name] = safe
+        elif before is _UNSET and conf[name] != configured:
+            conf[name] = configured  # before 5.7, Celery prefers its default to some old names
+    if "confirm_publish" not in (source.get(_OPTIONS) or {}):
+        options = conf.get(_OPTIONS) or {}
+        _warn_if_replaced("confirm_publish", options.get("confirm_publish", _UNSET), True)
+        conf[_OPTIONS] = {**options, "confirm_publish": True}
+
+
+def _warn_if_replaced(name: str, before: object, safe: object) -> None:
+    if before is not _UNSET and before != safe:
+        logger.warning(
+            "safe_defaults changes %s from %r to %r. To keep your value, set it after the call.",
+            name,
+            before,
+            safe,
+        )

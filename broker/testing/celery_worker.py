@@ -11,6 +11,7 @@ from unittest import mock
 
 from celery.contrib.testing.worker import start_worker
 from celery.utils.nodenames import anon_nodename
+from celery.utils.text import match_case
 from celery.worker import state
 
 VARIABLES = (
@@ -54,6 +55,13 @@ def using(app: Any, url: str) -> Iterator[None]:
         "task_always_eager": False,
     }
     before = {name: app.conf.get(name) for name in settings}
+    if prefix := app.conf.prefix:
+        # Before Celery 5.7, a setting with the namespace, as Django has them, wins over the same
+        # setting without it. The test would use the application's real broker.
+        spelled = {name: match_case(prefix + name, prefix) for name in settings}
+        namespaced = {name: key for name, key in spelled.items() if key in app.conf}
+        settings = {namespaced.get(name, name): value for name, value in settings.items()}
+        before = {namespaced.get(name, name): value for name, value in before.items()}
     with mock.patch.dict(os.environ):
         for name in VARIABLES:
             os.environ.pop(name, None)

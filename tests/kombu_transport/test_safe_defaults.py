@@ -1,0 +1,72 @@
+"""Precedence between `safe_defaults` and the settings of an application."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery import Celery
+
+from broker.testing.celery_worker import using
+from kombu_transport import safe_defaults
+from kombu_transport.celery_settings import SAFE
+
+DEFAULTS = {**SAFE, "result_extended": True, "broker_transport_options": {"confirm_publish": True}}
+EXPLICIT = {
+    "task_acks_late": False,
+    "task_reject_on_worker_lost": False,
+    "worker_prefetch_multiplier": 4,  # equal to Celery's default, and explicit all the same
+    "task_publish_retry": False,
+    "result_extended": False,
+    "broker_transport_options": {"confirm_publish": False},
+}
+
+
+def settings_of(app: Celery) -> dict[str, Any]:
+    return {name: app.conf[name] for name in DEFAULTS}
+
+
+@pytest.mark.parametrize("name", DEFAULTS)
+@pytest.mark.parametrize("namespace", ["CELERY", None])
+@pytest.mark.parametrize("source_first", [True, False])
+def test_configuration_source_wins(name: str, namespace: str | None, source_first: bool) -> None:
+    app = Celery(set_as_current=False)
+    source = SimpleNamespace(**{f"CELERY_{name.upper()}" if namespace else name: EXPLICIT[name]})
+    if not source_first:
+        safe_defaults(app, keep_failed=True)
+    app.config_from_object(source, namespace=namespace)
+    if source_first:
+        safe_defaults(app, keep_failed=True)
+    assert settings_of(app) == {**DEFAULTS, name: EXPLICIT[name]}
+
+
+@pytest.mark.parametrize("namespace", ["CELERY", None])
+def test_old_setting_names_win(namespace: str | None) -> None:
+    app = Celery(set_as_current=False)
+    source = SimpleNamespace(CELERYD_PREFETCH_MULTIPLIER=8, CELERY_ACKS_LATE=True)
+    app.config_from_object(source, namespace=namespace)
+    safe_defaults(app, keep_failed=True)
+    assert settings_of(app) == {**DEFAULTS, "worker_prefetch_multiplier": 8}
+
+
+@pytest.mark.parametrize("name", DEFAULTS)
+def test_earlier_assignment_is_replaced_with_a_warning(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = Celery(set_as_current=False)
+    app.conf.update({**DEFAULTS, name: EXPLICIT[name]})
+    safe_defaults(app, keep_failed=True)
+    assert settings_of(app) == DEFAULTS
+    (warning,) = caplog.messages
+    assert ("confirm_publish" if name == "broker_transport_options" else name) in warning
+
+
+def test_test_broker_replaces_namespaced_settings() -> None:
+    real, test = "raftmq://127.0.0.1:1//", "raftmq://127.0.0.1:2//"
+    app = Celery(set_as_current=False)
+    source = SimpleNamespace(CELERY_BROKER_URL=real, CELERY_TASK_ALWAYS_EAGER=True)
+    app.config_from_object(source, namespace="CELERY")
+    with using(app, test):
+        assert (app.conf.broker_url, app.conf.task_always_eager) == (test, False)
+    assert (app.conf.broker_url, app.conf.task_always_eager) == (real, True)
