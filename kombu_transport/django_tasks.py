@@ -5,14 +5,14 @@
     enqueue --> the record of the task, in the result backend
             \\-> a message for the Celery task `RUN`, which calls the function of the Django task
 
-The record has what Django wants to know of a task and Celery does not store: arguments, times and
-attempts. Whether the task has ended, and how, is Celery's result.
+`django_task_records` stores the record. Celery's result determines the final state of the task.
 
 With Django before version 6 this needs the package `django-tasks`, which has the same interface.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from datetime import datetime, timezone
 from functools import cached_property
@@ -24,13 +24,23 @@ from celery import current_app, shared_task, states
 from celery.exceptions import Ignore, Reject, Retry
 from celery.utils import uuid
 from celery.utils.imports import symbol_by_name
+from celery.utils.saferepr import saferepr
+from celery.utils.serialization import UnpickleableExceptionWrapper
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone as django_time
 from django.utils.module_loading import import_string
 
-from broker.errors import ConfigError
+from broker.errors import ConfigError, InvalidArgument
 from kombu_transport.app_client import address_of_app
+from kombu_transport.django_task_records import (
+    KEY,
+    TaskRecord,
+    decode_record,
+    store,
+    store_finished,
+    to_aware,
+)
 from kombu_transport.results import RaftMQBackend as ResultBackend
 
 try:
@@ -50,27 +60,9 @@ except ImportError:  # Django before version 6
 
 RUN: Final = "raftmq.run_django_task"
 """The name of the Celery task. It is in messages, so it must not change."""
-KEY: Final = "django-task-"
-"""The record of a task has this key, followed by the task's id."""
 OPTIONS: Final = frozenset({"app"})
 MIDDLE: Final = 4
 """The priority in the broker of a task with Django's priority 0."""
-
-
-class TaskRecord(msgspec.Struct, kw_only=True):
-    """What is stored of a task, and sent to the worker."""
-
-    task: str  #: the path of the Django task, as in `shop.tasks.pay`
-    backend: str  #: the alias in `TASKS`
-    queue_name: str
-    priority: int
-    run_after: datetime | None = None
-    args: list[Any]
-    kwargs: dict[str, Any]
-    enqueued_at: datetime
-    started_at: datetime | None = None
-    last_attempted_at: datetime | None = None
-    worker_ids: list[str] = []
 
 
 class RaftMQBackend(BaseTaskBackend):
@@ -124,19 +116,24 @@ class RaftMQBackend(BaseTaskBackend):
         )
         id, app = uuid(), self.app
         store(app, id, record)
+        result = result_of(id, task, record)
+        is_eager = app.conf.task_always_eager
+        if is_eager:  # the task runs inside `apply_async`, and must be enqueued before it starts
+            task_enqueued.send(type(self), task_result=result)
         default = task.queue_name == DEFAULT_TASK_QUEUE_NAME
         app.tasks[RUN].apply_async(
             args=[msgspec.to_builtins(record)],
             task_id=id,
             queue=app.conf.task_default_queue if default else task.queue_name,
             priority=broker_priority(task.priority),
-            eta=_aware(task.run_after),
-            serializer="json",
+            eta=to_aware(task.run_after),
+            serializer=_serializer(app),
             shadow=record.task,
-            argsrepr=repr(tuple(record.args)),
-            kwargsrepr=repr(record.kwargs),
+            argsrepr=_short_repr(tuple(record.args), app.amqp.argsrepr_maxsize),
+            kwargsrepr=_short_repr(record.kwargs, app.amqp.kwargsrepr_maxsize),
         )
-        result = result_of(id, task, record)
+        if is_eager:
+            return self.get_result(id)
         task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -144,14 +141,18 @@ class RaftMQBackend(BaseTaskBackend):
         """Return the state of a task. Raise `TaskResultDoesNotExist` if there is none, for example
         because it has expired."""
         backend = self.app.backend
-        keys = [KEY + str(result_id), backend.get_key_for_task(result_id)]
+        try:
+            keys = [KEY + str(result_id), backend.get_key_for_task(str(result_id))]
+            keys[0].encode()
+        except (ValueError, InvalidArgument) as error:  # empty, too long, or not valid Unicode
+            raise TaskResultDoesNotExist(result_id) from error
         data, ended = backend.mget(keys)
         if data is None:
             raise TaskResultDoesNotExist(result_id)
-        record = msgspec.json.decode(data, type=TaskRecord)
+        record = decode_record(data)
         result = result_of(str(result_id), task_of(record), record)
         if ended is not None:
-            _add_end(result, backend.decode(ended))
+            _add_end(result, backend.decode(ended), record)
         return result
 
 
@@ -161,9 +162,15 @@ def broker_priority(priority: int) -> int:
     return MIDDLE - (-priority // 20) if priority > 0 else MIDDLE + priority // 25
 
 
-def store(app: Any, id: str, record: TaskRecord) -> None:
-    """Store the record of a task for as long as Celery keeps results."""
-    app.backend.set(KEY + id, msgspec.json.encode(record))
+def _serializer(app: Any) -> str:
+    """Return JSON, unless the application's workers do not accept it."""
+    accepts_json = {"json", "application/json"} & set(app.conf.accept_content or ["json"])
+    return "json" if accepts_json else str(app.conf.task_serializer)
+
+
+def _short_repr(value: object, length: int) -> str:
+    """Return arguments for a header: truncated as Celery does, and with lone surrogates escaped."""
+    return str(saferepr(value, length)).encode(errors="backslashreplace").decode()
 
 
 def task_of(record: TaskRecord) -> Any:
@@ -197,7 +204,7 @@ def result_of(id: str, task: Any, record: TaskRecord) -> Any:
     )
 
 
-def _add_end(result: Any, meta: Mapping[str, Any]) -> None:
+def _add_end(result: Any, meta: Mapping[str, Any], record: TaskRecord) -> None:
     """Add to a `TaskResult` what Celery has stored."""
     status, value = meta["status"], meta["result"]
     if status == states.RETRY:
@@ -208,9 +215,23 @@ def _add_end(result: Any, meta: Mapping[str, Any]) -> None:
     if status == states.SUCCESS:
         _change(result, status=TaskResultStatus.SUCCESSFUL, _return_value=value)
         return
-    name = f"{value['exc_module']}.{value['exc_type']}"
+    name, trace = record.error_class or _stored_class_path(value), meta.get("traceback") or ""
     _change(result, status=TaskResultStatus.FAILED)
-    result.errors.append(TaskError(exception_class_path=name, traceback=meta["traceback"] or ""))
+    result.errors.append(TaskError(exception_class_path=name, traceback=trace))
+
+
+def _stored_class_path(error: Any) -> str:
+    """Return the class of a failure that Celery has stored: as an object with pickle, else as a
+    dict."""
+    if isinstance(error, UnpickleableExceptionWrapper):
+        return f"{error.exc_module}.{error.exc_cls_name}"
+    if isinstance(error, Mapping):
+        return f"{error['exc_module']}.{error['exc_type']}"
+    return _class_path(error)
+
+
+def _class_path(error: object) -> str:
+    return f"{type(error).__module__}.{type(error).__qualname__}"
 
 
 def _change(result: Any, **fields: Any) -> None:
@@ -219,32 +240,27 @@ def _change(result: Any, **fields: Any) -> None:
         object.__setattr__(result, name, value)
 
 
-def _moment(text: str | None) -> datetime | None:
+def _moment(stored: str | datetime | None) -> datetime | None:
     """Return a time that Celery has stored, as Django's settings want times."""
-    if text is None:
+    if stored is None:
         return None
-    moment = datetime.fromisoformat(text)
+    moment = datetime.fromisoformat(stored) if isinstance(stored, str) else stored
     moment = moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)
     return moment if settings.USE_TZ else django_time.make_naive(moment)
 
 
-def _aware(moment: datetime | None) -> datetime | None:
-    if moment is None or moment.tzinfo is not None:
-        return moment
-    aware: datetime = django_time.make_aware(moment)
-    return aware
-
-
-@shared_task(bind=True, name=RUN, ignore_result=False)  # type: ignore[untyped-decorator]
+@shared_task(  # type: ignore[untyped-decorator]
+    bind=True, name=RUN, ignore_result=False, store_eager_result=True
+)
 def run(self: Any, data: dict[str, Any]) -> Any:
     """Run a Django task in a Celery worker. Return its value as plain data."""
     request, record = self.request, msgspec.convert(data, TaskRecord)
     if request.retries or request.delivery_info.get("redelivered"):
         stored = self.app.backend.get(KEY + request.id)  # it has the attempts before
-        record = msgspec.json.decode(stored, type=TaskRecord) if stored else record
-    now = django_time.now()
+        record = decode_record(stored) if stored else record
+    now, started = django_time.now(), time.monotonic()
     record.started_at, record.last_attempted_at = record.started_at or now, now
-    record.worker_ids = [*record.worker_ids, request.hostname]
+    record.worker_ids, record.error_class = [*record.worker_ids, request.hostname], ""
     store(self.app, request.id, record)
     task = task_of(record)
     sender, result = type(task.get_backend()), result_of(request.id, task, record)
@@ -255,12 +271,13 @@ def run(self: Any, data: dict[str, Any]) -> Any:
     except (Ignore, Reject, Retry):  # it has not ended
         raise
     except Exception as error:
-        kind = type(error)
-        name, trace = f"{kind.__module__}.{kind.__qualname__}", "".join(format_exception(error))
-        result.errors.append(TaskError(exception_class_path=name, traceback=trace))
+        record.error_class, trace = _class_path(error), "".join(format_exception(error))
+        store_finished(self.app, request.id, record, time.monotonic() - started)
+        result.errors.append(TaskError(exception_class_path=record.error_class, traceback=trace))
         _change(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
         task_finished.send(sender, task_result=result)
         raise
+    store_finished(self.app, request.id, record, time.monotonic() - started)
     _change(
         result,
         status=TaskResultStatus.SUCCESSFUL,

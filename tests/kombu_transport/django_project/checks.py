@@ -10,9 +10,11 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import pytest
+from billiard.exceptions import WorkerLostError
 
 from broker.client import Client
 from broker.testing.celery_worker import using
+from kombu_transport import django_task_records
 from kombu_transport.django_tasks import (
     TaskResultDoesNotExist,
     TaskResultStatus,
@@ -39,6 +41,15 @@ def nobody(raftmq_url: str) -> Iterator[None]:
     """There is a broker, and no worker."""
     with using(app, raftmq_url):
         yield
+
+
+@pytest.fixture
+def configure() -> Iterator[Callable[..., None]]:
+    """Changes settings of Celery for one test. Call it before the application connects."""
+    before = dict(app.conf.changes)
+    yield app.conf.update
+    app.conf.changes.clear()
+    app.conf.changes.update(before)
 
 
 def ended(result: Any) -> Any:
@@ -134,9 +145,88 @@ def test_priorities_keep_their_order() -> None:
     assert (levels[0], levels[99], levels[100], levels[101], levels[-1]) == (0, 3, 4, 5, 9)
 
 
-def test_an_unknown_result(nobody: None) -> None:
-    with pytest.raises(TaskResultDoesNotExist):
-        jobs.add.get_result("unknown")
+def test_get_result_of_unknown_id_raises_does_not_exist(nobody: None) -> None:
+    for id in ("unknown", "", "x" * 2000, "\udc80", "\0", None, 5):
+        with pytest.raises(TaskResultDoesNotExist):
+            jobs.add.get_result(id)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"result_serializer": "pickle", "task_serializer": "pickle", "accept_content": ["pickle"]},
+        {"task_ignore_result": True, "result_extended": True, "result_expires": None},
+        {"task_always_eager": True},
+    ],
+    ids=["default", "pickle", "ignore_result", "eager"],
+)
+def test_results_do_not_depend_on_settings(
+    settings: dict[str, Any],
+    configure: Callable[..., None],
+    raftmq_worker: Callable[..., Any],
+) -> None:
+    configure(settings)
+    raftmq_worker(app)
+    configure(settings)  # the fixture turns eager mode off
+    large = "x" * 2_000_000
+    assert ended(jobs.length.enqueue(large, more=large)).return_value == 4_000_000
+    odd = ended(jobs.length.enqueue("caf\udce9"))
+    assert (odd.args, odd.return_value) == (["caf\udce9"], 4)
+    for kind in (jobs.OutOfStock, jobs.Declined, jobs.UnknownCard):
+        (error,) = ended(jobs.pay.enqueue(kind.__name__)).errors
+        assert error.exception_class is kind
+        assert kind.__name__ in error.traceback
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_failure_stored_by_celery_has_its_class(
+    serializer: str, configure: Callable[..., None], raftmq_url: str
+) -> None:
+    configure(result_serializer=serializer, accept_content=["json", "pickle"])
+    with using(app, raftmq_url):
+        for error in (WorkerLostError("killed"), jobs.Declined("visa", 51)):
+            result = jobs.add.enqueue(1, 1)
+            app.backend.mark_as_failure(result.id, error)
+            result.refresh()
+            assert [each.exception_class for each in result.errors] == [type(error)]
+
+
+def test_eager_task_is_finished_when_enqueue_returns(
+    configure: Callable[..., None], nobody: None
+) -> None:
+    configure(task_always_eager=True)
+    seen: list[Any] = []
+
+    def receive(signal: Any, **_: Any) -> None:
+        seen.append(signal)
+
+    signals = [task_enqueued, task_started, task_finished]
+    for signal in signals:
+        signal.connect(receive)
+    assert jobs.add.enqueue(2, 3).return_value == 5
+    assert seen == signals
+
+
+def test_record_outlives_result_expires_until_the_task_finishes(
+    configure: Callable[..., None],
+    raftmq_worker: Callable[..., Any],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def has_expired(result: Any) -> bool:
+        return app.backend.get(django_task_records.KEY + result.id) is None
+
+    configure(result_expires=1)
+    raftmq_worker(app, queues=["celery"])
+    backlog = jobs.add.using(queue_name="mail").enqueue(1, 1)
+    finished = [jobs.add.enqueue(1, 1), jobs.order.enqueue("tea")]
+    eventually(lambda: all(map(has_expired, finished)), SOON_S, "finished tasks expire")
+    monkeypatch.setattr(django_task_records, "UNFINISHED_S", 0.0)
+    later = jobs.add.using(run_after=datetime.now(timezone.utc) + timedelta(days=400)).enqueue(1, 1)
+    abandoned = jobs.add.using(queue_name="mail").enqueue(1, 1)
+    eventually(lambda: has_expired(abandoned), SOON_S, "a task that never runs expires")
+    for result in (backlog, later):
+        assert jobs.add.get_result(result.id).status == TaskResultStatus.READY
 
 
 def test_signals(worker: None) -> None:

@@ -19,6 +19,32 @@ class OutOfStock(Exception):
         super().__init__(article, left)
 
 
+class Declined(Exception):
+    """Cannot be unpickled, because its arguments differ from those of its base."""
+
+    def __init__(self, card: str, code: int) -> None:
+        super().__init__(f"{card}: {code}")
+
+
+class UnknownCard(KeyError):
+    """Cannot be unpickled either, but its base can."""
+
+    def __init__(self, card: str, code: int) -> None:
+        super().__init__(card)
+
+
+@task
+def pay(error: str) -> None:
+    raise {"Declined": Declined, "UnknownCard": UnknownCard, "OutOfStock": OutOfStock}[error](
+        "a", 1
+    )
+
+
+@task
+def length(text: str, *, more: str = "") -> int:
+    return len(text + more)
+
+
 @task
 def add(x: int, y: int) -> int:
     return x + y
