@@ -126,7 +126,7 @@ def test_what_fails_since_the_deploy(shop: Shop) -> None:
     assert shop.json("task", "failures", "--since", "deploy:v1", "--key", "deploy")[0]["count"] == 4
     said = shop.says("task", "failures", "--since", "deploy", "--key", "deploy")
     assert f"raftmq task show {list(failed)[-1]}" in said
-    assert f"raftmq task again --since deploy:3f2a1c --key deploy --task {PAY} --cause" in said
+    assert f"task again --since deploy:3f2a1c --key deploy --exact-task {PAY} --cause" in said
     shop.says("deploy", "mark", "the fix")
     offered = shlex.split(said.splitlines()[-1].partition("raftmq ")[2])
     assert shop.json(*offered, "--dry-run")["sent"] == 3

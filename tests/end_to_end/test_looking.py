@@ -204,7 +204,7 @@ def test_peek_and_browse_consume_nothing(calm_cluster: Cluster, client: Client, 
     old = raftmq(calm_cluster, "queue", "browse", queue, "--older-than", "2h", text=True)
     assert "no message matches; looked at 30 messages" in old
     later = raftmq(calm_cluster, "queue", "browse", queue, "--state", "scheduled", text=True)
-    assert f"`raftmq queue show {queue}` counts those in other states" in later
+    assert f"`raftmq queue show '{queue}'` counts those in other states" in later
     text = raftmq(calm_cluster, "queue", "browse", queue, "--limit", 2, text=True)
     assert ids[1] in text
     assert "--after" in text
