@@ -14,7 +14,7 @@ from tests import warm_start
 from tests.cluster import ROOT, Cluster, ClusterNode, python_environment
 from tests.warm_start import Process, Starter
 
-FIRST, SECOND, THIRD = "70b00d3", "fee275f9", "e932b954"
+RELEASES = FIRST, SECOND, THIRD, LATEST = "70b00d3", "fee275f9", "e932b954", "ea1ab1a6"
 PACKAGES = ("broker", "kombu_transport", "raftlog")
 
 

@@ -16,20 +16,21 @@ from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_cli import raftmq
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 
-DIRECTORY = Path(__file__).with_name("data-directory.tar.xz")
-BACKUP = Path(__file__).with_name("backup-fee275f9.xz")
+HERE = Path(__file__).parent
+DIRECTORIES = ("data-directory.tar.xz", "directory-ea1ab1a6.tar.xz")
+BACKUPS = ("backup-fee275f9.xz", "backup-ea1ab1a6.xz")
 
 pytestmark = pytest.mark.slow
 
 
-def unpacked(folder: Path) -> Path:
+def unpacked(name: str, folder: Path) -> Path:
     """The file of the backup."""
     file = folder / "shop.backup"
-    file.write_bytes(lzma.decompress(BACKUP.read_bytes()))
+    file.write_bytes(lzma.decompress((HERE / name).read_bytes()))
     return file
 
 
-@pytest.fixture(scope="module", params=["directory", "backup"])
+@pytest.fixture(scope="module", params=[*DIRECTORIES, *BACKUPS])
 def client(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Client]:
@@ -37,13 +38,15 @@ def client(
     folder = tmp_path_factory.mktemp("cluster")
     cluster = Cluster(folder, nodes=1, shards=3)
     node = cluster.nodes[0]
-    if request.param == "directory":
-        with tarfile.open(DIRECTORY) as directory:
+    if request.param in DIRECTORIES:
+        with tarfile.open(HERE / request.param) as directory:
             directory.extractall(node.data_dir, filter="data")
     else:
         words = cluster.arguments(node)
         options = words[words.index("node") + 1 :]
-        done = raftmq("restore", unpacked(folder), *options, cwd=folder, timeout_s=60.0)
+        done = raftmq(
+            "restore", unpacked(request.param, folder), *options, cwd=folder, timeout_s=60.0
+        )
         assert done.returncode == 0, done.stderr
     with cluster:
         cluster.wait_ready()
@@ -51,9 +54,10 @@ def client(
             yield client
 
 
-def test_the_backup_has_parts_of_each_kind(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", BACKUPS)
+def test_the_backup_has_parts_of_each_kind(name: str, tmp_path: Path) -> None:
     """Or the tests below would say little about them."""
-    with Backup(unpacked(tmp_path)) as backup:
+    with Backup(unpacked(name, tmp_path)) as backup:
         shards = range(backup.header.shards)
         assert any(part.bodies for n in shards for part in backup.parts(BodiesPart, n))
         assert any(part.data for n in shards for part in backup.parts(CheckpointPart, n))

@@ -24,7 +24,7 @@ from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher
 from tests.upgrade import traffic
 from tests.upgrade.deployed import Deployed
-from tests.upgrade.earlier import FIRST, SECOND, NoHistory, Versions, check_out
+from tests.upgrade.earlier import LATEST, RELEASES, SECOND, NoHistory, Versions, check_out
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
 
 
@@ -55,7 +55,7 @@ def replace(cluster: Versions, id: str, *, kill: bool) -> None:
     ("release", "stage_s", "pause_s"),
     [
         pytest.param(
-            *(SECOND, 0.5, 0.1), id="quick", marks=[pytest.mark.slow, pytest.mark.timeout(600)]
+            *(LATEST, 0.5, 0.1), id="quick", marks=[pytest.mark.slow, pytest.mark.timeout(600)]
         ),
         *(
             pytest.param(
@@ -63,7 +63,7 @@ def replace(cluster: Versions, id: str, *, kill: bool) -> None:
                 id=f"long-{release}",
                 marks=[pytest.mark.long, pytest.mark.timeout(900)],
             )
-            for release in (FIRST, SECOND)
+            for release in RELEASES
         ),
     ],
 )
@@ -74,7 +74,7 @@ def test_nothing_is_lost_doubled_or_out_of_order(
     stage_s: float,
     pause_s: float,
 ) -> None:
-    """The quick one begins with the second release, because the test below does with the first.
+    """The quick one begins with the latest release; the tests below use the first two.
 
     stage_s: between two replacements. pause_s: between two calls of the same kind."""
     programs = Programs(cluster, tmp_path / "programs", pause_s)

@@ -1,0 +1,90 @@
+"""The state that only the latest release has: equal on mixed replicas, and kept by an upgrade."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from broker.client import Client
+from broker.errors import AccessRefused
+from tests.cluster import NODES, READY_S, eventually, python_environment
+from tests.upgrade import task_workload
+from tests.upgrade.earlier import LATEST, NoHistory, Versions, check_out
+from tests.upgrade.task_workload import OUTCOMES, PASSWORD
+from tests.upgrade.test_rolling import replace
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+SHARDS = 2
+
+
+def run_workload(cluster: Versions, folder: Path, name: str) -> None:
+    """Run it with the released code if the name is "old", and otherwise with the current code."""
+    command, log = [sys.executable, task_workload.__file__, cluster.url, name], folder / name
+    with log.open("wb") as output:
+        if name == "old":
+            program = cluster.run_earlier(command, folder, output)
+        else:
+            program = NODES.start(command, cwd=folder, env=python_environment(), output=output)
+        assert program.wait(180) == 0, log.read_text()
+
+
+def log_in(cluster: Versions, user: str, password: str) -> Client:
+    return Client(cluster.url.replace("//", f"//{user}:{password}@", 1)).open()
+
+
+def assert_replicas_are_equal(cluster: Versions) -> None:
+    """Wait until the upgraded node has compared the current state of each shard with the others."""
+    node = cluster.node("n1")
+    goal = node.metric("raftmq_audits_equal_total") + 2 * SHARDS * (len(cluster.nodes) - 1)
+    with Client(cluster.url) as client:
+
+        def is_audited() -> bool:
+            assert all(each.running for each in cluster.nodes), node.log()
+            for number in range(8):  # only a shard that has changed is audited
+                client.results.increment(f"counter-{number}")
+            return node.metric("raftmq_audits_equal_total") >= goal
+
+        eventually(is_audited, READY_S, "audits")
+    assert [each.metric("raftmq_audits_different_total") for each in cluster.nodes] == [0, 0, 0]
+
+
+def test_mixed_replicas_agree_and_the_upgrade_keeps_their_state(tmp_path: Path) -> None:
+    try:
+        code = check_out(tmp_path / "earlier", LATEST)
+    except NoHistory as why:
+        pytest.skip(str(why))
+    names = ("old", "new")
+    with Versions(tmp_path / "cluster", code, shards=SHARDS, RAFTMQ_AUDIT_MS="100") as cluster:
+        cluster.wait_ready()
+        replace(cluster, "n1", kill=False)
+        for name in names:
+            run_workload(cluster, tmp_path, name)
+        assert_replicas_are_equal(cluster)
+
+        # Without n1, the state comes from directories that only the released code has written.
+        for node in cluster.nodes:
+            cluster.kill(node)
+        cluster.earlier.clear()
+        survivors = cluster.nodes[1:]
+        for node in survivors:
+            cluster.restart(node)
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            runs = [run for run in client.tasks.runs() if run.state != "retry"]
+            assert {run.task_id: run.state for run in runs} == {
+                f"{name}-{task}": state for name in names for task, state in OUTCOMES.items()
+            }
+            assert {run.message for run in runs if run.state == "failure"} == {
+                "no card for req_hKKb3Kks"
+            }
+            assert {deploy.name for deploy in client.tasks.deploys()} == set(names)
+            assert client.queue_keys("celery").limits
+        with log_in(cluster, "new", PASSWORD) as client:
+            client.set_security(True)
+        for name in names:
+            log_in(cluster, name, PASSWORD).close()
+        with pytest.raises(AccessRefused):
+            log_in(cluster, "old", "another-password")
