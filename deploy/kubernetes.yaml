@@ -88,12 +88,16 @@ spec:
         runAsUser: 10001
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
+      # One node per machine. With two machines the third pod stays Pending, because a machine that
+      # runs two of three nodes takes the cluster down when it fails. For a trial on fewer machines,
+      # remove this rule.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: raftmq}
       topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector:
-            matchLabels: {app: raftmq}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
@@ -110,6 +114,8 @@ spec:
                 raftmq-1:raftmq-1.raftmq-nodes:7651,\
                 raftmq-2:raftmq-2.raftmq-nodes:7651"
             - {name: RAFTMQ_LOG_FORMAT, value: json}
+            # 90% of the volume below. Change both together.
+            - {name: RAFTMQ_STORE_BYTES_MAX, value: "96636764160"}
             # A node does not start without what follows.
             - {name: RAFTMQ_REQUIRE_SECURITY, value: "1"}
             - {name: RAFTMQ_TLS_CERT, value: /etc/raftmq/tls.crt}

@@ -28,3 +28,24 @@ def test_prometheus_is_told_how_it_gets_in() -> None:
 
 def test_programs_get_the_ca_without_the_secrets() -> None:
     assert "create configmap raftmq-ca --from-file=raftmq/ca.crt\n" in TEXT
+
+
+def stateful_set() -> dict[str, Any]:
+    return next(each["spec"] for each in yaml.safe_load_all(TEXT) if each["kind"] == "StatefulSet")
+
+
+def test_nodes_never_share_a_machine() -> None:
+    """A spread constraint is not enough: it allows two of three nodes on one of two machines."""
+    pod = stateful_set()["template"]
+    rules = pod["spec"]["affinity"]["podAntiAffinity"]
+    (term,) = rules["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert term["topologyKey"] == "kubernetes.io/hostname"
+    assert term["labelSelector"]["matchLabels"] == pod["metadata"]["labels"]
+
+
+def test_store_limit_fits_the_volume() -> None:
+    nodes = stateful_set()
+    size = nodes["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
+    env = nodes["template"]["spec"]["containers"][0]["env"]
+    (limit,) = (each["value"] for each in env if each["name"] == "RAFTMQ_STORE_BYTES_MAX")
+    assert int(limit) == (int(size.removesuffix("Gi")) << 30) * 9 // 10

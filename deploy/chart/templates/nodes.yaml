@@ -1,9 +1,5 @@
 {{- /* The reasons for what stands here are in deploy/kubernetes.yaml. */ -}}
 {{- $name := .Release.Name }}
-{{- $nodes := list }}
-{{- range until (int .Values.nodes) }}
-{{- $nodes = append $nodes (printf "%s-%d:%s-%d.%s-nodes:7651" $name . $name . $name) }}
-{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -18,6 +14,9 @@ spec:
   template:
     metadata:
       labels: {app: {{ $name }}}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       {{- with .Values.pullSecrets }}
       imagePullSecrets:
@@ -33,12 +32,11 @@ spec:
         runAsUser: 10001
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
+      {{- with include "raftmq.placement" . | trim }}
+      {{- . | nindent 6 }}
+      {{- end }}
+      affinity: {{- include "raftmq.affinity" . | nindent 8 }}
       topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector:
-            matchLabels: {app: {{ $name }}}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
@@ -47,20 +45,7 @@ spec:
       containers:
         - name: raftmq
           image: {{ .Values.image }}
-          env:
-            - name: RAFTMQ_NODE_ID
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: RAFTMQ_CLUSTER_NODES, value: {{ join "," $nodes | quote }}}
-            - {name: RAFTMQ_LOG_FORMAT, value: json}
-            - {name: RAFTMQ_REQUIRE_SECURITY, value: "1"}
-            - {name: RAFTMQ_TLS_CERT, value: /etc/raftmq/tls.crt}
-            - {name: RAFTMQ_TLS_KEY, value: /etc/raftmq/tls.key}
-            - {name: RAFTMQ_TLS_CA, value: /etc/raftmq/ca.crt}
-            - {name: RAFTMQ_CLUSTER_SECRET_FILE, value: /etc/raftmq/cluster.secret}
-            - {name: RAFTMQ_ADMIN_PASSWORD_FILE, value: /etc/raftmq/admin.password}
-            {{- range $setting, $value := .Values.settings }}
-            - {name: {{ $setting }}, value: {{ $value | quote }}}
-            {{- end }}
+          env: {{- include "raftmq.env" . | trim | nindent 12 }}
           ports:
             - {name: clients, containerPort: 7650}
             - {name: peers, containerPort: 7651}

@@ -9,9 +9,18 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   activeDeadlineSeconds: 280
+  backoffLimit: 2
   template:
     spec:
-      restartPolicy: OnFailure
+      # A failed pod is kept, so that its log can be read.
+      restartPolicy: Never
+      {{- with include "raftmq.placement" . | trim }}
+      {{- . | nindent 6 }}
+      {{- end }}
+      {{- with (.Values.affinity | default dict).nodeAffinity }}
+      affinity:
+        nodeAffinity: {{- toYaml . | nindent 10 }}
+      {{- end }}
       {{- with .Values.pullSecrets }}
       imagePullSecrets:
         {{- range . }}
@@ -28,6 +37,7 @@ spec:
       containers:
         - name: users
           image: {{ .Values.image }}
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - {name: RAFTMQ_URL, value: "raftmqs://{{ .Release.Name }}"}
             - {name: RAFTMQ_CA, value: /etc/raftmq/ca.crt}
@@ -37,7 +47,17 @@ spec:
             - sh
             - -ec
             - |
-              until raftmq user list >/tmp/users; do sleep 2; done
+              # Exit code 2 means no answer yet, and 1 a rejection. A new cluster rejects admin for a
+              # moment, until it has created that user.
+              rejections=0
+              until raftmq user list >/tmp/users; do
+                if [ $? = 1 ] && [ $((rejections += 1)) = 4 ]; then
+                  echo "If the password of admin has changed, put the current one into the key" \
+                    "admin.password of the secret {{ .Values.secret | default .Release.Name }} and upgrade again." >&2
+                  exit 1
+                fi
+                sleep 2
+              done
               {{- range $user, $has := .Values.users }}
               {{- $role := printf "--role '%s' --vhost '%s'" ($has.role | default "app") ($has.vhost | default "/") }}
               if raftmq user show '{{ $user }}' >/tmp/user 2>&1; then
