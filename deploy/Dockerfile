@@ -22,9 +22,9 @@ COPY . .
 RUN set -eu; \
     python3 -m venv /opt/raftmq; \
     if ! ls deploy/wheels/raftmq-*.whl >/dev/null 2>&1; then \
-        /opt/raftmq/bin/pip wheel --no-cache-dir --wheel-dir deploy/wheels .; \
+        /opt/raftmq/bin/pip wheel --no-cache-dir --wheel-dir deploy/wheels '.[server]'; \
     fi; \
-    /opt/raftmq/bin/pip install --no-cache-dir --no-index --find-links deploy/wheels raftmq; \
+    /opt/raftmq/bin/pip install --no-cache-dir --no-index --find-links deploy/wheels 'raftmq[server]'; \
     /opt/raftmq/bin/pip uninstall --yes --quiet pip setuptools; \
     /opt/raftmq/bin/python -m compileall -q /opt/raftmq/lib; \
     mkdir -p /opt/raftmq/srv; \

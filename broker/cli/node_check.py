@@ -34,6 +34,7 @@ from broker.config import (
     variables,
 )
 from broker.errors import ConfigError
+from broker.http.aiohttp_version import aiohttp_warning
 from broker.tables import table
 from raftlog.store_errors import StoreError
 
@@ -81,6 +82,8 @@ def check(given: Mapping[str, Any], log_level: str, settled: Settled) -> int:
     for fault in faults:
         click.echo(f"raftmq: {fault}", err=True)
     tell_slow_build()
+    if warning := aiohttp_warning():
+        click.echo(warning)
     if not faults:
         click.echo("a node can start with these settings")
     return 2 if faults else 0

@@ -40,6 +40,7 @@ from broker.cluster.members.own_membership import WIPED_CODE
 from broker.config import WILDCARDS, Config, join_address
 from broker.credentials import Secret
 from broker.errors import FormatTooNew, StateDiffered, StateDiffers
+from broker.http.aiohttp_version import aiohttp_warning
 from broker.server.audit_lines import AuditLines
 from broker.server.client_auth import client_auth
 from broker.server.disk_room import DiskRoom
@@ -671,6 +672,8 @@ def run_node(config: Config, given: Collection[str] = ()) -> int:
 
 def _faults_of_system(config: Config) -> Iterator[str]:
     """Raise the limit of open files, and return warnings about this machine."""
+    if warning := aiohttp_warning():
+        yield warning
     too_few = shortage(raise_limit(), config.sessions_max)
     if too_few:
         yield too_few

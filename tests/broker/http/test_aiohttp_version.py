@@ -1,0 +1,37 @@
+"""A node warns about a vulnerable aiohttp, which a plain install allows."""
+
+from __future__ import annotations
+
+import configparser
+from pathlib import Path
+
+import aiohttp
+import pytest
+from click.testing import CliRunner
+
+from broker.cli import cli
+from broker.config import Config
+from broker.http.aiohttp_version import FIXED_IN, aiohttp_warning
+from broker.server.node import _faults_of_system
+from tests.cluster import ROOT
+
+
+@pytest.mark.parametrize(
+    ("version", "warns"),
+    [("3.9.0", True), ("3.14.2", True), ("3.14.3", False), ("3.14.10", False), ("4.0.0a1", False)],
+)
+def test_warning_depends_on_the_version(version: str, warns: bool) -> None:
+    assert (aiohttp_warning(version) is not None) == warns
+
+
+def test_node_warns_at_start_and_in_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(aiohttp, "__version__", "3.9.5")
+    expected = "aiohttp 3.9.5 has known vulnerabilities"
+    assert expected in " ".join(_faults_of_system(Config(data_dir=str(tmp_path))))
+    assert expected in CliRunner().invoke(cli, ["node", "--check", f"--data-dir={tmp_path}"]).output
+
+
+def test_server_extra_requires_the_fixed_version() -> None:
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    assert f"aiohttp>={FIXED_IN}," in setup["options.extras_require"]["server"]
