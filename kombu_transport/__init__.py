@@ -65,4 +65,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
+    from kombu_transport.name_collision import check_name_collision
+
+    check_name_collision()
     return getattr(import_module(module), name)

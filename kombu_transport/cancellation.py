@@ -18,7 +18,7 @@ import mmap
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from broker.wire.queues import task_key
+from kombu_transport.name_collision import collision_message
 
 REMEMBERED: Final = 4_096
 """Tasks revoked last of which a worker knows."""
@@ -50,7 +50,8 @@ def _noting(revoke: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(revoke)
     def note_and_revoke(state: Any, task_id: Any, *args: Any, **kwargs: Any) -> Any:
         ids = (task_id,) if isinstance(task_id, str) else task_id or ()
-        note_keys(task_key(str(each)) for each in ids)
+        if collision_message() is None:  # otherwise this application does not use RaftMQ
+            note_keys(_key_of(each) for each in ids)
         return revoke(state, task_id, *args, **kwargs)
 
     return note_and_revoke
@@ -58,7 +59,7 @@ def _noting(revoke: Callable[..., Any]) -> Callable[..., Any]:
 
 def note_revoked(task_id: str) -> None:
     """Tell all processes of this worker that the task is revoked."""
-    note_keys((task_key(task_id),))
+    note_keys((_key_of(task_id),))
 
 
 def note_keys(keys: Iterable[int]) -> None:
@@ -74,12 +75,19 @@ def note_keys(keys: Iterable[int]) -> None:
             ring[at : at + _SIZE] = key.to_bytes(_SIZE, "little")
 
 
+def _key_of(task_id: object) -> int:
+    import kombu_transport.require_broker  # noqa: F401
+    from broker.wire.queues import task_key  # lazy, because every Celery command loads this module
+
+    return task_key(str(task_id))
+
+
 def _held() -> set[bytes]:
     """Return the keys of the tasks that this worker holds; of many, those that run."""
     from celery.worker.state import requests
 
     here = sorted(requests.copy().items(), key=lambda item: not getattr(item[1], "time_start", 0))
-    return {task_key(str(id)).to_bytes(_SIZE, "little") for id, _ in here[:HELD_MAX]}
+    return {_key_of(id).to_bytes(_SIZE, "little") for id, _ in here[:HELD_MAX]}
 
 
 def _is_revoked(key: int) -> bool:
@@ -104,7 +112,7 @@ def is_cancelled() -> bool:
 
 def _has_revoked_request(task: Any) -> bool:
     """Return whether this run of the task was revoked: see `kombu_transport.is_cancelled`."""
-    return task.request.id is not None and _is_revoked(task_key(str(task.request.id)))
+    return task.request.id is not None and _is_revoked(_key_of(task.request.id))
 
 
 def offer_to_tasks() -> None:

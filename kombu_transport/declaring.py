@@ -15,6 +15,7 @@ from amqp.exceptions import AMQPError, NotFound
 from kombu import Connection, Queue
 from kombu.exceptions import KombuError
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.errors import RaftMQError
 
 AT_ONCE: Final = 32

@@ -20,6 +20,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import fields
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client import Cache
 from broker.client.cache.calls import UNKNOWN
 from broker.client.session.checks import KEY_BYTES_MAX, SECONDS_MAX, bounded

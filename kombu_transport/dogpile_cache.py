@@ -20,6 +20,7 @@ from dogpile.cache import CacheRegion
 from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, SerializedReturnType
 from dogpile.cache.region import RegionInvalidationStrategy
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client import Cache, Lock
 from broker.client.cache.calls import lock_of
 from broker.client.session.checks import KEY_BYTES_MAX, bounded

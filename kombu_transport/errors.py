@@ -16,6 +16,7 @@ from __future__ import annotations
 from amqp import exceptions as amqp
 from kombu.exceptions import EncodeError
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.errors import Code, RaftMQError, Refused, Unavailable
 
 

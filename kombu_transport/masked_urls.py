@@ -24,6 +24,7 @@ def mask_urls(utils: Any) -> None:
         if not rest or scheme not in SCHEMES:
             return others(url, mask=mask)
         # Imported here, because every command of Celery loads this module, see `plugin`.
+        import kombu_transport.require_broker  # noqa: F401
         from broker.errors import ConfigError
         from kombu_transport.results_link import address_of, masked
 

@@ -9,7 +9,7 @@
 
 Celery loads this module when its command line starts, and reports an error in it as a broken
 command. `worker_setup` then adds options to `celery worker`. Celery does this for every broker, so
-the commands import the client, and ZeroMQ with it, only when they run.
+the commands import the package `broker` only when they run.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from celery.bin.base import (
 from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
-from broker.errors import NotFound, RaftMQError
 from kombu_transport.masked_urls import mask_urls
+from kombu_transport.name_collision import collision_message
 from kombu_transport.worker_setup import add_worker_options
 
 if TYPE_CHECKING:
@@ -91,6 +91,9 @@ mask_urls(utils)
 @handle_preload_options  # type: ignore[untyped-decorator]
 def raftmq(ctx: click.Context, **kwargs: Any) -> None:
     """Look into a RaftMQ cluster."""
+    message = collision_message()
+    if message is not None:
+        raise click.ClickException(message)
 
 
 def _command(**settings: Any) -> Callable[[F], click.Command]:
@@ -103,6 +106,7 @@ def _command(**settings: Any) -> Callable[[F], click.Command]:
         @handle_preload_options  # type: ignore[untyped-decorator]
         @wraps(run)  # copies the options too
         def guarded(ctx: click.Context, **options: Any) -> None:
+            from broker.errors import RaftMQError
             from kombu_transport.app_client import client_of
 
             try:
@@ -405,6 +409,8 @@ def purge(
 def _queues(client: Client, names: list[str] | None) -> list[dict[str, Any]]:
     """Return the queues of the virtual host, sorted by name. Exclusive queues are included only if
     they are named."""
+    from broker.errors import NotFound
+
     vhost = client.address.vhost
     seen = [queue for queue in client.inspect("queues") if queue["vhost"] == vhost]
     if names:
@@ -424,6 +430,8 @@ def _browse(
 ) -> Iterator[MessageView]:
     """Yield all messages of a queue in one state. If the queue does not exist, yield none, or raise
     `NotFound` if `must_exist` is set."""
+    from broker.errors import NotFound
+
     after = None
     while True:
         try:

@@ -7,11 +7,12 @@ program that sends or receives. A program that imports only `kombu.Connection` m
 also registers the result backend and the commands with Celery.
 
 This module imports the rest of the package as late as possible. It is loaded during Kombu's own
-import, and an error here would stop Celery.
+import, and an error here would stop Celery. It must not import `broker`: see `name_collision`.
 """
 
 from __future__ import annotations
 
+import atexit
 import logging
 import sys
 from importlib.metadata import entry_points
@@ -26,12 +27,21 @@ serializer = (None, None, "application/x-raftmq", "utf-8")
 the import of this package matters, which registers the scheme."""
 
 
+def _run_exit_functions() -> None:
+    """Close RaftMQ's sessions, if it was used, after the application's own `atexit` functions."""
+    run = getattr(sys.modules.get("broker.at_exit"), "run_exit_functions", None)
+    if run is not None:
+        run()
+
+
+if "broker.at_exit" not in sys.modules:  # otherwise it has registered itself, even earlier
+    atexit.register(_run_exit_functions)
+
+
 def register() -> None:
     """Add the schemes to Kombu's table, unless they are there already."""
     try:
         from kombu.transport import TRANSPORT_ALIASES
-
-        import broker.at_exit  # noqa: F401  registers its `atexit` function before the program's own
 
         for scheme in SCHEMES:
             TRANSPORT_ALIASES.setdefault(scheme, TRANSPORT)
@@ -46,10 +56,16 @@ def register() -> None:
 
 def _no_broker() -> str:
     """Kombu calls this for the URL of a broker that begins with http:// or https://."""
+    from kombu_transport.name_collision import collision_message
+
+    problem = "http:// is not the URL of a broker"
+    if collision_message() is not None:
+        raise ValueError(problem)
+
     from broker.errors import ConfigError
 
     raise ConfigError(
-        "http:// is not the URL of a broker. For RaftMQ write raftmq://HOST//, or raftmqs://HOST// "
+        f"{problem}. For RaftMQ write raftmq://HOST//, or raftmqs://HOST// "
         "with TLS: programs connect to port 7650, not to the port for HTTP"
     )
 

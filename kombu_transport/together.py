@@ -24,6 +24,7 @@ from typing import Any
 from celery import current_app
 from kombu.exceptions import OperationalError
 
+import kombu_transport.require_broker  # noqa: F401
 from kombu_transport.groups import WINDOW, publish_again, recoverable
 from kombu_transport.stream import BLOCK, Block
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import sys
 import threading
 import time
 from pathlib import Path
@@ -21,8 +22,6 @@ from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps
 from celery.worker import state
-
-from broker.errors import RaftMQError
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -102,12 +101,10 @@ class Report(bootsteps.StartStopStep):
         return {} if self._path is None else {"ready_file": str(self._path)}
 
     def _tick(self, consumer: Any) -> None:
-        from kombu_transport.connection import Connection  # see `plugin`
-
         connection = connection_of(consumer)
         if connection is None or not _consumes(consumer):
             return
-        if not isinstance(connection, Connection):  # the worker uses another broker
+        if not uses_raftmq(consumer):
             self._touch()
             return
         broker = connection.broker
@@ -125,6 +122,8 @@ class Report(bootsteps.StartStopStep):
             logger.warning("cannot write the readiness file %s: %s", path, error)
 
     def _describe(self, broker: Client, info: dict[str, Any]) -> None:
+        from broker.errors import RaftMQError  # see `plugin`
+
         link, now = (broker.session, broker.resumed), time.monotonic()
         if (info, link) == (self._said, self._said_to) and now - self._said_at < AGAIN_S:
             return
@@ -143,6 +142,8 @@ def report_running(consumer: Any) -> None:
     moment another worker asks whether these tasks are lost.
     """
     if state.active_requests and uses_raftmq(consumer):
+        from broker.errors import RaftMQError  # see `plugin`
+
         with contextlib.suppress(RaftMQError):  # the consumer gets the same error
             connection_of(consumer).broker.describe_nowait(worker_info(consumer))
 
@@ -190,9 +191,9 @@ def _consumes(consumer: Any) -> bool:
 
 def uses_raftmq(consumer: Any) -> bool:
     """Return whether Celery's consumer is connected through this transport."""
-    from kombu_transport.connection import Connection  # see `plugin`
-
-    return isinstance(connection_of(consumer), Connection)
+    # Not imported, because a worker with another broker must not load `broker`.
+    module = sys.modules.get("kombu_transport.connection")
+    return module is not None and isinstance(connection_of(consumer), module.Connection)
 
 
 def connection_of(consumer: Any) -> Any:

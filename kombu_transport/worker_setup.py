@@ -13,7 +13,6 @@ from typing import Any
 import click
 from celery import bootsteps
 
-from broker.errors import RaftMQError
 from kombu_transport.results_ahead import share_marks, wait_for_ends
 from kombu_transport.worker_report import FILE_OPTION, Report, connection_of, uses_raftmq
 
@@ -39,14 +38,16 @@ class NoteWorkerState(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """Note that the worker is about to receive tasks."""
+        if not uses_raftmq(consumer):
+            return
         from broker.client.tasks.revocations import Revocations  # see `plugin`
+        from broker.errors import RaftMQError
         from kombu_transport.cancellation import note_keys
 
         self._tell(consumer, is_worker=True, worker_consumer=consumer)
-        if uses_raftmq(consumer):
-            with contextlib.suppress(RaftMQError):  # the consumer gets the same error
-                io = connection_of(consumer).broker.io_thread()
-                io.part(Revocations).on_revoked = note_keys
+        with contextlib.suppress(RaftMQError):  # the consumer gets the same error
+            io = connection_of(consumer).broker.io_thread()
+            io.part(Revocations).on_revoked = note_keys
 
     def stop(self, consumer: Any) -> None:
         """Note that the worker stops, or that its connection is lost."""
@@ -54,12 +55,9 @@ class NoteWorkerState(bootsteps.StartStopStep):
 
     @staticmethod
     def _tell(consumer: Any, **facts: object) -> None:
-        from kombu_transport.connection import Connection  # see `plugin`
-
-        connection = connection_of(consumer)
-        if isinstance(connection, Connection):
+        if uses_raftmq(consumer):
             for name, value in facts.items():
-                setattr(connection, name, value)
+                setattr(connection_of(consumer), name, value)
 
     def shutdown(self, consumer: Any) -> None:
         """The worker is about to close its connection."""
@@ -119,20 +117,22 @@ def _import_django_tasks(**_: Any) -> None:
 
 
 def _on_worker_setup(instance: Any, **_: Any) -> None:
-    # Imported here, because other commands of Celery start faster without the client.
-    from kombu_transport.declaring import declare_for_worker
-    from kombu_transport.follow_ups import retry_follow_ups
-    from kombu_transport.holds import follow_keys
-    from kombu_transport.task_ends import follow_tasks
-    from kombu_transport.transport import Transport
-
     app = instance.app
     connection = app.connection_for_read()
-    if not issubclass(connection.get_transport_cls(), Transport):
+    transport = connection.get_transport_cls()
+    module = sys.modules.get("kombu_transport.transport")  # loaded by now if the URL is RaftMQ's
+    if module is None or not issubclass(transport, module.Transport):
         if str(connection.hostname).startswith(("raftmq:/", "raftmqs:/")):
             # Kombu uses the whole text as the host name of a RabbitMQ server.
             logger.error("the broker's URL needs two slashes after the colon: raftmq://HOST//")
         return
+
+    # Imported here, because a worker with another broker must not load `broker`.
+    from kombu_transport.declaring import declare_for_worker
+    from kombu_transport.follow_ups import retry_follow_ups
+    from kombu_transport.holds import follow_keys
+    from kombu_transport.task_ends import follow_tasks
+
     if instance.prefetch_multiplier > 1:  # with 1, a worker must not fetch tasks in advance
         options = app.conf.broker_transport_options
         app.conf.broker_transport_options = {"read_ahead": True, **options}

@@ -16,13 +16,14 @@ import threading
 from functools import cache
 from typing import Final
 
+from broker.python_command import python_command
+
 STDIN: Final = 0
 
 
 def child_program(module: str, *words: str) -> list[str]:
     """Return the command to run instead of `python -m MODULE WORDS`, with `lifeline()` as stdin."""
-    # Without -W, Python warns that the package has already imported this module. That is harmless.
-    return [sys.executable, "-W", "ignore::RuntimeWarning:runpy", "-m", __name__, module, *words]
+    return python_command(__name__, module, *words)
 
 
 @cache

@@ -11,11 +11,11 @@ import os
 import select
 import socket
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 
 from broker.errors import Unavailable
+from broker.python_command import python_command
 
 HOST = "127.0.0.1"
 START_S = 60.0
@@ -60,7 +60,7 @@ def _started(ports: list[int], log: int) -> subprocess.Popen[bytes]:
     # A setting for nodes in the environment is for another node; this program reads none.
     words = [str(number) for number in (*ports, os.getpid())]
     return subprocess.Popen(
-        [sys.executable, "-m", "broker.testing.node_program", *words],
+        python_command("broker.testing.node_program", *words),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=log,

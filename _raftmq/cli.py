@@ -1,0 +1,20 @@
+"""The entry point of the `raftmq` command."""
+
+from __future__ import annotations
+
+import sys
+
+
+def main() -> None:
+    """Run the command, or exit with one error if another `broker` on `PYTHONPATH` hides it."""
+    try:
+        from broker.cli import main as run
+    except ImportError:
+        from kombu_transport.name_collision import collision_message
+
+        message = collision_message()
+        if message is None:
+            raise
+        print(f"raftmq: {message}", file=sys.stderr)
+        sys.exit(2)
+    run()

@@ -1,0 +1,25 @@
+"""Builds the command line that runs one of RaftMQ's modules in a new interpreter."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+_BOOTSTRAP = (
+    "import sys; root, module = sys.argv[1:3]; del sys.argv[1:3]; "
+    "path = [entry for entry in sys.path if entry]; "
+    "sys.path[:] = path if root in path else [root, *path]; "
+    "import runpy; runpy.run_module(module, run_name='__main__', alter_sys=True)"
+)
+
+
+def python_command(module: str, *arguments: str) -> list[str]:
+    """Return the equivalent of `python -m MODULE ARGUMENTS` that ignores the working directory.
+
+    With `-m`, an application's `broker.py` in that directory would hide this package. Python 3.10
+    has no `-P` to prevent that.
+    """
+    root = str(Path(__file__).parent.parent)
+    # runpy warns if a package has already imported the module, which is harmless here.
+    options = ["-W", "ignore::RuntimeWarning:runpy", "-c", _BOOTSTRAP]
+    return [sys.executable, *options, root, module, *arguments]

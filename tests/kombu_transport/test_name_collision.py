@@ -1,0 +1,131 @@
+"""Applications that have their own top-level module or package named `broker`."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from broker.python_command import python_command
+from tests.cluster import ROOT, python_environment
+from tests.entry_points import installed_in
+
+SHOP = """
+import os
+from celery import Celery, signals
+from broker import URL
+
+app = Celery("shop", broker=URL)
+app.conf.broker_transport_options = {"polling_interval": 0.01}
+
+@signals.worker_ready.connect
+def revoke_a_task(**_):
+    app.control.revoke("some-id")
+
+@signals.after_setup_logger.connect
+def stop_after_the_revocation(logger, **_):
+    def stop(record):
+        if "revoked" in record.getMessage() or record.levelname == "ERROR":
+            os.kill(os.getpid(), 15)
+        return True
+
+    logger.handlers[0].addFilter(stop)
+"""
+CELERY = "import sys; sys.path.remove(''); from celery.__main__ import main; main()"
+"""Like the `celery` script, which loads plugins before the working directory is on the path."""
+
+
+class Project:
+    """An application directory with its own `broker`, and RaftMQ's entry points installed."""
+
+    def __init__(self, folder: Path, own_broker: str) -> None:
+        self.folder = folder / "shop"
+        file = self.folder / own_broker
+        file.parent.mkdir(parents=True)
+        file.write_text('URL = "memory://"\n')
+        (self.folder / "shop.py").write_text(SHOP)
+        self.error = f"{self.folder / Path(own_broker).parts[0]} hides RaftMQ's own package"
+        path = f"{installed_in(folder / 'installed')}:{ROOT}"
+        self._environment = python_environment(PYTHONPATH=path, C_FORCE_ROOT="1")
+
+    def run(self, *command: str) -> tuple[int, str]:
+        """Return the exit code and all output."""
+        done = subprocess.run(
+            command,
+            cwd=self.folder,
+            env=self._environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=120,
+            check=False,
+        )
+        return done.returncode, done.stdout
+
+    def python(self, *arguments: str) -> tuple[int, str]:
+        return self.run(sys.executable, *arguments)
+
+
+@pytest.fixture
+def project(tmp_path: Path, request: pytest.FixtureRequest) -> Project:
+    return Project(tmp_path, getattr(request, "param", "broker.py"))
+
+
+def test_entry_points_load_without_importing_broker(project: Project) -> None:
+    """The other groups are loaded only by name, which means that RaftMQ is used."""
+    program = """
+import sys
+from importlib.metadata import distribution
+sys.path.remove("")
+by_name = ("celery.result_backends", "celery.beat_schedulers", "dogpile.cache")
+loaded = [each.load() for each in distribution("raftmq").entry_points if each.group not in by_name]
+print(len(loaded), "broker" in sys.modules)
+"""
+    assert project.python("-c", program) == (0, "4 False\n")
+
+
+@pytest.mark.slow
+def test_worker_with_another_broker_runs(project: Project) -> None:
+    words = ["-A", "shop", "worker", "--pool", "solo", "--without-mingle", "--loglevel", "INFO"]
+    code, output = project.python("-c", CELERY, *words, "--raftmq-ready-file", "ready")
+    assert "Tasks flagged as revoked: some-id" in output
+    assert "Error" not in output
+    assert code == 0
+
+
+@pytest.mark.slow
+def test_pytest_fails_only_the_tests_that_use_raftmq(project: Project) -> None:
+    (project.folder / "test_shop.py").write_text(
+        "import sys, broker\n"
+        "def test_own(): assert broker.URL and 'kombu' not in sys.modules\n"
+        "def test_raftmq(raftmq_url): pass\n"
+    )
+    plugin = "import os, pytest; os.environ['PYTEST_DISABLE_PLUGIN_AUTOLOAD'] = '1'"
+    _, output = project.python("-c", f"{plugin}; pytest.main(['-q', '-p', 'raftmq'])")
+    assert "1 passed, 1 error" in output
+    assert f"ImportError: {project.error}" in output
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "prefix"),
+    [
+        (("-c", "from _raftmq.cli import main; main()", "status"), 2, "raftmq: "),
+        (("-c", CELERY, "-A", "shop", "raftmq", "status"), 1, "Error: "),
+    ],
+    ids=["raftmq", "celery raftmq"],
+)
+def test_commands_report_the_collision_in_one_line(
+    project: Project, arguments: tuple[str, ...], code: int, prefix: str
+) -> None:
+    found, output = project.python(*arguments)
+    (line,) = output.splitlines()
+    assert line.startswith(prefix + project.error)
+    assert found == code
+
+
+def test_child_processes_ignore_the_working_directory(project: Project) -> None:
+    """`raftmq dev`, `raftmq demo` and the pytest fixtures start their nodes this way."""
+    code, output = project.run(*python_command("broker.cli", "--version"))
+    assert (code, output.split()[0].rstrip(",")) == (0, "raftmq")
