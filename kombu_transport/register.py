@@ -17,6 +17,8 @@ import logging
 import sys
 from importlib.metadata import entry_points
 
+from kombu_transport.name_collision import collision_message
+
 SCHEME = "raftmq"
 SCHEMES = (SCHEME, "raftmqs")
 TRANSPORT = "kombu_transport.transport:Transport"
@@ -44,7 +46,7 @@ def register() -> None:
         from kombu.transport import TRANSPORT_ALIASES
 
         for scheme in SCHEMES:
-            TRANSPORT_ALIASES.setdefault(scheme, TRANSPORT)
+            TRANSPORT_ALIASES.setdefault(scheme, _transport)
         for scheme in ("http", "https"):
             TRANSPORT_ALIASES.setdefault(scheme, _no_broker)
         if any(not entry_points(group="celery.result_backends", name=each) for each in SCHEMES):
@@ -54,10 +56,20 @@ def register() -> None:
         logging.getLogger(__name__).exception("cannot register raftmq:// with Kombu")
 
 
+def _transport() -> str | type:
+    """Kombu calls this once for each of RaftMQ's schemes, when a URL first has it."""
+    message = collision_message()
+    if message is None:
+        return TRANSPORT
+
+    from kombu_transport.blocked_transport import BlockedTransport
+
+    BlockedTransport.error = message
+    return BlockedTransport
+
+
 def _no_broker() -> str:
     """Kombu calls this for the URL of a broker that begins with http:// or https://."""
-    from kombu_transport.name_collision import collision_message
-
     problem = "http:// is not the URL of a broker"
     if collision_message() is not None:
         raise ValueError(problem)

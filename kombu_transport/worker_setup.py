@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import sys
 from importlib import import_module
 from typing import Any
@@ -122,7 +123,7 @@ def _on_worker_setup(instance: Any, **_: Any) -> None:
     transport = connection.get_transport_cls()
     module = sys.modules.get("kombu_transport.transport")  # loaded by now if the URL is RaftMQ's
     if module is None or not issubclass(transport, module.Transport):
-        if str(connection.hostname).startswith(("raftmq:/", "raftmqs:/")):
+        if re.match(r"raftmqs?:/(?!/)", str(connection.hostname)):
             # Kombu uses the whole text as the host name of a RabbitMQ server.
             logger.error("the broker's URL needs two slashes after the colon: raftmq://HOST//")
         return

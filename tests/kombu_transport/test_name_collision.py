@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -93,6 +94,26 @@ def test_worker_with_another_broker_runs(project: Project) -> None:
     assert "Tasks flagged as revoked: some-id" in output
     assert "Error" not in output
     assert code == 0
+
+
+@pytest.mark.slow
+def test_worker_with_raftmq_stops_with_one_error(project: Project) -> None:
+    url = "raftmq://shop:secret@127.0.0.1:1,127.0.0.1:2//"
+    code, output = project.python("-c", CELERY, "-A", "shop", "-b", url, "worker", "-P", "solo")
+    (error,) = re.findall(r"^\w+Error: .*", output, re.MULTILINE)
+    assert error.startswith(f"ImportError: {project.error}")
+    assert "secret" not in output and "two slashes" not in output
+    assert code == 1
+
+
+def test_eager_tasks_run_with_an_unused_raftmq_url(project: Project) -> None:
+    program = """
+from celery import Celery
+app = Celery(broker="raftmq://127.0.0.1:1//", task_always_eager=True)
+def negate(x): return -x
+print(app.task(negate).delay(-2).get())
+"""
+    assert project.python("-c", program) == (0, "2\n")
 
 
 @pytest.mark.slow
