@@ -16,7 +16,7 @@ _BOOTSTRAP = (
 def python_command(module: str, *arguments: str) -> list[str]:
     """Return the equivalent of `python -m MODULE ARGUMENTS` that ignores the working directory.
 
-    With `-m`, an application's `broker.py` in that directory would hide this package. Python 3.10
+    With `-m`, an application's own `broker` in that directory would hide this package. Python 3.10
     has no `-P` to prevent that.
     """
     root = str(Path(__file__).parent.parent)

@@ -28,6 +28,7 @@ from kombu.exceptions import OperationalError
 from kombu.utils.objects import cached_property
 from msgspec.structs import replace
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedules import DATABASE_IGNORED, describe
 from broker.client.session.checks import bounded
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable

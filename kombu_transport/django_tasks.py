@@ -31,6 +31,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone as django_time
 from django.utils.module_loading import import_string
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, InvalidArgument
 from kombu_transport.app_client import address_of_app
 from kombu_transport.django_task_records import (

@@ -27,6 +27,7 @@ from celery.exceptions import BackendStoreError, Reject
 from celery.result import ResultSet
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
 from broker.errors import InvalidArgument, Refused, SessionExpired, Unavailable

@@ -15,6 +15,7 @@ from typing import Any
 from amqp import exceptions as amqp
 from kombu.transport import base
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import pytest
 from broker.python_command import python_command
 from tests.cluster import ROOT, python_environment
 from tests.entry_points import installed_in
+from tests.upgrade.surface.python_names import MODULES
 
 SHOP = """
 import os
@@ -36,6 +38,7 @@ def stop_after_the_revocation(logger, **_):
 """
 CELERY = "import sys; sys.path.remove(''); from celery.__main__ import main; main()"
 """Like the `celery` script, which loads plugins before the working directory is on the path."""
+WITHOUT_BROKER = {"kombu_transport", "kombu_transport.plugin", "kombu_transport.register"}
 
 
 class Project:
@@ -127,6 +130,37 @@ def test_pytest_fails_only_the_tests_that_use_raftmq(project: Project) -> None:
     _, output = project.python("-c", f"{plugin}; pytest.main(['-q', '-p', 'raftmq'])")
     assert "1 passed, 1 error" in output
     assert f"ImportError: {project.error}" in output
+
+
+@pytest.mark.parametrize("project", ["broker.py", "broker/__init__.py"], indirect=True)
+def test_every_use_of_raftmq_names_the_collision(project: Project) -> None:
+    modules = {name for name in MODULES if name.startswith("kombu_transport")} - WITHOUT_BROKER
+    uses = [
+        *(f"import {module}" for module in sorted(modules)),
+        "from kombu_transport import safe_defaults",
+        "Celery(broker='raftmq://127.0.0.1:1//').send_task('x')",
+        "Celery(backend='raftmq://127.0.0.1:1//').backend",
+        "entry_points(group='celery.beat_schedulers')['raftmq'].load()",
+        "entry_points(group='dogpile.cache')['raftmq'].load()",
+    ]
+    program = f"""
+import json
+from importlib.metadata import entry_points
+from celery import Celery
+errors = {{}}
+for use in {uses!r}:
+    try:
+        exec(use)
+    except ImportError as error:
+        errors[use] = str(error)
+print(json.dumps(errors))
+"""
+    pytest.importorskip("django")
+    pytest.importorskip("dogpile.cache")
+    _, output = project.python("-c", program)
+    errors = json.loads(output)
+    assert [use for use in uses if not errors.get(use, "").startswith(project.error)] == []
+    assert all("rename it" in error for error in errors.values())
 
 
 @pytest.mark.parametrize(
