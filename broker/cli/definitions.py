@@ -220,7 +220,7 @@ def _policy_effects(client: Client, changes: list[EntryChange]) -> PolicyEffects
 def _confirm_drops(queues: list[str], *, yes: bool) -> None:
     """Ask for confirmation because the new policies drop messages from these queues."""
     names = ", ".join(map(printable, queues[:5]))
-    question = f"The new policies drop messages from {names} at once. Continue?"
+    question = f"The new policies immediately drop messages from {names}. Continue?"
     confirm(question, yes=yes, alone=True)
 
 
