@@ -509,6 +509,8 @@ class QueueMachine(Machine):
                 queue.remember(options.dedup_hash, options.dedup_ms, task_id)
             if options.key_name:
                 queue = self._give_key(queue, options)
+            elif options.is_exempt and isinstance(queue, KeyedQueue):
+                queue.turns.exempt(id)
             ttl_ms = _ttl_ms(options, queue)
             if queue.plain and options.due_ms is None and ttl_ms is None:
                 queue.put(id, priority)

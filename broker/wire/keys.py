@@ -21,6 +21,10 @@ KEY: Final = "x-key"
 KEY_LOGGED: Final = "key-name"
 """The option with the same key in a shard's log. A node writes it only if all nodes know keys."""
 
+EXEMPT: Final = False
+"""The value of `KEY_LOGGED` for a message that no limit or hold applies to. It shares that option
+because older nodes already reject it from clients, so it cannot enter a log through them."""
+
 KEY_BYTES_MAX: Final = 255
 KEYS_PER_QUEUE_MAX: Final = 200_000
 """Most keys that a queue knows. A node stores all of them in a checkpoint in one step."""

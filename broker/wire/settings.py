@@ -46,7 +46,7 @@ import msgspec
 
 from broker.wire.base import word_for
 from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, described_limits
-from broker.wire.keys import KEY, KEY_LOGGED
+from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 
 PRIORITY_MAX = 9
 DEDUP_MS = 300_000
@@ -305,6 +305,7 @@ class MessageOptions(NamedTuple):
     dedup_hash: int | None  #: hash of the deduplication id
     dedup_ms: int | None  #: the window for this id; None: that of the queue
     key_name: str = ""  #: see `keys.py`
+    is_exempt: bool = False  #: see `keys.EXEMPT`
 
 
 NO_OPTIONS = MessageOptions(None, None, None, None, None, None)
@@ -321,6 +322,7 @@ def options_of(options: Mapping[str, object]) -> MessageOptions:
         dedup_hash=_hash(dedup) if type(dedup) is str else None,
         dedup_ms=_number(options.get("dedup_ms")),
         key_name=key_name if type(key_name) is str else "",
+        is_exempt=key_name is EXEMPT,
     )
 
 

@@ -265,4 +265,6 @@ class KeyedQueue(Queue):
         for lane, id in turns.lanes:
             number, priority = divmod(lane, 16)
             assert id in self.ready_ids(priority)
-            assert (number == ENDINGS) == bool(self.ending_of(id))
+            assert (number == ENDINGS) == (
+                bool(self.ending_of(id)) or turns.key_of.second_of(id) == ENDINGS
+            )

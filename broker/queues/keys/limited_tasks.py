@@ -8,13 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from broker.cluster.cluster import Cluster
 from broker.metadata.routing import Target
+from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits
+from broker.wire.keys import EXEMPT, KEY_LOGGED
+
+HOUSEKEEPING: Final = frozenset(
+    {"celery.chord_unlock", "celery.accumulate", "celery.backend_cleanup"}
+)
+"""Celery's built-in tasks that run no application code. A chord polls with one every second."""
 
 
 class _TaskHeaders(msgspec.Struct):
@@ -40,12 +47,17 @@ class LimitedTasks:
         self, options: dict[str, Any] | None, payload: bytes, targets: Iterable[Target]
     ) -> dict[str, Any] | None:
         """Return the options to log for a message. The argument is not modified."""
-        # Hot path: a cluster that has never had limits pays for two checks.
-        if options is None or not self._topology.has_limits:
-            return options
-        limits = self._limits_of(targets)
-        headers = _task_headers(payload) if limits else None
+        if options is None:
+            return None
+        # Hot path: without limits and fairness keys, the headers are not decoded. A fairness key
+        # can have a hold or limits of its own, which only the queue's shard tracks.
+        limits = self._limits_of(targets) if self._topology.has_limits else ()
+        headers = _task_headers(payload) if limits or KEY_LOGGED in options else None
         if headers is None:
+            return options
+        if headers.task in HOUSEKEEPING and self._cluster.uses(Feature.EXEMPT_TASKS):
+            return {**options, KEY_LOGGED: EXEMPT}
+        if not limits:
             return options
         adjusted = dict(options)
         _hold_until_eta(adjusted, headers.eta, self._cluster.unix_ms)

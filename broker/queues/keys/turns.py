@@ -19,7 +19,8 @@ The last three are sorted sets of numbers that end with the number of a key. So 
 the keys, except for a change of the limits, a purge and a checkpoint.
 
 Most messages that are delivered only so that their task gets an end wait apart: see `unended.py`.
-Those among the ready messages take turns as one more key, which no limit stops or counts.
+Those among the ready messages take turns as one more key, which no limit stops or counts. So do
+Celery's housekeeping tasks: see `limited_tasks.py`.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _LOAD_BITS: Final = 20
 """Of the fraction of running tasks by weight: enough to tell any two apart, see `WEIGHT_MAX`."""
 _LANE_BITS: Final = 4
 ENDINGS: Final = 0
-"""The number of the key of messages on which nobody is to work."""
+"""The number of the key of messages that are exempt from limits, because they are not work."""
 
 
 @dataclass(slots=True, eq=False)
@@ -118,17 +119,25 @@ class Turns:
         if key.due_ms and not key.filled:
             self.place(key, now)  # it was about to be forgotten
 
+    def exempt(self, id: int) -> None:
+        """Exempt a new message from all limits and holds."""
+        self.endings.messages += 1
+        self.key_of.add(id, ENDINGS)
+
+    def _numbered(self, number: int) -> Key:
+        return self.endings if number == ENDINGS else self.by_number[number]
+
     def key(self, id: int) -> Key:
         """Return the key of a message of the queue."""
         number = self.key_of.second_of(id)
-        return self.named("") if number is None else self.by_number[number]
+        return self.named("") if number is None else self._numbered(number)
 
     def forget(self, id: int, now: int) -> None:
         """Forget a message that has left the queue for good."""
         number = self.key_of.second_of(id)
         if number is not None:
             self.key_of.discard(id, number)
-            key = self.by_number[number]
+            key = self._numbered(number)
             key.messages -= 1
             if not key.messages:
                 self.place(key, now)
@@ -212,7 +221,7 @@ class Turns:
         for id, number in numbers:
             if number is not None:
                 self.key_of.add(id, number)
-                self.by_number[number].messages += 1
+                self._numbered(number).messages += 1
         self._place_all(now)
 
     # --- the rule -------------------------------------------------------------------------

@@ -6,9 +6,15 @@ from datetime import datetime, timezone
 from typing import Any
 
 import pytest
+from celery import Celery
 
 from broker import protocol as p
-from broker.wire.key_limits import KEY_SETTINGS
+from broker.queues.keys.limited_tasks import HOUSEKEEPING
+from broker.wire import commands as c
+from broker.wire.features import Feature
+from broker.wire.key_limits import KEY_SETTINGS, KeyLimits, Rate
+from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
+from tests.broker.queues.keys.test_machine import QUEUE, OneQueue
 from tests.broker.queues.test_policies import Asked
 
 LEAD_MS = 5000
@@ -34,6 +40,14 @@ class TaskQueue(Asked):
         payload = p.encode_content(p.Content({}, {"task": task, "id": id, **(headers or {})}, b""))
         options["key"] = p.task_key(id)
         assert self.ask(p.Publish, "", "q", True, 0, options, payload) is None
+
+    def fetch_all(self) -> int:
+        """Return how many tasks the limits let through."""
+        for _ in range(10):
+            self.seq += 1
+            self.three_nodes.say(p.FetchMessage(self.seq, "q"))
+        self.three_nodes.run(8)
+        return len(self.messages("checked_out"))
 
     def messages(self, state: str) -> list[dict[str, Any]]:
         page = self.ask(lambda seq: p.Browse(seq, "q", state=state))
@@ -81,3 +95,52 @@ def test_expired_task_does_not_wait_for_a_start_of_a_rate(limit: str) -> None:
     queue.send(dead_ttl_ms=100)
     queue.three_nodes.run(10)
     assert len(queue.messages("ready")) == (0 if "rate" in limit else 1)
+
+
+def test_housekeeping_names_are_builtin_tasks() -> None:
+    assert Celery(set_as_current=False).tasks.keys() >= HOUSEKEEPING
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_housekeeping_tasks_neither_use_nor_wait_for_a_limit(limit: str) -> None:
+    queue = TaskQueue(limit)
+    for task in ("celery.chord_unlock", "work", "celery.starmap", *sorted(HOUSEKEEPING)):
+        queue.send(task)
+    assert queue.fetch_all() == 2 + len(HOUSEKEEPING)
+    assert [each["task"] for each in queue.messages("ready")] == ["celery.starmap"]
+
+
+def test_housekeeping_task_ignores_the_hold_of_its_fairness_key() -> None:
+    queue = TaskQueue()
+    queue.ask(p.HoldKey, "q", "acme", 3_600_000)
+    for task in ("work", "celery.chord_unlock"):
+        queue.send(task, {KEY: "acme"})
+    assert queue.fetch_all() == 1
+    assert [each["task"] for each in queue.messages("ready")] == ["work"]
+
+
+def test_housekeeping_task_counts_until_all_nodes_are_upgraded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.EXEMPT_TASKS - 1)
+    queue = TaskQueue("rate")
+    for _ in range(2):
+        queue.send("celery.chord_unlock")
+    assert queue.fetch_all() == 1
+
+
+def test_exemption_survives_checkpoints_redelivery_and_purge() -> None:
+    queue = OneQueue(limits=KeyLimits(running=1, rate=Rate(1, 3_600_000)))
+    exempt = {KEY_LOGGED: EXEMPT}
+    queue.subscribe(3)
+    queue.publish("aa")
+    queue.publish("-", not_before_ms=queue.now_ms + 1000, **exempt)
+    queue.wait(1000)
+    assert queue.running == "-a"
+    assert queue.settle() + queue.settle(c.Outcome.REQUEUE) == "a-"
+    queue.publish("----", **exempt)
+    queue.publish("-", ttl_ms=5, **exempt)
+    queue.wait(10)
+    queue.apply(c.Purge(*queue.head(), QUEUE))
+    assert queue.work_off() == "---"
+    assert queue.turns is not None and not len(queue.turns.key_of)
