@@ -1,7 +1,7 @@
 """The secrets of clients and nodes: how they are read, and how passwords are hashed.
 
 The client that sets a password hashes it, so neither a log entry nor a node's disk has it.
-`hashlib.scrypt` takes 16 MiB and about 0.1 s for each try.
+Each hash records its scrypt parameters; with `PASSWORD_COST` a check takes 16 MiB and about 0.1 s.
 
 RAFTMQ_USER            the user
 RAFTMQ_PASSWORD        the password
@@ -37,21 +37,19 @@ from broker.config import (
 from broker.errors import ConfigError
 from broker.text_files import decoded, expanded
 from broker.tls import WatchedFiles
-from broker.wire.access import PasswordHash
+from broker.wire.access import PASSWORD_COST, PasswordHash, ScryptCost
 
-_N: Final = 1 << 14
-_R: Final = 8
-_MEMORY: Final = 2 * 128 * _N * _R
-"""What OpenSSL may use: twice what it needs."""
 SALT_BYTES: Final = 16
 GENERATED_BYTES: Final = 18
 
 
-def hashed(password: bytes, salt: bytes = b"") -> PasswordHash:
+def hashed(password: bytes, salt: bytes = b"", cost: ScryptCost = PASSWORD_COST) -> PasswordHash:
     """Return a password as the cluster keeps it. salt: b"" for a new one."""
     salt = salt or secrets.token_bytes(SALT_BYTES)
-    digest = hashlib.scrypt(password, salt=salt, n=_N, r=_R, p=1, maxmem=_MEMORY, dklen=32)
-    return PasswordHash(salt, digest)
+    digest = hashlib.scrypt(
+        password, salt=salt, n=cost.n, r=cost.r, p=cost.p, maxmem=2 * cost.memory_bytes, dklen=32
+    )
+    return PasswordHash(salt, digest, cost=cost)
 
 
 def matches(password: bytes, kept: PasswordHash) -> bool:
@@ -62,7 +60,9 @@ def matches(password: bytes, kept: PasswordHash) -> bool:
     """
     typed = _as_typed(password)
     tries = (password,) if typed in (password, b"") else (password, typed)
-    return any(compare_digest(hashed(each, kept.salt).digest, kept.digest) for each in tries)
+    return any(
+        compare_digest(hashed(each, kept.salt, kept.cost).digest, kept.digest) for each in tries
+    )
 
 
 def _as_typed(password: bytes) -> bytes:

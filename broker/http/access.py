@@ -408,7 +408,9 @@ def _mark(password: PasswordHash) -> bytes:
 
 
 def _mark_of_all(record: UserRecord) -> bytes:
-    return blake2b(msgspec.msgpack.encode(record.passwords), digest_size=8).digest()
+    # Without the cost, so that nodes of all versions compute the same mark.
+    fields = [(each.salt, each.digest, each.until_ms) for each in record.passwords]
+    return blake2b(msgspec.msgpack.encode(fields), digest_size=8).digest()
 
 
 def _counts(ticket: Ticket, record: UserRecord) -> bool:

@@ -29,7 +29,7 @@ from broker.metadata.users import UserRecord
 from broker.protocol import Hello
 from broker.sessions.guesses import Guesses
 from broker.sessions.topology_reads import TopologyReads
-from broker.wire.access import PASSWORD_BYTES, AuditRecord, PasswordHash, Role
+from broker.wire.access import PASSWORD_BYTES, PASSWORD_COST, AuditRecord, PasswordHash, Role
 
 CHECKS_AT_ONCE: Final = 2
 CHECKS_WAITING_MAX: Final = 64
@@ -45,7 +45,7 @@ clients come again and again, and nobody can say whether there is such a user.""
 OWN_KEY: Final = "node"
 """The credential by which this node's own HTTP server opens sessions for its users."""
 
-_NOBODY: Final = (PasswordHash(bytes(16), b""),)
+_NOBODY: Final = (PasswordHash(bytes(16), b"", cost=PASSWORD_COST),)
 """Checked for a user that does not exist, so that the answer takes as long."""
 
 

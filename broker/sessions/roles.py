@@ -15,7 +15,7 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.sessions.sessions import LocalSessions
-from broker.wire.access import EVERYWHERE, NODE, AccessOperation, Role
+from broker.wire.access import EVERYWHERE, LEGACY_COST, NODE, AccessOperation, Role, cost_fault
 from broker.wire.commands import command_for, encode
 from broker.wire.features import Feature
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
@@ -116,6 +116,12 @@ class AccessRules:
                 return p.RefusedAnswer(operation.seq, Code.ACCESS_REFUSED, text)
         if not self._access.changed and (why := self._cluster.lacks(Feature.USERS)):
             return p.RefusedAnswer(operation.seq, Code.PRECONDITION_FAILED, why)
+        password = operation.password if isinstance(operation, p.SetUser) else None
+        # An older node would drop the parameters, and then reject the correct password.
+        has_new_cost = password is not None and password.cost != LEGACY_COST
+        if has_new_cost and not self._cluster.uses(Feature.PASSWORD_COSTS):
+            why = self._cluster.lacks(Feature.PASSWORD_COSTS)
+            return p.RefusedAnswer(operation.seq, Code.PRECONDITION_FAILED, why)
         return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
 
     def users(self) -> list[Any]:
@@ -156,6 +162,8 @@ class AccessRules:
             return "a new user needs a password"
         if password is not None and not (8 <= len(password.salt) <= 64 == 2 * len(password.digest)):
             return "the password is not hashed as `broker.credentials` does it"
+        if password is not None and (fault := cost_fault(password.cost)):
+            return fault
         for vhost, role in (operation.grants or {}).items():
             if fault := limits.text_fault("vhost", vhost, "name_bytes_max"):
                 return fault

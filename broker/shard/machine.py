@@ -52,7 +52,7 @@ MISROUTED: Final = Misrouted(0, 0)
 """The answer to an operation for a queue that is not in this shard (any more)."""
 
 FORMAT = 1
-HASH_FORMAT = 13
+HASH_FORMAT = 14
 """The format of the state that `state_hash` covers. Raise this number with every change of that
 state. Nodes do not compare hashes of different formats. Otherwise nodes of two versions would take
 each other for damaged."""

@@ -41,12 +41,53 @@ ROLES: Final[Mapping[str, Role]] = {role.name.lower(): role for role in Role if 
 """By the name that people type."""
 
 
+class ScryptCost(msgspec.Struct, frozen=True, array_like=True):
+    """The parameters of scrypt (RFC 7914)."""
+
+    n: int  #: CPU and memory cost, a power of two
+    r: int  #: block size
+    p: int  #: parallelization
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that OpenSSL allocates for one hash."""
+        return 128 * self.r * (self.n + self.p + 2)
+
+
+LEGACY_COST: Final = ScryptCost(1 << 14, 8, 1)
+"""The cost of every hash that was stored without one. It must never change."""
+
+PASSWORD_COST: Final = LEGACY_COST
+"""The cost of new hashes. A release that raises it must keep using `LEGACY_COST` while a node lacks
+`Feature.PASSWORD_COSTS`, because such a node drops the parameters."""
+
+_WORK_MAX: Final = 16 * LEGACY_COST.n * LEGACY_COST.r
+"""Limit of n * r * p, because any login attempt makes a node compute the hash: about 256 MiB."""
+
+
+def cost_fault(cost: ScryptCost) -> str:
+    """Return why a node does not accept a hash with this cost; "" if it does."""
+    n, r, p = cost.n, cost.r, cost.p
+    if (
+        n >= LEGACY_COST.n
+        and not n & (n - 1)
+        and r >= LEGACY_COST.r
+        and 1 <= p <= _WORK_MAX // (n * r)
+    ):
+        return ""
+    return (
+        f"invalid scrypt parameters n={n}, r={r}, p={p}: n must be a power of two and at least "
+        f"{LEGACY_COST.n}, r at least {LEGACY_COST.r}, and n * r * p between 1 and {_WORK_MAX}"
+    )
+
+
 class PasswordHash(msgspec.Struct, frozen=True, array_like=True):
     """A password as the cluster keeps it; see `broker.credentials`."""
 
     salt: bytes
     digest: bytes
     until_ms: int = 0  #: Unix time after which it does not count any more; 0: none
+    cost: ScryptCost = LEGACY_COST
 
 
 class SetUser(ClientOperation, frozen=True, tag=90):

@@ -26,6 +26,7 @@ class Feature(IntEnum):
     LATE_CREATES = 13  #: a policy also reaches a queue whose `QueueCreate` is not applied yet
     FAIR_SHARES = 14  #: task limits per virtual host, and finalization without starvation
     EXEMPT_TASKS = 15  #: `keys.EXEMPT`: messages that no limit or hold applies to
+    PASSWORD_COSTS = 16  #: `PasswordHash.cost`
 
 
 NEWEST = max(Feature)

@@ -203,7 +203,7 @@ def _default(field: inspect.Field) -> str:
         value = value.value
     if isinstance(value, bytes):
         value = value.decode()
-    return "nil" if value is None else json.dumps(value)
+    return "nil" if value is None else json.dumps(msgspec.to_builtins(value))
 
 
 def _named(operation: type[msgspec.Struct]) -> list[type]:

@@ -217,4 +217,4 @@ def test_the_hash_of_a_state_does_not_change_unnoticed() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (13, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (14, HASHES)

@@ -1,0 +1,78 @@
+"""Password hashes record their scrypt parameters, and stay compatible with those that do not."""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgspec
+import pytest
+
+from broker import protocol as p
+from broker.credentials import hashed, matches
+from broker.errors import Code
+from broker.wire.access import PasswordHash, ScryptCost, SetUser, cost_fault
+from broker.wire.features import Feature
+from tests.broker.logging_in import SHOP, secured
+
+SALT = b"0123456789abcdef"
+HIGHER = ScryptCost(1 << 15, 8, 1)
+
+
+def scrypt(n: int = 1 << 14, r: int = 8, p: int = 1) -> bytes:
+    return hashlib.scrypt(b"secret", salt=SALT, n=n, r=r, p=p, maxmem=1 << 27, dklen=32)
+
+
+def test_hash_stored_without_parameters_still_matches() -> None:
+    stored = msgspec.msgpack.decode(msgspec.msgpack.encode([SALT, scrypt(), 0]), type=PasswordHash)
+    assert matches(b"secret", stored)
+
+
+def test_default_hash_is_readable_by_older_nodes() -> None:
+    class OldHash(msgspec.Struct, array_like=True):
+        salt: bytes
+        digest: bytes
+        until_ms: int = 0
+
+    encoded = msgspec.msgpack.encode(hashed(b"secret", SALT))
+    assert msgspec.msgpack.decode(encoded, type=OldHash) == OldHash(SALT, scrypt())
+
+
+def test_hash_uses_and_stores_each_parameter() -> None:
+    stored = msgspec.msgpack.encode(hashed(b"secret", SALT, ScryptCost(1 << 15, 9, 2)))
+    assert msgspec.msgpack.decode(stored) == [SALT, scrypt(1 << 15, 9, 2), 0, [1 << 15, 9, 2]]
+
+
+@pytest.mark.parametrize(
+    ("cost", "is_valid"),
+    [
+        ((1 << 14, 8, 1), True),
+        ((1 << 18, 8, 1), True),
+        ((1 << 14, 8, 16), True),
+        ((1 << 19, 8, 1), False),
+        ((1 << 14, 8, 17), False),
+        ((1 << 13, 8, 1), False),
+        ((20_000, 8, 1), False),
+        ((1 << 14, 7, 1), False),
+        ((1 << 14, 8, 0), False),
+        ((0, 0, 0), False),
+    ],
+)
+def test_cost_is_bounded(cost: tuple[int, int, int], is_valid: bool) -> None:
+    assert (not cost_fault(ScryptCost(*cost))) == is_valid
+
+
+def test_higher_cost_is_accepted_once_all_nodes_store_it() -> None:
+    stronger = hashed(b"stronger", cost=HIGHER)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("broker.cluster.peers.NEWEST", Feature.PASSWORD_COSTS - 1)
+        party = secured()
+        early = party.ask(b"admin", SetUser(2, "shop", stronger))
+        assert isinstance(early, p.RefusedAnswer) and "upgrade it first" in early.text
+    party.run(20)
+    excessive = msgspec.structs.replace(SHOP, cost=ScryptCost(1 << 30, 8, 1))
+    rejected = party.ask(b"admin", SetUser(3, "shop", excessive))
+    assert isinstance(rejected, p.RefusedAnswer) and rejected.code == Code.INVALID_ARGUMENT
+    assert party.ask(b"admin", SetUser(4, "shop", stronger, keep_ms=60_000)) == p.Confirmed((4,))
+    for identity, password in ((b"new", b"stronger"), (b"old", b"of the shop")):
+        assert isinstance(party.login(identity, "shop", password, "shop", "n2"), p.Welcome)
+    assert isinstance(party.login(b"wrong", "shop", b"weaker", "shop"), p.Denied)
