@@ -94,7 +94,8 @@ class Message(KombuMessage):
             if is_often and channel.connection.is_worker:
                 logger.warning(
                     "task %s[%s] was delivered %d times. It may crash its workers. A delivery "
-                    "limit stops such tasks: raftmq policy set returns '' delivery-limit=20",
+                    "limit stops such tasks: raftmq policy set returns '' delivery-limit=20 "
+                    "--priority -1",
                     *(headers["task"], headers["id"], delivery.message.count),
                 )
         self.channel = channel
