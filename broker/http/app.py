@@ -35,6 +35,7 @@ from broker.http.access import (
 )
 from broker.http.answers import error, failure
 from broker.http.audited import ACCEPTED_FIELDS, AcceptedFields
+from broker.http.dot_segments import unescape_dot_segments
 from broker.http.endpoints import BODY_BYTES_MAX, OPEN
 from broker.http.known_hosts import KnownHosts
 from broker.http.known_hosts import known_hosts as known_hosts
@@ -114,6 +115,7 @@ def application(
             report_progress,
             _json_errors,
             _known_hosts,
+            unescape_dot_segments,
             serve_page,
             known_users,
             _json_posts,

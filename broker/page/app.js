@@ -2,6 +2,7 @@
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { ask, loadUser, changeLink, hasRole, here, learnVhosts, linkTo, useHere, useLink, useLive } from "./live.js";
+import { revealBidiControls } from "./bidi.js";
 import { Dialog, Heading, Time, ago } from "./parts.js";
 import { Overview } from "./overview.js";
 import { Queue, Queues } from "./queues.js";
@@ -201,4 +202,5 @@ function up() {
   if (parts.length) location.hash = linkTo(parent, { vhost: query.get("vhost") });
 }
 
+revealBidiControls(document.documentElement);
 render(html`<${App} />`, document.getElementById("app"));

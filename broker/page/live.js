@@ -100,11 +100,14 @@ function encode(body) {
   return JSON.stringify(body).replace(/"(ids|after)":(\[[^\]]*\])/g, numbers);
 }
 
+// Browsers resolve "." and ".." in a path, even if percent-encoded. The node removes the "=".
+const segment = (part) => (part === "." || part === ".." ? `=${part}` : encodeURIComponent(part));
+
 /** A path with encoded parts, and a query with the fields that have a value. */
-export function pathOf(parts, fields = {}) {
+export function pathOf(parts, fields = {}, encodePart = segment) {
   const given = Object.entries(fields).filter(([, value]) => value !== "" && value != null);
   const query = new URLSearchParams(given).toString();
-  return parts.map(encodeURIComponent).join("/") + (query && `?${query}`);
+  return parts.map(encodePart).join("/") + (query && `?${query}`);
 }
 
 async function fetched(path, { method = "GET", body, signal, within = ANSWER_MS } = {}) {
@@ -220,7 +223,7 @@ export function here() {
 }
 
 export function linkTo(parts, fields) {
-  return `#/${pathOf(parts, fields)}`;
+  return `#/${pathOf(parts, fields, encodeURIComponent)}`;
 }
 
 /**

@@ -235,16 +235,17 @@ def test_odd_names_and_errors_are_text_and_fit_a_phone(
         worker.wait_ready()
         shop.client.tasks.mark_deploy(ODD[:60])
         shop.run(*[(ODD, ODD)] * 6)
+    shown = ODD.replace("\u202e", "\\u202e")
     page = look("#/?vhost=odd", phone=True)
     headline(page, "<img src=x").get_by_role("button", name="Run 6 again…").click()
-    page.get_by_role("dialog").get_by_text(ODD, exact=True).wait_for()
+    page.get_by_role("dialog").get_by_text(shown, exact=True).wait_for()
     confirm(page, "Cancel")
     for link in (
         None,
-        rows(page, "Task names").get_by_role("link", name=ODD, exact=True),
+        rows(page, "Task names").get_by_role("link", name=shown, exact=True),
         page.get_by_role("link", name="Failures", exact=True),
         page.get_by_role("link", name="ValueError: <img"),
-        rows(page, "Runs").get_by_role("link", name=ODD),
+        rows(page, "Runs").get_by_role("link", name=shown),
     ):
         if link is not None:
             link.first.click()

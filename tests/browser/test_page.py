@@ -42,6 +42,8 @@ NAMES = {
     "long": "q" * 255,
     "right to left": "\u05ea\u05d5\u05e8 \u0627\u0644\u0645\u0647\u0627\u0645 \u202e abc",
     "emoji": "\U0001f355/50% #1?&=+",
+    "two dots": "..",
+    "escape of two dots": "=..",
 }
 
 
@@ -121,13 +123,14 @@ def test_names_of_strangers_are_text(look: Open, client: Client, kind: str) -> N
     name = NAMES[kind]
     client.declare_queue(name)
     publish(client, name, task=name)
+    shown = name.replace("\u202e", "\\u202e")
     page = look("#/queues")
-    page.get_by_role("link", name=name, exact=True).click()
-    page.get_by_role("heading", name=name, exact=True).wait_for()
-    page.locator("tbody").get_by_role("link", name=name, exact=True).click()
+    page.get_by_role("link", name=shown, exact=True).click()
+    page.get_by_role("heading", name=shown, exact=True).wait_for()
+    page.locator("tbody").get_by_role("link", name=shown, exact=True).click()
     page.get_by_text("It has waited for a worker").wait_for()
-    assert page.get_by_role("heading", level=1).inner_text().split() == name.split()
-    assert page.title() == f"{name} – RaftMQ"  # noqa: RUF001
+    assert page.get_by_role("heading", level=1).inner_text().split() == shown.split()
+    assert page.title() == f"{shown} – RaftMQ"  # noqa: RUF001
     assert page.locator("main img, main script").count() == 0
     client.delete_queue(name)
 
