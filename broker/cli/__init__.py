@@ -75,6 +75,7 @@ from broker.cli.sessions import session
 from broker.cli.setting_names import PREFIX as ENV_PREFIX
 from broker.cli.status import status
 from broker.cli.tasks import task
+from broker.cli.terminal import echo
 from broker.cli.top import top
 from broker.cli.users import user
 from broker.cli.workers import worker
@@ -261,5 +262,5 @@ def _encoding_error(error: UnicodeEncodeError) -> str:
 
 
 def _fail(sentence: str, code: int) -> NoReturn:
-    click.echo(f"raftmq: {sentence}", err=True)
+    echo(f"raftmq: {sentence}", err=True)
     sys.exit(code)

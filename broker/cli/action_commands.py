@@ -26,6 +26,7 @@ from broker.cli.connection import connected, json_option, tell, url_option
 from broker.cli.named_values import arguments_from, settings_from
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
@@ -84,11 +85,11 @@ def _show(action: ReadAction, url: str, as_json: bool) -> None:
     if fault and action.ends_if_missing:
         raise click.ClickException(fault)
     if fault and not as_json:
-        click.echo(fault, err=True)
+        echo(fault, err=True)
     else:
         tell(answer, as_json, lambda: action.text(answer), action.rows(answer))
     if note:
-        click.echo(note, err=True)
+        echo(note, err=True)
     if fault:
         raise SystemExit(1)
 

@@ -13,6 +13,7 @@ from broker.actions.queues_as_text import messages_text
 from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo
 from broker.wire.queues import LIMIT_MAX, STATE_TEXTS, STATES
 from broker.wire.status import printable
 
@@ -150,7 +151,7 @@ def hint_at_tasks(client: Client, chosen: list[Selection]) -> None:
         names |= dict.fromkeys(each.task for each in page.messages if word in each.task.lower())
     if names:
         some = ", ".join(map(printable, sorted(names)[:NAMED]))
-        click.echo(f"--task needs the full name; the queue has {some}", err=True)
+        echo(f"--task needs the full name; the queue has {some}", err=True)
 
 
 def _target(
@@ -201,10 +202,10 @@ def _say(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: bool) -> N
         return
     if dry_run:
         count = outcome.matched - sum(outcome.skipped.values())
-        click.echo(f"would {verb} {messages_text(count)}; nothing was changed")
+        echo(f"would {verb} {messages_text(count)}; nothing was changed")
     elif not outcome.matched:
-        click.echo(f"nothing to {verb}: no message matches")
+        echo(f"nothing to {verb}: no message matches")
     else:
-        click.echo(f"{verb}: {messages_text(outcome.done)}")
+        echo(f"{verb}: {messages_text(outcome.done)}")
     for why, count in outcome.skipped.items():
-        click.echo(f"not changed: {messages_text(count)}, because {why}")
+        echo(f"not changed: {messages_text(count)}, because {why}")

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from broker.cli.progress import without_line
+from broker.cli.terminal import escape_controls
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
@@ -46,7 +47,7 @@ def confirm(question: str, *, yes: bool, alone: bool = False) -> None:
         )
     try:
         with without_line():
-            agreed = click.confirm(question, err=True)
+            agreed = click.confirm(escape_controls(question), err=True)
     except click.Abort:
         click.echo(err=True)  # end the line of the question
         raise Interrupted("interrupted: nothing was changed") from None
@@ -58,4 +59,4 @@ def prompt(question: str, **how: Any) -> str:
     """Ask the user for a text, and return it. how: options of `click.prompt`."""
     ask: Callable[..., Any] = click.prompt
     with without_line():
-        return str(ask(question, err=True, **how))
+        return str(ask(escape_controls(question), err=True, **how))

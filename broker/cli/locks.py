@@ -19,6 +19,7 @@ from broker.cli.action_commands import add_actions
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, tell, url_option
 from broker.cli.output import Group, RepeatableCommand, tell_pages
+from broker.cli.terminal import echo
 from broker.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
 from broker.tables import table_of
 from broker.wire.locks import LOCKS_MAX, Broken, LockHolder, LockView
@@ -134,7 +135,7 @@ def break_lock(
             )
             return
         if len(holders) > 1 and not yes:
-            click.echo(_named(holders, seen.held), err=True)
+            echo(_named(holders, seen.held), err=True)
         confirm(_question(what, seen, holders), yes=yes)
         broken = client.locks.break_seen(seen, token or 0)
     _tell(broken, _done(what, seen, holders, broken), False, as_json)

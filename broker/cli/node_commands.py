@@ -15,6 +15,7 @@ from broker.actions.nodes import ACTIONS, NodeAction
 from broker.cli.action_commands import field_names, parameters
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.node_requests import ask, url_option
+from broker.cli.terminal import echo
 from broker.errors import Refused
 
 
@@ -43,11 +44,11 @@ def _run(action: NodeAction, url: str, *, dry_run: bool, yes: bool) -> None:
         raise click.ClickException(str(error)) from error
     if plan is not None:
         if plan.table:
-            click.echo(f"{plan.table}\n")
+            echo(f"{plan.table}\n")
         if dry_run:
-            click.echo(f"{plan.text}; nothing was changed")
+            echo(f"{plan.text}; nothing was changed")
             return
         if plan.question:
             confirm(f"{plan.text}. {plan.question}", yes=yes, alone=not plan.asks_scripts)
     answer = ask(url, action.path, msgspec.json.encode(action.request()))
-    click.echo(msgspec.json.decode(answer, type=dict[str, str])["done"])
+    echo(msgspec.json.decode(answer, type=dict[str, str])["done"])

@@ -25,6 +25,7 @@ import msgspec
 
 from broker.actions.shell_words import targeting
 from broker.cli.option_checks import Values, check_values, given_values
+from broker.cli.terminal import echo
 from broker.errors import RaftMQError
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def tell(
     value itself.
     """
     if not as_json:
-        click.echo(text if isinstance(text, str) else text())
+        echo(text if isinstance(text, str) else text())
     elif click.get_current_context().meta.get(_FORMAT) == "jsonl":
         for row in rows if rows is not None else value if isinstance(value, list) else [value]:
             click.echo(msgspec.json.encode(row))
@@ -105,7 +106,7 @@ def tell_pages(
     seen = 0
     for page in pages:
         if not as_json and page:
-            click.echo(text(page))
+            echo(text(page))
         for row in page if as_json else ():
             if not in_lines:
                 click.echo(b",\n" if seen else b"[", nl=False)
@@ -115,7 +116,7 @@ def tell_pages(
     if as_json and not in_lines:
         click.echo(b"]" if seen else b"[]")
     elif not as_json and not seen:
-        click.echo(nothing)
+        echo(nothing)
 
 
 class Group(click.Group):
@@ -268,7 +269,7 @@ def repeat(
                 screen.draw([*head, *_picture(show, is_first)])
             else:
                 for line in head:
-                    click.echo(line if is_first else f"\n{line}")
+                    echo(line if is_first else f"\n{line}")
                 _shown(show, is_first)
                 sys.stdout.flush()
             is_first = False
@@ -289,7 +290,7 @@ def _shown(show: Callable[[], object], is_first: bool) -> None:
         if is_first:
             raise
         text = error.format_message() if isinstance(error, click.ClickException) else str(error)
-        click.echo(f"raftmq: {text}", err=True)
+        echo(f"raftmq: {text}", err=True)
 
 
 class _Terminal(io.TextIOWrapper):

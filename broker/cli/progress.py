@@ -21,6 +21,8 @@ from typing import ClassVar, Final
 
 import click
 
+from broker.cli.terminal import escape_controls
+
 BEGINS_S: Final = 2.0
 EVERY_S: Final = 0.5
 REMOVED: Final = "\r\x1b[K"
@@ -84,7 +86,8 @@ class ProgressLine:
         while True:
             past_s = time.monotonic() - self._began
             # Switch off automatic line breaks, because only one line is removed later.
-            line = f"\r\x1b[?7l\x1b[K({past_s:.0f} s) {self._text}\x1b[?7h"
+            text = escape_controls(self._text)
+            line = f"\r\x1b[?7l\x1b[K({past_s:.0f} s) {text}\x1b[?7h"
             with _TERMINAL:
                 click.echo(line, nl=False, err=True)
             if self._ended.wait(EVERY_S):

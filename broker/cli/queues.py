@@ -33,6 +33,7 @@ from broker.cli.exchanges import (
     show_bindings,
 )
 from broker.cli.output import Group, RepeatableCommand
+from broker.cli.terminal import echo
 from broker.tables import Columns, kind_text, table_of
 from broker.wire.queues import LIMIT_MAX, MessageView, PageView
 from broker.wire.status import QueueStatus, age_text, printable
@@ -103,7 +104,7 @@ def list_queues(all_of_them: bool, url: str, as_json: bool) -> None:
         hidden = _hidden_text(seen, vhost)
         seen = [q for q in seen if q.vhost == vhost and not q.exclusive]
         if hidden:
-            click.echo(hidden, err=True)
+            echo(hidden, err=True)
     tell(seen, as_json, lambda: table_of(seen, QUEUES, kept=KEPT))
 
 
@@ -201,10 +202,10 @@ def browse(
     elif place is None:
         show = command_line("queue show", name)
         more = "" if looked else f"; `{show}` counts those in other states"
-        click.echo(f"no message matches; looked at {messages_text(looked)} in state {state}{more}")
+        echo(f"no message matches; looked at {messages_text(looked)} in state {state}{more}")
     if place is not None and not as_json:
         where = ",".join(map(str, place))
-        click.echo(f"looked at {messages_text(looked)}; there are more: --after {where}", err=True)
+        echo(f"looked at {messages_text(looked)}; there are more: --after {where}", err=True)
 
 
 @queue.command("purge")

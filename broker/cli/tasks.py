@@ -20,6 +20,7 @@ from broker.cli.connection import connected, json_option, options, seconds, tell
 from broker.cli.json_input import decode_json
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.task_as_text import loss_text, task_text
+from broker.cli.terminal import echo
 from broker.errors import AccessRefused, ConfigError, NotFound, Refused
 from broker.tables import table
 from broker.wire.queues import STATE_TEXTS
@@ -77,10 +78,10 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         if status in ("FAILURE", "REJECTED", "LOST"):
             rerun, details = command_line("task again", id), command_line("task show", id)
             more = f"; `{rerun}` runs it again, `{details}` says why"
-        click.echo(f"in no queue any more: {id}, {how}{more}", err=True)
+        echo(f"in no queue any more: {id}, {how}{more}", err=True)
     unknown = [id for id in missing if id not in ended]
     if unknown and not as_json:
-        click.echo(f"not found in any queue: {', '.join(unknown)}", err=True)
+        echo(f"not found in any queue: {', '.join(unknown)}", err=True)
     if missing:
         raise SystemExit(1)
 
@@ -145,7 +146,7 @@ def show(id: str, url: str, as_json: bool) -> None:
         hint = _of_unknown(client, id) if seen.state == "UNKNOWN" and not as_json else ""
     tell(seen, as_json, lambda: task_text(seen))
     if hint:
-        click.echo(hint, err=True)
+        echo(hint, err=True)
     if seen.state == "UNKNOWN":
         raise SystemExit(1)
 
@@ -218,7 +219,7 @@ def again(
         new = send_again(client, id, how, "raftmq")
     tell(new._asdict(), as_json, new.task_id)
     if new.already and not as_json:
-        click.echo(
+        echo(
             "this failed run was sent again before, so nothing was sent now: "
             f"`{command_line('task show', new.task_id)}` shows the new task, and --force sends "
             "another",

@@ -15,6 +15,7 @@ from broker.cli.action_commands import add_actions
 from broker.cli.confirmation import prompt
 from broker.cli.connection import connected, options, url_option
 from broker.cli.output import Group
+from broker.cli.terminal import echo
 from broker.credentials import LEAST, password_in, read_password, without_blanks_behind
 from broker.text_files import decoded
 from broker.wire.access import EVERYWHERE, ROLES
@@ -78,7 +79,7 @@ def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
     places = _places(role, vhosts)
     with connected(url) as client:
         client.set_user(name, grants=dict.fromkeys(places, role))
-    click.echo(f"user '{name}' has {role} in {', '.join(places)}")
+    echo(f"user '{name}' has {role} in {', '.join(places)}")
 
 
 @user.command("revoke")
@@ -92,7 +93,7 @@ def revoke(name: str, vhosts: tuple[str, ...], url: str) -> None:
         if missing:
             raise click.ClickException(f"user '{name}' has no role in {', '.join(missing)}")
         client.set_user(name, grants=dict.fromkeys(vhosts))
-    click.echo(f"user '{name}' has no role in {', '.join(vhosts)} any more")
+    echo(f"user '{name}' has no role in {', '.join(vhosts)} any more")
 
 
 @user.command("password")
@@ -125,9 +126,9 @@ def _places(role: str, vhosts: tuple[str, ...]) -> tuple[str, ...]:
 def _tell_password(done: str, generated: str) -> None:
     """Print only the password to the standard output, so that a script can store it."""
     if not generated:
-        click.echo(done)
+        echo(done)
         return
-    click.echo(f"{done}. This is the password, which is shown only now:", err=True)
+    echo(f"{done}. This is the password, which is shown only now:", err=True)
     click.echo(generated)
 
 
@@ -144,7 +145,7 @@ def _password_from(file: str | None) -> str | None:
         found = read_password(file, "--password-file")
         given = without_blanks_behind(found.decode("utf-8", "surrogateescape"))
     if len(given) < LEAST["admin_password"]:
-        click.echo(
+        echo(
             f"the password is short, and easy to guess: use {LEAST['admin_password']} characters "
             "or more, or let the command generate one",
             err=True,

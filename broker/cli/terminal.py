@@ -1,0 +1,21 @@
+"""Prints text that may contain names chosen by applications, such as those of queues and tasks."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import click
+
+_UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Control characters except tab and newline, bidirectional controls, and lone surrogates."""
+
+
+def escape_controls(text: str) -> str:
+    r"""Return the text with escapes such as `\x1b` for characters that a terminal interprets."""
+    return _UNSAFE.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+def echo(text: str, *, err: bool = False) -> None:
+    """Like `click.echo`, with control characters escaped."""
+    click.echo(escape_controls(text), err=err)
