@@ -29,6 +29,7 @@ from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
 from broker.wire.task_ends import FAILED, STATE_NAMES, EndState
+from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
 
 if TYPE_CHECKING:
@@ -212,8 +213,8 @@ def _successful(client: Client, task_ids: Iterable[str]) -> set[str]:
 
 def _is_success(result: bytes | None) -> bool:
     try:
-        return result is not None and msgspec.json.decode(result, type=_Status).status == "SUCCESS"
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return result is not None and decode_task_json(result, _Status).status == "SUCCESS"
+    except UNREADABLE:
         return False
 
 
