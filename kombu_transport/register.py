@@ -17,6 +17,7 @@ import logging
 import sys
 from importlib.metadata import entry_points
 
+from kombu_transport.celery_patches import install_with_first_app
 from kombu_transport.name_collision import collision_message
 
 SCHEME = "raftmq"
@@ -49,6 +50,7 @@ def register() -> None:
             TRANSPORT_ALIASES.setdefault(scheme, _transport)
         for scheme in ("http", "https"):
             TRANSPORT_ALIASES.setdefault(scheme, _no_broker)
+        install_with_first_app()
         if any(not entry_points(group="celery.result_backends", name=each) for each in SCHEMES):
             _register_with_celery()
     except Exception:
