@@ -115,6 +115,7 @@ async def asked(client: TestClient, route: Endpoint, auth: dict[str, str]) -> in
         body = {"vhost": "shop", **more}
     sent = {} if route.method == "GET" else {"json": body}
     async with client.request(route.method, path, params=query, headers=auth, **sent) as answer:
+        await answer.read()  # an old aiohttp client hangs on a connection with a large unread body
         return answer.status
 
 
