@@ -96,12 +96,24 @@ def raftmq(ctx: click.Context, **kwargs: Any) -> None:
         raise click.ClickException(message)
 
 
+class _CheckedCommand(CeleryCommand):
+    """A subcommand that rejects empty and repeated values, as the `raftmq` command does."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            from broker.option_checks import check_values, given_values
+
+            check_values(ctx, given_values(ctx, args))
+        rest: list[str] = super().parse_args(ctx, args)
+        return rest
+
+
 def _command(**settings: Any) -> Callable[[F], click.Command]:
     """Return a decorator for a subcommand. After an error of the broker, the command prints it and
     ends with code 1."""
 
     def decorate(run: F) -> click.Command:
-        @raftmq.command(cls=CeleryCommand, **settings)
+        @raftmq.command(cls=_CheckedCommand, **settings)
         @click.pass_context
         @handle_preload_options  # type: ignore[untyped-decorator]
         @wraps(run)  # copies the options too

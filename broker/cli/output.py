@@ -24,9 +24,9 @@ import click
 import msgspec
 
 from broker.actions.shell_words import targeting
-from broker.cli.option_checks import Values, check_values, given_values
 from broker.cli.terminal import echo
 from broker.errors import RaftMQError
+from broker.option_checks import Values, check_values, given_values
 
 if TYPE_CHECKING:
     from broker.client import Client

@@ -16,7 +16,6 @@ import click
 from click.core import ParameterSource
 
 from broker.cli.directory import directory
-from broker.cli.option_checks import NodeSetting
 from broker.config import (
     PEER_PORT,
     SECRETS,
@@ -30,6 +29,7 @@ from broker.config import (
 )
 from broker.credentials import check_secrets
 from broker.errors import ConfigError
+from broker.option_checks import NodeSetting
 from broker.text_files import expanded
 
 HOSTS = ("host", "peer_host", "http_host")

@@ -11,8 +11,8 @@ import click
 import pytest
 
 from broker.cli import cli
-from broker.cli.option_checks import EMPTY_OPTIONS, EMPTY_PARAMETERS, NodeSetting
 from broker.errors import ConfigError
+from broker.option_checks import EMPTY_OPTIONS, EMPTY_PARAMETERS, NodeSetting
 from tests.cluster import python_environment
 
 
@@ -60,6 +60,25 @@ def test_empty_option_is_rejected_by_every_command() -> None:
             # `--watch ""` is --watch without a value, followed by an argument.
             words = ["--watch="] if option.name == "watch" else [option.opts[0], ""]
             assert "is empty" in usage_error(path, *words), (path, option.opts)
+
+
+def test_celery_subcommands_reject_repeated_and_empty_options() -> None:
+    from kombu_transport.plugin import raftmq
+
+    options = [
+        (command, param)
+        for command in raftmq.commands.values()
+        for param in command.params
+        if isinstance(param, click.Option) and not param.is_flag
+    ]
+    assert len(options) > 10
+    for command, option in options:
+        flag = option.opts[0]
+        with pytest.raises(click.UsageError, match="is empty"):
+            command.make_context(command.name, [flag, ""])
+        if not option.multiple:
+            with pytest.raises(click.UsageError, match="is repeated"):
+                command.make_context(command.name, [flag, "1", flag, "2"])
 
 
 def test_empty_argument_is_rejected_by_every_command() -> None:

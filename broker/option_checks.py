@@ -1,8 +1,8 @@
 """Rejects command-line input that click would silently drop.
 
 click keeps only the last value of a repeated option, and most commands treat an empty value like a
-missing one, so `--task "$UNSET"` would select every task. `Group` applies these checks to every
-command before click parses its arguments.
+missing one, so `--task "$UNSET"` would select every task. Every command of `raftmq` and of
+`celery raftmq` applies these checks before click parses its arguments.
 """
 
 from __future__ import annotations
