@@ -6,7 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused
 from tests.cluster import NODES, READY_S, eventually, python_environment
@@ -16,8 +18,6 @@ from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 from tests.upgrade.test_rolling import replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-
-SHARDS = 2
 
 
 def run_workload(cluster: Versions, folder: Path, name: str) -> None:
@@ -35,20 +35,20 @@ def log_in(cluster: Versions, user: str, password: str) -> Client:
     return Client(cluster.url.replace("//", f"//{user}:{password}@", 1)).open()
 
 
-def assert_replicas_are_equal(cluster: Versions) -> None:
-    """Wait until the upgraded node has compared the current state of each shard with the others."""
-    node = cluster.node("n1")
-    goal = node.metric("raftmq_audits_equal_total") + 2 * SHARDS * (len(cluster.nodes) - 1)
-    with Client(cluster.url) as client:
-
-        def is_audited() -> bool:
-            assert all(each.running for each in cluster.nodes), node.log()
-            for number in range(8):  # only a shard that has changed is audited
-                client.results.increment(f"counter-{number}")
-            return node.metric("raftmq_audits_equal_total") >= goal
-
-        eventually(is_audited, READY_S, "audits")
-    assert [each.metric("raftmq_audits_different_total") for each in cluster.nodes] == [0, 0, 0]
+def state_of(cluster: Versions, id: str) -> list[object]:
+    """Make this node the leader of all shards, and return what its replicas contain."""
+    words = ["cluster", "transfer", "--all", id, "--yes", "--url", cluster.node(id).http_url]
+    done = CliRunner().invoke(cli, words)
+    assert done.exit_code == 0, done.output
+    eventually(lambda: all(s.in_service for s in cluster.status(id).shards), READY_S, "the shards")
+    queue = cluster.queue("celery")
+    with Client(cluster.url_of(id)) as client:
+        return [
+            list(client.tasks.runs(tracebacks=True)),
+            client.tasks.deploys(),
+            client.users(),
+            (queue.ready, queue.checked_out, queue.scheduled, queue.parked, queue.settings),
+        ]
 
 
 def test_mixed_replicas_agree_and_the_upgrade_keeps_their_state(tmp_path: Path) -> None:
@@ -57,12 +57,14 @@ def test_mixed_replicas_agree_and_the_upgrade_keeps_their_state(tmp_path: Path) 
     except NoHistory as why:
         pytest.skip(str(why))
     names = ("old", "new")
-    with Versions(tmp_path / "cluster", code, shards=SHARDS, RAFTMQ_AUDIT_MS="100") as cluster:
+    with Versions(tmp_path / "cluster", code, shards=2, RAFTMQ_AUDIT_MS="100") as cluster:
         cluster.wait_ready()
         replace(cluster, "n1", kill=False)
         for name in names:
             run_workload(cluster, tmp_path, name)
-        assert_replicas_are_equal(cluster)
+        # Audits compare replicas only while both versions have the same `HASH_FORMAT`.
+        assert state_of(cluster, "n1") == state_of(cluster, "n2")
+        assert not any(node.metric("raftmq_audits_different_total") for node in cluster.nodes)
 
         # Without n1, the state comes from directories that only the released code has written.
         for node in cluster.nodes:
