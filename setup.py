@@ -18,7 +18,7 @@ from email.parser import HeaderParser
 from pathlib import Path
 from shutil import copyfile
 
-from setuptools import setup
+from setuptools import find_packages, setup
 from setuptools.command.build import build
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
@@ -174,6 +174,8 @@ if __name__ == "__main__":
     SCRATCH = tempfile.TemporaryDirectory(prefix="raftmq-build-")
     setup(
         version=VERSION,
+        packages=[*find_packages(include=("broker*", "raftlog*", "kombu_transport*")), "_raftmq"],
+        package_dir={"_raftmq": "broker/entry_points"},
         long_description=description((ROOT / "README.md").read_text("utf-8"), HOME),
         project_urls=project_urls(HOME),
         cmdclass={"build": Build, "build_py": BuildPackages, "sdist": SourceArchive},

@@ -15,7 +15,7 @@ import pytest
 
 from tests.cluster import ROOT
 
-PACKAGES = ("_raftmq", "broker", "raftlog", "kombu_transport")
+PACKAGES = ("broker", "raftlog", "kombu_transport")
 SOURCES = (*PACKAGES, "docs", "deploy", "tests/test_distribution.py")
 FILES = ("setup.py", "setup.cfg", "pyproject.toml", "MANIFEST.in", ".gitattributes", ".gitignore")
 PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE")
@@ -92,7 +92,7 @@ def test_a_build_has_nothing_of_the_one_before(checkout: Path) -> None:
     assert f".dev2+g{second_commit}-" in second.name
     names = ZipFile(second).namelist()
     assert "broker/of_the_past.py" not in names
-    assert {f"{package}/__init__.py" for package in PACKAGES} <= {*names}
+    assert {f"{package}/__init__.py" for package in (*PACKAGES, "_raftmq")} <= {*names}
     assert not (checkout / "build").exists()  # an older version would take its files from there
 
     assert {"broker/manual/docs/runbook.md", "broker/manual/deploy/raftmq.service"} <= {*names}

@@ -132,7 +132,7 @@ def test_libraries_are_the_published_ones() -> None:
 
 def test_a_wheel_has_all_files_of_the_page(tmp_path: Path) -> None:
     pytest.importorskip("setuptools")
-    build = ["-c", "import setuptools; setuptools.setup()", "-q", "build_py", "-d", str(tmp_path)]
+    build = ["setup.py", "-q", "build_py", "-d", str(tmp_path)]
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
     subprocess.run([sys.executable, *build], cwd=ROOT, env=environment, check=True, timeout=60)
     built = tmp_path / "broker" / "page"
