@@ -11,6 +11,8 @@ from broker.http.answers import BadRequest
 from broker.wire.status import excerpt
 
 _EMPTY_VALUES: Final = ("", ())
+_LATER_FIELDS: Final = frozenset({"exact_task"})
+"""Fields that were added to a released body. Clients that were generated earlier omit them."""
 
 
 class _FieldName:
@@ -57,4 +59,5 @@ def _has_every_default(body: msgspec.Struct, sent: Collection[str]) -> bool:
     caller left unset. In such a request an empty filter is not a sign of a mistake.
     """
     fields = msgspec.structs.fields(body)
-    return all(field.encode_name in sent for field in fields if field.default is not None)
+    expected = {field.encode_name for field in fields if field.default is not None}
+    return (expected - _LATER_FIELDS).issubset(sent)

@@ -168,6 +168,14 @@ def test_generated_client_may_send_all_defaults(party: Party) -> None:
     assert [status for _, status, _ in send_all(party, requests)] == [200] * 6
 
 
+def test_client_generated_from_the_last_release_may_send_all_defaults(party: Party) -> None:
+    route = next(route for route in TABLE if route.path == "/history/again")
+    filters = "since until state task queue worker key error cause text task_id root_id group_id"
+    body = dict.fromkeys(filters.split(), "") | {"vhost": "/", "dry_run": False}
+    ((_, status, text),) = send_all(party, [Request(route, "", json.dumps(body))])
+    assert status == 200, text
+
+
 def test_openapi_forbids_unknown_body_fields() -> None:
     open_bodies = []
     for name, operation in OPERATIONS.items():
