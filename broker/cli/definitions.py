@@ -28,6 +28,7 @@ from broker.metadata.policy_conflicts import Resource
 from broker.metadata.routing import PREDECLARED
 from broker.text_files import decoded
 from broker.wire.base import converted
+from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.status import (
     BindingStatus,
     ExchangeStatus,
@@ -169,19 +170,31 @@ def planned(wanted: files.Definitions, seen: files.Definitions) -> tuple[list[En
             continue
         match entry:
             case files.QueueDefinition():
-                alike = msgspec.structs.replace(entry, paused=old.paused) == old
+                alike = _as_stored(msgspec.structs.replace(entry, paused=old.paused)) == _as_stored(
+                    old
+                )
                 action = CONFLICT if not alike else CHANGE if entry.paused > old.paused else ""
             case files.UserDefinition():
                 action = "" if entry.grants.items() <= old.grants.items() else CHANGE
             case files.ExchangeDefinition():
                 action = "" if entry == old else CONFLICT
             case _:
-                action = "" if entry == old else CHANGE
+                action = "" if _as_stored(entry) == _as_stored(old) else CHANGE
         if action:
             changes.append(EntryChange(action, kind, entry))
         else:
             same += 1
     return changes, same
+
+
+def _as_stored(entry: Any) -> Any:
+    """Return an entry with its rates spelled as a node stores them."""
+    match entry:
+        case files.QueueDefinition(arguments=arguments):
+            return msgspec.structs.replace(entry, arguments=with_canonical_rates(arguments, "x-"))
+        case files.PolicyDefinition(definition=settings):
+            return msgspec.structs.replace(entry, definition=with_canonical_rates(settings))
+    return entry
 
 
 def _key(kind: str, entry: Any) -> tuple[str, ...]:

@@ -97,6 +97,18 @@ def test_a_file_of_its_own_comes_back_whole_and_changes_nothing() -> None:
     assert planned(OWN, OWN) == ([], 7)
 
 
+def test_import_compares_rates_in_their_stored_spelling() -> None:
+    def with_rate(rate: str) -> Definitions:
+        return Definitions(
+            queues=[QueueDefinition("/", "mail", arguments={"x-rate": rate})],
+            policies=[PolicyDefinition("/", "slow", "^a", {"rate-per-key": rate})],
+        )
+
+    assert planned(with_rate("0.5/s"), with_rate("1/2s")) == ([], 2)
+    changes, _ = planned(with_rate("0.25/s"), with_rate("1/2s"))
+    assert [each.action for each in changes] == ["conflict", "change"]
+
+
 def test_arguments_that_json_cannot_hold_are_packed() -> None:
     odd = {"binary": b"\0\xff", "numbers": {1: "a"}, "long": "n" * 300}
     plain = {"long": "n" * 300, "deep": [[[[[[1]]]]]]}
