@@ -46,8 +46,8 @@ def predict_effects(
 
     declared: queues and exchanges that are created together with the policies.
     """
-    # The cluster rejects an invalid pattern with a precise error when the policy is set.
-    changed = {(each.vhost, each.name): each for each in policies if _is_valid(each.pattern)}
+    # The cluster rejects an invalid policy with a precise error when it is set.
+    changed = {(each.vhost, each.name): each for each in policies if _is_valid(each)}
     if not changed and not declared:
         return PolicyEffects([], [], [])
     after = {(each.vhost, each.name): each for each in list_policies(client)} | changed
@@ -92,12 +92,12 @@ def _resources(client: Client, queues: Sequence[QueueStatus]) -> list[Resource]:
     ]
 
 
-def _is_valid(pattern: str) -> bool:
+def _is_valid(policy: PolicyStatus) -> bool:
     try:
-        Pattern(pattern)
+        Pattern(policy.pattern)
     except PatternFault:
         return False
-    return True
+    return policy.apply_to in _NOUNS
 
 
 def dropped_at_once(queues: list[QueueStatus], pattern: str, values: dict[str, Any]) -> list[str]:

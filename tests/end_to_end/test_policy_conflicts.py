@@ -100,6 +100,16 @@ def test_import_names_shadowed_queues_of_the_file(
     assert SHADOWED in run(node, "definitions", "import", str(file), *options)
 
 
+def test_import_reports_invalid_apply_to(node: Cluster, tmp_path: Path) -> None:
+    policy = {"name": "p", "pattern": "^none$", "apply-to": "queue", "definition": {"rate": "5/s"}}
+    file = tmp_path / "definitions.json"
+    file.write_text(json.dumps({"policies": [policy]}))
+    words = ["definitions", "import", str(file), "--url", node.url]
+    result = CliRunner().invoke(cli, words, catch_exceptions=False)
+    assert result.exit_code == 1
+    assert "apply_to 'queue' must be one of queues, exchanges, all" in result.output
+
+
 def test_doctor_warns_of_lost_settings_and_lists_overrides(node: Cluster, client: Client) -> None:
     client.set_policy("shipping", "dhl|ups", {"rate": "5/s"})
     client.set_policy("strict", "mail", {"delivery-limit": 3}, priority=1)
