@@ -136,7 +136,7 @@ export function History() {
         </select>
       </label>
       ${Object.entries(FIELDS).map(([name, label]) => html`<${Field}
-        key=${name} label=${label} rest=${400} size="12" value=${value(name)} change=${(next) => setFields({ [name]: next })}
+        key=${name} label=${label} rest=${400} size="12" value=${value(name)} change=${(next) => setFields({ [name]: next, ...(name === "task" && { exact_task: "" }) })}
       />`)}
       ${Object.entries(LINKED).filter(([name]) => filters[name]).map(([name, label]) => html`<button
         key=${name} title="Remove this filter" onClick=${() => setFields({ [name]: "" })}

@@ -28,3 +28,9 @@ def test_folded_row_links_to_its_exception_class(look: Open, cluster: Cluster, t
     causes.first.get_by_role("link", name="ValueError (other messages)").click()
     expect(rows(page, "Runs").first).to_contain_text("ValueError")
     assert "error=ValueError" in page.url and "cause=" not in page.url
+
+    # The node rejects `task` together with the link's `exact_task`.
+    assert "exact_task=" in page.url
+    page.get_by_label("Task", exact=True).fill("other")
+    page.get_by_text("The history has no such run.").wait_for()
+    assert "exact_task=" not in page.url
