@@ -55,6 +55,8 @@ RENEWED_S = 86_400.0
 DEDUPLICATION_ID_MAX = 250
 POLL_MIN_S = 0.01
 """Shortest pause between two calls of an entry's `is_due`, so that an answer of 0 cannot spin."""
+POLL_MAX_S = 100 * 365 * 86_400.0
+"""Longest pause after a run, so that an infinite answer of `is_due` cannot overflow a date."""
 
 
 class Firing(NamedTuple):
@@ -225,7 +227,11 @@ class RaftMQScheduler(Scheduler):
         """Call the application's `is_due`, and publish the task if it returns true."""
         try:
             is_due, delay = self.is_due(entry)
-            delay = min(self.max_interval, self.max_interval if delay is None else float(delay))
+            # After a run, only the delay may prevent the next one. A crontab checks the last run
+            # itself, and before Celery 5.7 its delay ignores daylight saving changes.
+            is_binding = is_due and not isinstance(entry.schedule, crontab)
+            longest = POLL_MAX_S if is_binding else self.max_interval
+            delay = self.max_interval if delay is None else min(longest, float(delay))
         except Exception:
             logger.exception("beat: cannot compute when %r is due; check its schedule", entry.name)
             is_due, delay = False, self.max_interval

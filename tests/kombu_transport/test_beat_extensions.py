@@ -77,6 +77,20 @@ def test_overridden_is_due_decides(single: Cluster, kind: Any, every: Any) -> No
         assert (beat.sent["job"], len(beat.queued())) == (at(10, 45, 55), 3)
 
 
+@pytest.mark.parametrize(("delay", "runs"), [(20, (0, 20, 40)), (float("inf"), (0,))])
+def test_is_due_is_not_called_before_the_delay_of_a_run(
+    single: Cluster, delay: float, runs: tuple[int, ...]
+) -> None:
+    class AlwaysDue(BaseSchedule):  # type: ignore[misc]
+        def is_due(self, last_run_at: datetime) -> Any:
+            return True, delay
+
+    with SimulatedBeat(single.url, START, {"job": AlwaysDue()}, beat_max_loop_interval=5) as beat:
+        beat.start()
+        beat.run_until(*at(45))
+    assert beat.sent["job"] == at(*runs)
+
+
 def test_polled_run_is_queued_once_after_a_crash(
     single: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
