@@ -119,9 +119,11 @@ fast-tests: $(STAMP)
 	$(BIN)/python $(PYTEST) -m "$(QUICK) and not timing" \
 		tests/raftlog tests/broker tests/suite tests/mutants tests/histories tests/reference tests/upgrade
 
+# pytest exits with 5 if it selects nothing, which happens if TESTS has no timing tests.
 test: $(STAMP)
 	$(LIMITED) $(BIN)/python $(PYTEST) -m "$(REGULAR) and not timing" --durations=20 $(TESTS)
-	$(LIMITED) $(BIN)/python $(PYTEST_SERIAL) -m "$(REGULAR) and timing" --durations=10 $(TESTS)
+	$(LIMITED) $(BIN)/python $(PYTEST_SERIAL) -m "$(REGULAR) and timing" --durations=10 $(TESTS) \
+		|| test $$? -eq 5
 
 # The product on the lowest versions of all that it needs, Python 3.10 among them where it is
 # installed. They have wheels for Python up to 3.12.

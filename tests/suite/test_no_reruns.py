@@ -28,6 +28,26 @@ def test_fails_once(phase):
 """
 
 
+def make_test(tests: Path) -> subprocess.CompletedProcess[str]:
+    # With --old-file, make uses this environment as it is and installs nothing.
+    make = ["make", f"--old-file={sys.prefix}/.installed", f"BIN={Path(sys.executable).parent}"]
+    return subprocess.run(
+        [*make, "test", f"VENV={sys.prefix}", f"TESTS={tests}", "AT_ONCE=0"],
+        cwd=ROOT,
+        env=python_environment(MAKEFLAGS="", PYTEST_ADDOPTS=""),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.slow
+def test_make_test_passes_without_timing_tests(tmp_path: Path) -> None:
+    (tmp_path / "test_plain.py").write_text("def test_passes(): pass")
+    done = make_test(tmp_path)
+    assert done.returncode == 0 and "1 passed" in done.stdout, done.stdout + done.stderr
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("failing", "runs"), [("parallel", ["parallel"]), ("serial", ["parallel", "serial"])]
@@ -36,16 +56,7 @@ def test_make_test_fails_if_a_test_fails_once(
     tmp_path: Path, failing: str, runs: list[str]
 ) -> None:
     (tmp_path / "test_flaky.py").write_text(FAILS_ONCE.format(failing=failing))
-    # With --old-file, make uses this environment as it is and installs nothing.
-    make = ["make", f"--old-file={sys.prefix}/.installed", f"BIN={Path(sys.executable).parent}"]
-    done = subprocess.run(
-        [*make, "test", f"VENV={sys.prefix}", f"TESTS={tmp_path}", "AT_ONCE=0"],
-        cwd=ROOT,
-        env=python_environment(MAKEFLAGS="", PYTEST_ADDOPTS=""),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = make_test(tmp_path)
     assert done.returncode != 0 and "1 failed" in done.stdout, done.stdout + done.stderr
     assert (tmp_path / "runs").read_text().split() == runs
 
