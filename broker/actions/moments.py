@@ -37,6 +37,8 @@ _CALENDAR: Final = re.compile(
     r"(?: ?(?:z|utc)| ?(?P<sign>[-+ ])(?P<hours>[01]\d|2[0-3])(?::?(?P<minutes>[0-5]\d))?)?)?",
     re.ASCII,
 )
+#: A word that belongs to a date or time of day, even in a form that `_CALENDAR` does not accept.
+_TIME_WORD: Final = re.compile(r"today|yesterday|(?:\d\d?(?:[:.]\d\d)?)?[ap]m", re.ASCII)
 
 
 def check_moment(field: str, text: str) -> None:
@@ -60,7 +62,7 @@ def check_not_split(field: str, text: str, words: Iterable[str]) -> None:
         try:
             unix_ms_of(field, whole, now_ms())
         except ConfigError:
-            if word.lower() in ("am", "pm") and ":" in text:
+            if _CALENDAR.fullmatch(text.lower()) and _TIME_WORD.fullmatch(word.lower()):
                 raise
         else:
             raise ConfigError(
