@@ -56,6 +56,18 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
         app.steps["consumer"].add(KeepFailedTasks)
 
 
+def assign_setting(conf: Any, name: str, value: object) -> None:
+    """Set a Celery setting so that it takes precedence over the configuration source.
+
+    Before Celery 5.7, a name with the namespace, as in Django's settings, hides an assignment to
+    the plain name.
+    """
+    from celery.utils.text import match_case  # late: see `__init__`
+
+    namespaced = match_case(conf.prefix + name, conf.prefix) if conf.prefix else name
+    conf[namespaced if namespaced in conf else name] = value
+
+
 def _apply_defaults(conf: Any, defaults: dict[str, Any]) -> None:
     # The first map has the values assigned to `app.conf`, and the last one Celery's defaults. The
     # views also find a setting under its namespace and its old name.
@@ -71,7 +83,7 @@ def _apply_defaults(conf: Any, defaults: dict[str, Any]) -> None:
     if "confirm_publish" not in (source.get(_OPTIONS) or {}):
         options = conf.get(_OPTIONS) or {}
         _warn_if_replaced("confirm_publish", options.get("confirm_publish", _UNSET), True)
-        conf[_OPTIONS] = {**options, "confirm_publish": True}
+        assign_setting(conf, _OPTIONS, {**options, "confirm_publish": True})
 
 
 def _warn_if_replaced(name: str, before: object, safe: object) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import click
 from celery import bootsteps
 
+from kombu_transport.celery_settings import assign_setting
 from kombu_transport.results_ahead import share_marks, wait_for_ends
 from kombu_transport.worker_report import FILE_OPTION, Report, connection_of, uses_raftmq
 
@@ -136,7 +137,7 @@ def _on_worker_setup(instance: Any, **_: Any) -> None:
 
     if instance.prefetch_multiplier > 1:  # with 1, a worker must not fetch tasks in advance
         options = app.conf.broker_transport_options
-        app.conf.broker_transport_options = {"read_ahead": True, **options}
+        assign_setting(app.conf, "broker_transport_options", {"read_ahead": True, **options})
     declare_for_worker(instance)
     retry_follow_ups(app)
     follow_tasks(app, instance.hostname, getattr(instance, "consumer", None))

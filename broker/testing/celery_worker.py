@@ -11,8 +11,9 @@ from unittest import mock
 
 from celery.contrib.testing.worker import start_worker
 from celery.utils.nodenames import anon_nodename
-from celery.utils.text import match_case
 from celery.worker import state
+
+from kombu_transport.celery_settings import assign_setting
 
 VARIABLES = (
     "CELERY_BROKER_URL",
@@ -55,18 +56,11 @@ def using(app: Any, url: str) -> Iterator[None]:
         "task_always_eager": False,
     }
     before = {name: app.conf.get(name) for name in settings}
-    if prefix := app.conf.prefix:
-        # Before Celery 5.7, a setting with the namespace, as Django has them, wins over the same
-        # setting without it. The test would use the application's real broker.
-        spelled = {name: match_case(prefix + name, prefix) for name in settings}
-        namespaced = {name: key for name, key in spelled.items() if key in app.conf}
-        settings = {namespaced.get(name, name): value for name, value in settings.items()}
-        before = {namespaced.get(name, name): value for name, value in before.items()}
     with mock.patch.dict(os.environ):
         for name in VARIABLES:
             os.environ.pop(name, None)
         backend = app._backend_cache
-        app.conf.update(settings)
+        _assign(app, settings)
         _forget_connections(app)
         app._backend_cache = None
         try:
@@ -75,9 +69,14 @@ def using(app: Any, url: str) -> Iterator[None]:
             app.pool.force_close_all()
             if app._backend_cache is not None:
                 app._backend_cache.client.close()
-            app.conf.update(before)
+            _assign(app, before)
             _forget_connections(app)
             app._backend_cache = backend
+
+
+def _assign(app: Any, settings: dict[str, Any]) -> None:
+    for name, value in settings.items():
+        assign_setting(app.conf, name, value)
 
 
 def _forget_connections(app: Any) -> None:

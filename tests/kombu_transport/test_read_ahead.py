@@ -30,6 +30,14 @@ def test_a_worker_with_a_prefetch_multiplier_above_1_reads_ahead(
     assert app.conf.broker_transport_options == expected
 
 
+def test_read_ahead_is_added_to_namespaced_transport_options() -> None:
+    app = Celery(broker="raftmq://127.0.0.1:1//", set_as_current=False)
+    django_settings = SimpleNamespace(CELERY_BROKER_TRANSPORT_OPTIONS={"session_grace": 7})
+    app.config_from_object(django_settings, namespace="CELERY")
+    _on_worker_setup(SimpleNamespace(app=app, prefetch_multiplier=4, hostname="w1"))
+    assert app.conf.broker_transport_options == {"read_ahead": True, "session_grace": 7}
+
+
 def test_what_a_fast_consumer_has_in_advance_returns_when_it_is_slow(single: Cluster) -> None:
     queue, got = Queue("ahead"), []
     options = {"read_ahead": True, "confirm_publish": False}

@@ -41,6 +41,14 @@ def test_configuration_source_wins(name: str, namespace: str | None, source_firs
     assert settings_of(app) == {**DEFAULTS, name: EXPLICIT[name]}
 
 
+def test_confirm_publish_is_added_to_namespaced_transport_options() -> None:
+    app = Celery(set_as_current=False)
+    source = SimpleNamespace(CELERY_BROKER_TRANSPORT_OPTIONS={"session_grace": 7})
+    app.config_from_object(source, namespace="CELERY")
+    safe_defaults(app)
+    assert app.conf.broker_transport_options == {"confirm_publish": True, "session_grace": 7}
+
+
 @pytest.mark.parametrize("namespace", ["CELERY", None])
 def test_old_setting_names_win(namespace: str | None) -> None:
     app = Celery(set_as_current=False)
