@@ -33,6 +33,7 @@ from django.utils.module_loading import import_string
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, InvalidArgument
+from broker.wire.task_ends import DJANGO_RUNNER
 from kombu_transport.app_client import address_of_app
 from kombu_transport.django_task_records import (
     KEY,
@@ -59,7 +60,7 @@ except ImportError:  # Django before version 6
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import normalize_json
 
-RUN: Final = "raftmq.run_django_task"
+RUN: Final = DJANGO_RUNNER
 """The name of the Celery task. It is in messages, so it must not change."""
 OPTIONS: Final = frozenset({"app"})
 MIDDLE: Final = 4
