@@ -13,9 +13,7 @@ _RETRY_ARGUMENTS: Final = re.compile(
 """Celery's `MaxRetriesExceededError` prints the real arguments, even with `argsrepr`. They may span
 lines, and in a traceback an empty line precedes the next exception."""
 
-_URL_PASSWORD: Final = re.compile(
-    r"(://[^\s:/?#\[]{0,256}:)(?!\d{1,5}[/?#,'\"])(?:(?!://)\S)+(?=@)"
-)
+_URL_PASSWORD: Final = re.compile(r"(://[^\s:/?#\[]{0,256}:)(?!\d{1,5}[/?,'\"])(?:(?!://)\S)+(?=@)")
 """A password ends at the last `@`, because people often leave `@` and `/` in it unescaped. Digits
 before a path are a port, as in `https://example.org:8443/@name`."""
 

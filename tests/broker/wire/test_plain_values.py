@@ -56,6 +56,7 @@ def test_rerun_with_surrogate_leaves_its_chord() -> None:
         ("cannot reach postgres://app:hunter2@db/shop", "cannot reach postgres://app:***@db/shop"),
         ("redis://:p@ss/w:rd@cache:6379/0 is down", "redis://:***@cache:6379/0 is down"),
         ("amqp://a:1234@x;amqp://b:pw@y", "amqp://a:***@x;amqp://b:***@y"),
+        ("postgres://u:1234#ab@h/d", "postgres://u:***@h/d"),
         ("smtp://me@mail.test:pw@relay", "smtp://me@mail.test:***@relay"),
         ("url: /pay?id=7&api_key=abc&n=1", "url: /pay?id=7&api_key=***&n=1"),
         ("'db://host/shop?password=abc'", "'db://host/shop?password=***'"),
