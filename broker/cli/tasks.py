@@ -212,7 +212,10 @@ def again(
 
     how = Again(queue=filters.pop("queue"), force=force)
     if any(filters.values()):
-        raise click.UsageError("give a TASK_ID or filters, not both; --text searches for words")
+        raise click.UsageError(
+            f"give a TASK_ID or filters, not both: {quoted(id)} was read as a TASK_ID. Quote a "
+            "value that contains spaces; --text searches for words"
+        )
     if dry_run:
         raise click.UsageError(f"--dry-run is for filters: write --task-id {quoted(id)}")
     with connected(url) as client, progress_of_actions():
