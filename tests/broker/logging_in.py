@@ -49,6 +49,11 @@ class Party(ThreeNodes):
                 self.check()
             super().run(1)
 
+    def clear_audit(self) -> None:
+        """Drop the audit records, and start a new second for the log's limit on refusals."""
+        self.run(20)
+        self.audit.clear()
+
     def login(
         self, identity: bytes, user: str = "", password: bytes = b"", vhost: str = "/", node="n1"
     ) -> p.AnyAnswer:

@@ -193,7 +193,7 @@ def test_pages_ask_as_the_user_in_a_virtual_host_that_he_may_use(party: Party) -
 
 
 def test_the_audit_log_says_who_has_changed_nodes_and_limits(party: Party) -> None:
-    party.audit.clear()
+    party.clear_audit()
 
     async def test(client: TestClient) -> None:
         for path, wish, auth in (
@@ -220,11 +220,13 @@ def test_the_audit_log_says_who_has_changed_nodes_and_limits(party: Party) -> No
 def test_whoever_changes_something_is_in_the_audit_log_with_his_address(party: Party) -> None:
     """What applications do all the time is there only if they may not do it."""
     changed(party, "nobody", password=hashed(b"right"), new=True)
+    party.clear_audit()
     told = {}
 
     async def test(client: TestClient) -> None:
         for route in TABLE:
             for user, auth in (("admin", ADMIN), ("nobody", basic("nobody", "right"))):
+                party.run(2)  # stay below the log's limit of refusals per simulated second
                 party.audit.clear()
                 if route.role is not None:
                     await asked(client, route, auth)
@@ -253,7 +255,7 @@ def test_requests_that_break_off_are_in_the_audit_log_if_they_decide_something(
 
     monkeypatch.setattr(Answering, "await_answer", break_off)
     monkeypatch.setattr(Answering, "answer", break_off)
-    party.audit.clear()
+    party.clear_audit()
 
     async def test(client: TestClient) -> None:
         for path, body in (("take", {"wait": 9}), ("purge", {"dry_run": True}), ("purge", {})):
@@ -587,7 +589,7 @@ def test_strangers_are_not_told_why_a_node_is_not_ready(party: Party) -> None:
 
 def test_an_admin_sees_who_has_changed_what_the_newest_first(party: Party) -> None:
     """At any node, and whichever node it was done by."""
-    party.audit.clear()
+    party.clear_audit()
     for role in (Role.MONITOR, Role.APP):
         changed(party, "shop", grants={"other": role})
     party.run(10)

@@ -190,7 +190,7 @@ def test_openapi_forbids_unknown_body_fields() -> None:
 def test_audit_log_omits_fields_that_the_route_does_not_accept(party: Party) -> None:
     routes = {route.name: route for route in TABLE}
     party.run(40)  # two simulated seconds, because the log keeps only 20 rejections per second
-    party.audit.clear()
+    party.clear_audit()
     send_all(
         party,
         [
