@@ -187,10 +187,14 @@ def test_what_is_slow(shop: Shop) -> None:
     shop.failed("slow", 2)
     shop.ended(task_id=shop.app.send_task("shop.reports.make", (0.5,)).id)
     lines = shop.says("task", "numbers", "--sort", "slow").splitlines()
-    assert lines[3].split()[:3] == ["shop.reports.make", "1", "0"]
+    rows = {name: cells for name, *cells in map(str.split, lines[3:])}
+    assert rows["shop.reports.make"][:2] == ["1", "0"]
+    # On a busy machine any task can be the slowest, so compare with the recorded durations.
+    p95 = {each["task"]: each["ran_p95_s"] or 0 for each in shop.json("task", "numbers")["tasks"]}
+    assert [p95[name] for name in rows] == sorted(p95.values(), reverse=True)
     numbers = shop.http("GET", "/history/numbers?since=10m&step=1m&task=reports.*")
     (made,) = numbers["tasks"]
-    assert numbers["step_ms"] == 60_000 and 0.4 < made["ran_p95_s"] < 5
+    assert numbers["step_ms"] == 60_000 and 0.4 < made["ran_p95_s"] < LIMIT_S
 
 
 @pytest.mark.parametrize(

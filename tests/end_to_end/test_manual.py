@@ -133,7 +133,7 @@ def test_commands_on_the_pages_run(cluster: Cluster, tmp_path: Path) -> None:
             # One change of the members waits for another; tests/end_to_end/test_members.py does.
             busy = words[:2] in CHANGES and done.returncode == 1
             # It finds what the other commands have left.
-            advised = words == ["doctor"] and done.returncode == 1 and not done.stderr
+            advised = words == ["doctor"] and done.returncode == 1 and "warning" in done.stdout
             # No worker runs here, so no task has a result that could be run again or deleted.
             waits = words[0] == "task" and "result of task '7'" in done.stderr
             assert done.returncode == 0 or busy or advised or waits, (line, done.stderr)
