@@ -20,7 +20,8 @@ QUICK := not slow and $(REGULAR)
 TESTS ?= tests
 LOWEST := $(VENV)/lowest
 LOWEST_TESTS := tests/kombu_transport tests/broker/cli tests/broker/http/test_app.py \
-	tests/broker/server/test_router_socket.py
+	tests/broker/server/test_router_socket.py tests/broker/entry_points
+LOWEST_SLOW_TESTS := tests/kombu_transport/test_results.py tests/kombu_transport/test_celery.py
 OLDEST ?= python3.10
 TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml
 VENDOR := broker/page/vendor
@@ -89,7 +90,7 @@ image:
 	deploy/build_image.sh $(if $(PUSH),--push) $(or $(IMAGE),raftmq:latest)
 
 # Made again when what is to be installed has changed.
-$(STAMP): setup.cfg pyproject.toml
+$(STAMP): setup.cfg setup.py pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade pip
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable ".[dev]"
@@ -133,9 +134,9 @@ test-lowest: $(STAMP)
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
 		--requirement $(LOWEST)/versions.txt $(TEST_TOOLS)
 	$(LOWEST)/bin/python $(PYTEST) -m "$(QUICK) and not timing" $(LOWEST_TESTS)
-	$(LOWEST)/bin/python $(PYTEST) -n 2 -m "not timing" tests/kombu_transport/test_results.py \
-		tests/kombu_transport/test_celery.py
+	$(LOWEST)/bin/python $(PYTEST) -n 2 -m "not timing" $(LOWEST_SLOW_TESTS)
 	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m "$(QUICK) and timing" $(LOWEST_TESTS)
+	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m timing $(LOWEST_SLOW_TESTS)
 
 test-long: $(STAMP)
 	$(BIN)/python $(PYTEST_SERIAL) -m long tests
