@@ -79,13 +79,25 @@ class Chords:
         self.ensured(lambda results: results.chord_grow(key, part))
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
-        """Save a header that contains groups, because the body must get lists of lists."""
-        # Skip a header that is a generator, because reading it would create all its tasks now.
+        """Prepare a chord before its header is sent."""
         group_id, parts = header_result_args
+        self._restart_if_ended(self.get_key_for_chord(group_id))
+        # Save a header that contains groups, because the body must get lists of lists. Skip a
+        # header that is a generator, because reading it would create all its tasks now.
         if type(parts) in (list, tuple) and any(isinstance(part, GroupResult) for part in parts):
             self._save_group(group_id, self.app.GroupResult(group_id, parts))
 
     _apply_chord_incr = apply_chord  # Celery calls this method if `implements_incr` is set
+
+    def _restart_if_ended(self, key: str) -> None:
+        """Restart a finished chord that is sent again with the same id.
+
+        Until then its parts are ignored as duplicates. `set_chord_size` restarts it too, but
+        Celery calls that only before the last part, when the others may have finished already.
+        """
+        progress = self.ensured(lambda results: results.chord_progress(key))
+        if progress is not None and progress.ended:
+            self.ensured(lambda results: results.chord_start(key, None, self._chord_ttl()))
 
     # --- a part is there ------------------------------------------------------------------
 

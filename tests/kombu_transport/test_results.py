@@ -385,19 +385,27 @@ def test_chords(app: Celery, worker: Worker) -> None:
     assert swapped.get(timeout=SOON_S) == 10
 
 
-def test_a_chord_that_is_sent_again_runs_again(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_resent_chord_runs_again_if_a_part_finishes_before_the_size_is_set(
+    app: Celery, worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "lines"
     again = chord([tasks.add.s(1, 1), tasks.add.s(2, 2)], tasks.note.si(str(path), "body"))
     key = app.backend.get_key_for_chord(again.freeze().parent.id)
+    set_size = app.backend.set_chord_size
 
-    def has_ended() -> bool:
-        """The worker ends a chord after it has sent the body."""
-        return app.backend.ensured(lambda results: results.chord_progress(key)).ended
+    def progress() -> Any:
+        return app.backend.ensured(lambda results: results.chord_progress(key))
 
+    def set_size_late(group_id: str, size: int) -> None:
+        """Celery sets the size just before it sends the last part."""
+        eventually(lambda: (seen := progress()) and seen.count == 1, SOON_S, "the first part")
+        set_size(group_id, size)
+
+    monkeypatch.setattr(app.backend, "set_chord_size", set_size_late)
     for times in (1, 2):
         again.apply_async()
         eventually(lambda times=times: len(lines_of(path)) == times, SOON_S, "the body to run")  # type: ignore[misc]
-        eventually(has_ended, SOON_S, "the chord to end")
+        eventually(lambda: progress().ended, SOON_S, "the chord to end")
 
 
 def test_a_header_that_is_made_slowly_runs_meanwhile(
