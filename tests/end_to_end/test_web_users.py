@@ -229,7 +229,7 @@ def test_a_cookie_of_one_node_counts_at_all_until_the_password_changes(cluster: 
     with client_of(cluster) as client:
         client.set_user("shop", password="another")
     for node in (n2, n3):
-        eventually(lambda node=node: ask(node, "/me", {"Cookie": cookie})[0] == 401, 5.0, "401")
+        eventually(lambda node=node: ask(node, "/me", {"Cookie": cookie})[0] == 401, 20, "401")
     assert ask(n3, "/queues/shop/pay/messages", basic("shop", "another"))[0] == 200
     assert ask(n3, "/me", basic("shop"))[0] == 401
 

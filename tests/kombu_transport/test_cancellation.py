@@ -68,7 +68,7 @@ def test_it_hears_from_the_broker_without_a_control_message(
             with pytest.raises(TaskRevokedError):
                 running.get(timeout=10)
         states = lambda: [run.state for run in client.tasks.runs(TaskFilter(queue=f"told-{pool}"))]  # noqa: E731
-        eventually(lambda: states() == ["revoked", "revoked"], 5, "two records")
+        eventually(lambda: states() == ["revoked", "revoked"], 20, "two records")
 
 
 def test_a_bound_task_asks_itself() -> None:

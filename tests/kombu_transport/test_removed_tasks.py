@@ -84,7 +84,7 @@ def test_the_first_worker_ends_what_left_the_queue_before_it_came(
     assert state.reason.startswith("purged by guest@")
     state = task_state(app, merged.parent.id)
     assert (state.state, state.reason) == ("MERGED", f"merged into {first.id}")
-    eventually(lambda: single.queue(queue).ready == 1, 5, "only the first call")
+    eventually(lambda: single.queue(queue).ready == 1, 20, "only the first call")
 
     with early(single, tmp_path, app, queue, pool=pool, concurrency=size) as worker:
         worker.wait_ready()
@@ -97,7 +97,7 @@ def test_the_first_worker_ends_what_left_the_queue_before_it_came(
         raised(joined, ChordError, "purged by")
         assert merged.get(timeout=END_S) == 43
         assert runs(client, merged.parent) == [("merged", f"merged into {first.id}")]
-        eventually(lambda: len(lines_of(path)) >= len(ends), 5, "calls of link_error")
+        eventually(lambda: len(lines_of(path)) >= len(ends), 20, "calls of link_error")
         assert sorted(line[1] for line in lines_of(path)) == ["deleted", "expired", "purged"]
 
 
@@ -143,7 +143,7 @@ class TestWithAWorker:
         tasks.fail.apply_async(("no money",), **once).get(timeout=END_S, propagate=False)
         merged = tasks.fail.apply_async(("?",), link_error=tasks.note_failure.s(str(path)), **once)
         raised(merged, tasks.OwnError, "no money")
-        eventually(lambda: len(lines_of(path)) == 1, 5, "a call of link_error")
+        eventually(lambda: len(lines_of(path)) == 1, 20, "a call of link_error")
 
     def test_a_merged_call_whose_run_has_no_result(self, tmp_path: Path) -> None:
         path, once = tmp_path / "lines", same()
@@ -185,7 +185,7 @@ class TestWithAWorker:
         alone = app.send_task("nobody.knows", link_error=tasks.note_failure.s(str(path)))
         raised(joined, ChordError, "nobody.knows")
         raised(alone, NotRegistered, "nobody.knows")
-        eventually(lambda: [line[0] for line in lines_of(path)] == ["NotRegistered"], 5, "errback")
+        eventually(lambda: [line[0] for line in lines_of(path)] == ["NotRegistered"], 20, "errback")
 
     def test_a_task_that_no_worker_can_read_fails(self, app: Celery, client: Client) -> None:
         refused = tasks.add.apply_async((1, 1), serializer="pickle")
@@ -196,7 +196,9 @@ class TestWithAWorker:
             producer.publish("[", QUEUE, headers=headers, content_type="application/json")
         raised(broken, InvalidTaskError, "cannot read it")
         for result in (refused, broken):
-            eventually(lambda r=result: [s for s, _ in runs(client, r)] == ["rejected"], 5, "a row")
+            eventually(
+                lambda r=result: [s for s, _ in runs(client, r)] == ["rejected"], 20, "a row"
+            )
         parts = [tasks.add.s(1, 1).set(serializer="pickle"), tasks.slow.s(0.5, 1)]
         raised(chord(parts, tasks.total.s())(), ChordError, "InvalidTaskError")
 

@@ -30,10 +30,14 @@ import kombu_transport
 from kombu import Connection
 def listen():
     with Connection(sys.argv[1]) as connection, connection.SimpleQueue("q") as queue:
+        queue.consumer.consume()
         print("listens", flush=True)
-        queue.get()
+        consuming.set()
+        while True:
+            connection.drain_events()
+consuming = threading.Event()
 threading.Thread(target=listen, daemon=True).start()
-time.sleep(1)
+consuming.wait()
 """
 
 

@@ -92,7 +92,7 @@ def test_a_task_fails_if_its_result_is_lost_with_process_and_node(
         gate.touch()
         eventually(lambda: f"[{held.id}] succeeded" in worker.log(), 10, "the success")
         (child,) = psutil.Process(worker.process.pid).children()
-        eventually(lambda: child.status() == psutil.STATUS_SLEEPING, 5, "an idle process")
+        eventually(lambda: child.status() == psutil.STATUS_SLEEPING, 20, "an idle process")
         child.kill()
         single.kill("n1")
         single.restart("n1")

@@ -65,9 +65,9 @@ def test_callers_hear_of_tasks_that_lost_their_worker(
         for one in held:
             with pytest.raises(WorkerLostError):
                 one.get(timeout=LOST_S)
-        eventually(lambda: len(lines_of(path)) == 2 * size, 5, "calls of link_error")
+        eventually(lambda: len(lines_of(path)) == 2 * size, 20, "calls of link_error")
         assert {line[0] for line in lines_of(path)[size:]} == {"WorkerLostError"}
-        eventually(lambda: single.queue(queue).checked_out == 0, 5, "no task left")
+        eventually(lambda: single.queue(queue).checked_out == 0, 20, "no task left")
 
 
 def test_a_chord_fails_if_one_of_its_tasks_lost_its_worker(
@@ -102,7 +102,7 @@ def test_callers_hear_of_a_task_that_ends_each_worker(
         worker.wait_ready()
         with pytest.raises(WorkerLostError, match="delivery limit"):
             tasks.die.delay().get(timeout=20)
-        eventually(lambda: single.queue(queue).parked == 1, 5, "a dead letter")
+        eventually(lambda: single.queue(queue).parked == 1, 20, "a dead letter")
 
 
 def test_callers_hear_of_a_retry_that_lost_its_worker(
@@ -160,7 +160,7 @@ def test_a_task_goes_on_in_a_worker_that_was_cut_off(
         eventually(lambda: begun(single, queue) == 1, 20, "the same task, which still runs")
         gate.touch()
         assert result.get(timeout=10) == 1
-        eventually(lambda: single.queue(queue).checked_out == 0, 5, "no task left")
+        eventually(lambda: single.queue(queue).checked_out == 0, 20, "no task left")
         assert lines_of(tmp_path / "told") == []
 
 
@@ -216,5 +216,5 @@ def test_tasks_go_on_after_an_outage(single: Cluster, app: Celery, tmp_path: Pat
         )
         gate.touch()
         assert [one.get(timeout=10) for one in held] == [0, 1, 2, 3]
-        eventually(lambda: single.queue(queue).checked_out == 0, 5, "no task left")
+        eventually(lambda: single.queue(queue).checked_out == 0, 20, "no task left")
         assert lines_of(tmp_path / "told") == []

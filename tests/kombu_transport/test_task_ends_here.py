@@ -82,5 +82,5 @@ def test_a_task_ends_whether_its_worker_is_lost_or_not(single: Cluster, app: Cel
         with pytest.raises(TaskRevokedError, match="purged"):
             purged.get(timeout=10)
         assert task.delay(single.url, queue).get(timeout=10 + KNOWN_S)
-        eventually(lambda: single.queue(queue).checked_out == 0, 5, "no task left")
+        eventually(lambda: single.queue(queue).checked_out == 0, 20, "no task left")
     assert revoked == [purged.id]

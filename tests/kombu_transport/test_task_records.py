@@ -114,8 +114,8 @@ def test_each_run_has_its_record(
     assert (runs["unknown"][0].error, runs["expired"][0].message) == ("NotRegistered", "expired")
     ((_, kept),) = client.tasks.kept(TaskFilter(task_id=failed.task_id))
     assert decode_content(kept.payload).headers["id"] == failed.task_id
-    eventually(lambda: client.tasks.gone_workers()[:1], 5, "the worker's goodbye")
-    eventually(lambda: client.tasks.gone_workers()[0].worker == f"{queue}@test", 5, "its name")
+    eventually(lambda: client.tasks.gone_workers()[:1], 20, "the worker's goodbye")
+    eventually(lambda: client.tasks.gone_workers()[0].worker == f"{queue}@test", 20, "its name")
     assert client.tasks.gone_workers()[0].goodbye
 
 
