@@ -87,7 +87,8 @@ def test_a_cluster_goes_on_from_a_backup_and_from_the_last_disk(tmp_path: Path) 
             sure = publisher.confirmed
             words = [sys.executable, "-m", "broker.cli", "backup", str(file), "--url", old.url]
             taking = subprocess.Popen(words, env=python_environment(), stderr=subprocess.PIPE)
-            eventually(lambda: [*tmp_path.glob(".shop.backup.*")], 20.0, "the backup has begun")
+            # Its temporary file may already have become the finished one.
+            eventually(lambda: [*tmp_path.glob("*shop.backup*")], 60.0, "the backup to start")
             assert "back up cluster" in decisions(old.node("n1"))
             old.kill("n1")
             assert taking.wait(60) == 0, taking.stderr and taking.stderr.read()

@@ -140,7 +140,7 @@ def test_it_is_kept_if_its_whole_worker_died(
     with Worker(single.url, tmp_path, name="dies", application=name, queue=queue) as dies:
         dies.wait_ready()
         result = tasks.wait.apply_async((str(path),), queue=queue)
-        eventually(lambda: is_running(client, queue), SOON_S, "a running task")
+        eventually(lambda: running(client, queue), SOON_S, "a running task")
         dies.kill()
     with Worker(single.url, tmp_path, name="heir", application=name, queue=queue) as heir:
         heir.wait_ready()
@@ -156,7 +156,8 @@ def test_it_is_kept_again_if_its_worker_died_in_the_next_run(
         dies.wait_ready()
         result = tasks.fail_then_wait.apply_async((str(path),), queue=queue)
         redrive(client, FAILED_TASKS)([letter(client)])
-        eventually(lambda: is_running(client, queue), SOON_S, "the next run")
+        # The first run may still be unacknowledged, but its message has no deaths.
+        eventually(lambda: any(m.deaths for m in running(client, queue)), SOON_S, "the next run")
         dies.kill()
     with Worker(single.url, tmp_path, name="heir", application=name, queue=queue) as heir:
         heir.wait_ready()
@@ -164,11 +165,11 @@ def test_it_is_kept_again_if_its_worker_died_in_the_next_run(
         assert (kept.task_id, kept.deaths[0]["count"]) == (result.id, 2)
 
 
-def is_running(client: Client, queue: str) -> bool:
+def running(client: Client, queue: str) -> list[MessageView]:
     try:
-        return any(each.running for each in client.browse(queue, "checked_out").messages)
+        return [each for each in client.browse(queue, "checked_out").messages if each.running]
     except NotFound:
-        return False
+        return []
 
 
 def test_no_worker_may_consume_them() -> None:
