@@ -10,7 +10,7 @@ CODE := $(PACKAGES) $(wildcard tests examples deploy)
 # Ends a run that hangs in spite of the limit on every single test.
 TEST_LIMIT ?= 50m
 LIMITED := timeout --foreground --kill-after=30s $(TEST_LIMIT)
-# Files of tests run side by side: auto is two or three for each core, 0 one after the other.
+# Files of tests run side by side: auto is two for each core, 0 one after the other.
 AT_ONCE ?= auto
 PYTEST := -m pytest -q -n $(AT_ONCE) --dist loadfile --no-loadscope-reorder
 # Tests that depend on wall-clock time run one at a time, after the others.

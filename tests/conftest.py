@@ -48,10 +48,12 @@ def log_settings() -> Iterator[None]:
     root.handlers[:] = handlers
 
 
-def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """For `-n auto`: slow tests wait for real processes most of the time, the others compute."""
-    quick = "not slow" in config.option.markexpr
-    return (2 if quick else 3) * (os.cpu_count() or 1)
+def pytest_xdist_auto_num_workers() -> int:
+    """For `-n auto`. Many tests wait for real processes, so one worker cannot keep a core busy.
+
+    More than two per core starve the nodes and Celery workers that the tests start.
+    """
+    return 2 * (os.cpu_count() or 1)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
