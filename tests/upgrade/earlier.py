@@ -32,7 +32,8 @@ def check_out(folder: Path, commit: str = FIRST) -> Path:
     if done.returncode:
         raise NoHistory(f"no {commit} in the history, as in a shallow clone: {done.stderr.strip()}")
     with tarfile.open(f"{folder}.tar") as archive:
-        archive.extractall(folder, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(folder)
     (folder / "tests").mkdir()
     shutil.copy(warm_start.__file__, folder / "tests")  # it starts that version, too
     return folder

@@ -28,7 +28,8 @@ pytestmark = pytest.mark.slow
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("cluster")
     with tarfile.open(DIRECTORIES) as directories:
-        directories.extractall(folder / "left", filter="data")
+        directories.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        directories.extractall(folder / "left")
     return folder
 
 
@@ -54,7 +55,8 @@ def client(folder: Path) -> Iterator[Client]:
 
 def test_one_disk_is_enough_for_a_backup(tmp_path: Path) -> None:
     with tarfile.open(DIRECTORIES) as directories:
-        directories.extractall(tmp_path, filter="data")
+        directories.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        directories.extractall(tmp_path)
     words = ["--data-dir", str(tmp_path / "n1"), "--accept-loss", "test"]
     other = tmp_path / "orders.csv"
     other.write_text("7,tea")

@@ -40,7 +40,8 @@ def client(
     node = cluster.nodes[0]
     if request.param in DIRECTORIES:
         with tarfile.open(HERE / request.param) as directory:
-            directory.extractall(node.data_dir, filter="data")
+            directory.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4+
+            directory.extractall(node.data_dir)
     else:
         words = cluster.arguments(node)
         options = words[words.index("node") + 1 :]
