@@ -254,7 +254,7 @@ def test_its_job_adds_the_users(helm: Path, tmp_path: Path) -> None:
         settings["RAFTMQ_URL"] = f"raftmqs://{cluster.nodes[0].address}"
         settings["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
-        def said(*command: str, code: int = 0) -> str:
+        def run_in_pod(*command: str, code: int = 0) -> str:
             done = subprocess.run(
                 command,
                 env=python_environment(**settings),
@@ -276,16 +276,16 @@ def test_its_job_adds_the_users(helm: Path, tmp_path: Path) -> None:
         assert "check that a node runs there" in early.stderr.readline()
         stack.enter_context(cluster)
         assert early.wait(120) == 0, early.stderr.read()
-        said(*command)
-        assert "app in shop" in said("raftmq", "user", "list")
+        run_in_pod(*command)
+        assert "app in shop" in run_in_pod("raftmq", "user", "list")
 
         changed = tmp_path / "changed.password"
         changed.write_text("the-new-password-of-admin")
-        said("raftmq", "user", "password", "admin", "--password-file", str(changed))
-        assert "admin.password of the secret raftmq" in said(*command, code=1)
+        run_in_pod("raftmq", "user", "password", "admin", "--password-file", str(changed))
+        assert "admin.password of the secret raftmq" in run_in_pod(*command, code=1)
         changed.replace(tmp_path / "etc/raftmq/admin.password")
-        said(*command)
+        run_in_pod(*command)
 
         settings |= {"RAFTMQ_USER": "prometheus"}
         settings |= {"RAFTMQ_PASSWORD_FILE": str(tmp_path / "etc/raftmq-users/prometheus")}
-        assert "node n1" in said("raftmq", "status")
+        assert "node n1" in run_in_pod("raftmq", "status")

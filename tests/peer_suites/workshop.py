@@ -12,9 +12,9 @@ from __future__ import annotations
 import hashlib
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
+from tests.archives import open_archive
 from tests.cluster import ROOT
 
 INSTALL_TIMEOUT_S = 600
@@ -85,7 +85,7 @@ class Workshop:
             )
         partial = self.directory / f"{name}.partial"
         wanted = tuple(f"{name}/{part}" for part in parts)
-        with tarfile.open(archive) as tar:
+        with open_archive(archive) as tar:
             members = [
                 member
                 for member in tar.getmembers()
@@ -94,7 +94,7 @@ class Workshop:
             if not members:
                 raise WorkshopError(f"{archive} has none of {parts}")
             for member in members:
-                tar.extract(member, partial, filter="data")
+                tar.extract(member, partial)
         (partial / name).rename(unpacked)
         partial.rmdir()
         return unpacked

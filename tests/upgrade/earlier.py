@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import tarfile
 from pathlib import Path
 
 from tests import warm_start
+from tests.archives import open_archive
 from tests.cluster import ROOT, Cluster, ClusterNode, python_environment
 from tests.warm_start import Process, Starter
 
@@ -31,8 +31,7 @@ def check_out(folder: Path, commit: str = FIRST) -> Path:
         raise NoHistory(f"needs git, to take {commit} out of the history") from None
     if done.returncode:
         raise NoHistory(f"no {commit} in the history, as in a shallow clone: {done.stderr.strip()}")
-    with tarfile.open(f"{folder}.tar") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+    with open_archive(f"{folder}.tar") as archive:
         archive.extractall(folder)
     (folder / "tests").mkdir()
     shutil.copy(warm_start.__file__, folder / "tests")  # it starts that version, too

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import ConfigError, NotFound, ResourceLocked
+from tests.archives import open_archive
 from tests.cluster import Cluster, eventually
 from tests.upgrade import leftovers
 from tests.upgrade.leftovers import MOVED, SETTLED, TASK, YEAR_2100_MS
@@ -27,8 +27,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("cluster")
-    with tarfile.open(DIRECTORIES) as directories:
-        directories.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+    with open_archive(DIRECTORIES) as directories:
         directories.extractall(folder / "left")
     return folder
 
@@ -54,8 +53,7 @@ def client(folder: Path) -> Iterator[Client]:
 
 
 def test_one_disk_is_enough_for_a_backup(tmp_path: Path) -> None:
-    with tarfile.open(DIRECTORIES) as directories:
-        directories.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+    with open_archive(DIRECTORIES) as directories:
         directories.extractall(tmp_path)
     words = ["--data-dir", str(tmp_path / "n1"), "--accept-loss", "test"]
     other = tmp_path / "orders.csv"

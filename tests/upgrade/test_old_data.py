@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import lzma
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 from broker.cli.backup_file import Backup
 from broker.client import Client
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
+from tests.archives import open_archive
 from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_cli import raftmq
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
@@ -39,8 +39,7 @@ def client(
     cluster = Cluster(folder, nodes=1, shards=3)
     node = cluster.nodes[0]
     if request.param in DIRECTORIES:
-        with tarfile.open(HERE / request.param) as directory:
-            directory.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4+
+        with open_archive(HERE / request.param) as directory:
             directory.extractall(node.data_dir)
     else:
         words = cluster.arguments(node)

@@ -37,7 +37,7 @@ def worker(raftmq_worker: Callable[..., Any]) -> None:
 
 
 @pytest.fixture
-def nobody(raftmq_url: str) -> Iterator[None]:
+def no_worker(raftmq_url: str) -> Iterator[None]:
     """There is a broker, and no worker."""
     with using(app, raftmq_url):
         yield
@@ -115,7 +115,7 @@ def test_a_task_for_later(worker: None) -> None:
     assert result.task.run_after == due
 
 
-def test_a_task_that_waits(nobody: None, raftmq_url: str) -> None:
+def test_a_task_that_waits(no_worker: None, raftmq_url: str) -> None:
     result = jobs.add.using(priority=-5, queue_name="mail").enqueue(1, 1)
     found = jobs.add.get_result(result.id)
     assert (found.status, found.started_at, found.attempts) == (TaskResultStatus.READY, None, 0)
@@ -128,7 +128,7 @@ def test_a_task_that_waits(nobody: None, raftmq_url: str) -> None:
 
 
 def test_urgent_tasks_come_first(
-    nobody: None, raftmq_url: str, raftmq_worker: Callable[..., Any]
+    no_worker: None, raftmq_url: str, raftmq_worker: Callable[..., Any]
 ) -> None:
     jobs.ran.clear()
     wanted = {"later": -50, "normal": 0, "soon": 1, "now": 100}
@@ -145,7 +145,7 @@ def test_priorities_keep_their_order() -> None:
     assert (levels[0], levels[99], levels[100], levels[101], levels[-1]) == (0, 3, 4, 5, 9)
 
 
-def test_get_result_of_unknown_id_raises_does_not_exist(nobody: None) -> None:
+def test_get_result_of_unknown_id_raises_does_not_exist(no_worker: None) -> None:
     for id in ("unknown", "", "x" * 2000, "\udc80", "\0", None, 5):
         with pytest.raises(TaskResultDoesNotExist):
             jobs.add.get_result(id)
@@ -193,7 +193,7 @@ def test_failure_stored_by_celery_has_its_class(
 
 
 def test_eager_task_is_finished_when_enqueue_returns(
-    configure: Callable[..., None], nobody: None
+    configure: Callable[..., None], no_worker: None
 ) -> None:
     configure(task_always_eager=True)
     seen: list[Any] = []
@@ -249,7 +249,7 @@ def test_signals(worker: None) -> None:
 
 
 def test_an_ordinary_worker_runs_them(
-    nobody: None, raftmq_url: str, monkeypatch: pytest.MonkeyPatch
+    no_worker: None, raftmq_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It imports the Celery application, and no task of Django before one comes."""
     monkeypatch.setenv(URL, raftmq_url)

@@ -1,0 +1,13 @@
+"""Extracts tar archives on every supported version of Python."""
+
+from __future__ import annotations
+
+import tarfile
+from pathlib import Path
+
+
+def open_archive(path: Path | str) -> tarfile.TarFile:
+    """Open an archive with the `data` extraction filter, which exists since Python 3.11.4."""
+    archive = tarfile.open(path)  # noqa: SIM115
+    archive.extraction_filter = getattr(tarfile, "data_filter", None)
+    return archive
