@@ -856,7 +856,7 @@ def _clients(seen: Evidence) -> Found:
 
 @rule(
     "queues.md#policies",
-    "Give the more specific policy a higher priority, and repeat the other's settings in it.",
+    "The more specific policy needs the higher priority, and must repeat the other's settings.",
 )
 def _shadowed_policies(seen: Evidence) -> Found:
     for text in seen.measured.shadowed_policies:

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 ADVICE: Final = (
-    "Only one policy applies to a queue or exchange: give the more specific policy a higher "
-    "priority, and repeat the other policy's settings in it."
+    "Only one policy applies to a queue or exchange: the more specific policy needs the higher "
+    "priority, and must repeat the other policy's settings."
 )
 _NOUNS: Final = {"queues": "queue", "exchanges": "exchange", "all": "queue or exchange"}
 
