@@ -21,7 +21,7 @@ from tests.chaos.log import now_ms, read_from
 from tests.chaos.processes import Processes
 from tests.cluster import Cluster, ClusterError, eventually
 from tests.histories.call_search import check_calls, from_nowhere
-from tests.histories.calls import Call
+from tests.histories.calls import Call, Did
 from tests.histories.history import NEVER
 
 SHARDS = 4
@@ -78,7 +78,7 @@ def run(
     volatile = [call for call in calls if _is_volatile(call)]
     certain = [call for call in calls if not _is_volatile(call)]
     if not fencings:  # else somebody stood still for a lease without us
-        certain += [_as_of(call, calm_ms) for call in volatile if call.began < calm_ms]
+        certain += checkable_until(calm_ms, volatile)
     verdict = check_calls(certain)
     wrong += [f"{rule}: {text}" for rule, text in (*verdict.objections, *from_nowhere(volatile))]
     tally = _tally(callers.logs)
@@ -104,6 +104,18 @@ def _calls(log: Path) -> list[Call]:
 
 def _is_volatile(call: Call) -> bool:
     return CACHES[call.key.partition("/")[0]]
+
+
+def checkable_until(now: float, volatile: list[Call]) -> list[Call]:
+    """Return the calls on volatile keys that must be linearizable, as far as known at a time.
+
+    A rejected `compare_and_set` proves nothing, because a change of owner also changes the version.
+    """
+    return [
+        _as_of(call, now)
+        for call in volatile
+        if call.began < now and (call.did is not Did.REPLACE or call.done or call.ended == NEVER)
+    ]
 
 
 def _as_of(call: Call, now: float) -> Call:
