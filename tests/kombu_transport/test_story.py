@@ -124,7 +124,7 @@ def test_a_chord_says_what_it_waits_for_by_each_of_its_ids(
     gate.touch()
     waiting = [each.message_id for each in header.parts.tasks[1:3]]
     shop.client.move_messages(slow, waiting, "", "celery")
-    story = shop.story(body.id, "shop.total succeeded")
+    story = shop.story(body.id, "shop.total succeeded on w1@test after")  # it is in the history
     assert story.header.sentence.startswith("20 of 20 have ended. The body shop.total succeeded")
     assert story.group is None
 
