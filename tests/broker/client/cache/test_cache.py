@@ -7,6 +7,7 @@ import math
 import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
@@ -18,6 +19,7 @@ from broker.client.cache.cache import Cache
 from broker.client.cache.calls import lock_of
 from broker.client.cache.copies import CacheAsk
 from broker.client.client import Client
+from broker.client.locks import time_left
 from broker.client.session.calls import Call
 from broker.errors import (
     CacheUnavailable,
@@ -32,11 +34,14 @@ from broker.errors import (
     SessionExpired,
 )
 from broker.protocol import RefusedAnswer
+from tests.broker.client.cache import simulated_cache_clients
 from tests.broker.client.cache.simulated_cache_clients import CacheClient, SimulatedCacheClients
 
 
 @pytest.fixture
 def town(monkeypatch: pytest.MonkeyPatch) -> SimulatedCacheClients:
+    """Only the test advances the clock of the caches, so a pause ends no lease and no value."""
+    monkeypatch.setattr(simulated_cache_clients, "lease_clock", lambda: 1_000_000)
     town = SimulatedCacheClients()
     monkeypatch.setattr(broker.client.cache.calls, "lease_clock", lambda: town.now_ms)
     return town
@@ -566,6 +571,7 @@ def test_who_computes_is_waited_for_so_long(
         return ask(call, timeout)
 
     monkeypatch.setattr(client, "wait", wait)
+    monkeypatch.setattr(time_left, "time", SimpleNamespace(monotonic=lambda: 0.0))
 
     def last_wait(**how: Any) -> float | None:
         for read in (
@@ -576,7 +582,7 @@ def test_who_computes_is_waited_for_so_long(
                 read()
         return waits[-1]
 
-    assert 59 < (last_wait() or 0) <= 60 and 6 < (last_wait(wait=7) or 0) <= 7
+    assert last_wait() == 60 and last_wait(wait=7) == 7
     assert last_wait(wait=None) is None
 
 
