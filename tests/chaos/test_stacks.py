@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from tests.chaos import locker, run
+from tests.chaos import locker, run, stacks
 from tests.chaos.cache import caller
 from tests.chaos.cache import run as cache_run
 from tests.chaos.log import now_ms
@@ -68,7 +68,9 @@ def test_a_caller_that_was_left_stopped(cluster: Cluster, tmp_path: Path) -> Non
     callers = Processes(tmp_path, caller.__name__, orders, 1, end_ms)
     try:
         eventually(lambda: cache_run.copies(cluster), 60, "the caller has a copy")
-        callers.living()[0].send_signal(signal.SIGSTOP)
+        (process,) = callers.living()
+        process.send_signal(signal.SIGSTOP)
+        eventually(lambda: stacks._state(process.pid) == "T (stopped)", 60, "the caller stops")
         (text,) = callers.await_end(1.0, partial(cache_run.copies, cluster))
     finally:
         callers.kill()

@@ -63,6 +63,7 @@ def test_a_directory_is_healed_with_copies_from_a_node_by_its_name() -> None:
         assert decode_peer_frame(frame).sender == "n2"
         head = Head(cluster, "n1", 1, "", b"", "localhost:1")
         with zmq.Context() as context, context.socket(zmq.DEALER) as back:
+            back.linger = 5000  # a repeated request may be answered after the port has closed
             back.connect(f"tcp://127.0.0.1:{own}")
             back.send(encode_peer_frame(head.frame(1, 0, [part])))
 

@@ -185,9 +185,10 @@ def test_who_floods_is_heard_in_turns_and_read_no_further() -> None:
             await until(lambda: it.port)
             idle.send(b"calm")
             await until(lambda: len(it.port._turns) == 2)
+            (flooding,) = [each for each in it.port._connections if each.wire.identity == b"flood"]
+            await until(lambda: len(flooding.messages) >= FRAMES_MAX)
             for _ in range(50):  # whatever else could be read is
                 await asyncio.sleep(0)
-            (flooding,) = [each for each in it.port._connections if each.wire.identity == b"flood"]
             assert FRAMES_MAX <= len(flooding.messages) < FRAMES_MAX + 5
             taken = [name for name, _ in await it.take(2)]
             assert sorted(taken) == [b"calm", b"flood"]
@@ -280,7 +281,6 @@ def test_who_closes_without_reading_its_answers_is_heard_to_its_end_too() -> Non
     run(main)
 
 
-@pytest.mark.timing
 def test_silence_is_the_end_and_an_answer_to_a_ping_is_none() -> None:
     async def main() -> None:
         async with node() as it:
@@ -289,13 +289,19 @@ def test_silence_is_the_end_and_an_answer_to_a_ping_is_none() -> None:
             dealer = it.dealer(b"alive")
             dealer.send(b"hello")
             await it.take(2)
-            for _ in range(4):
+            (alive,) = [each for each in it.port._connections if each.wire.identity == b"alive"]
+
+            async def beat() -> None:
                 it.port.beat(3)
-                await asyncio.sleep(0.05)  # for libzmq's thread to answer
+                await asyncio.sleep(0)  # closed connections are removed in the next loop iteration
+                if alive.silent:  # it was sent a PING
+                    await until(lambda: alive.heard)
+
+            for _ in range(4):
+                await beat()
             assert [each.wire.identity for each in it.port._connections] == [b"alive"]
             for _ in range(10):
-                it.port.beat(3)
-                await asyncio.sleep(0.05)
+                await beat()
             assert [each.wire.identity for each in it.port._connections] == [b"alive"]
             silent.close()
             strange.close()
@@ -557,7 +563,7 @@ def test_a_name_that_no_host_can_have_is_asked_for_again(host: str, port: int) -
             return find_addresses(name)
 
         link = Outgoing(watch, host, port, on_reset=lambda: None, names=Names(find))
-        await until(lambda: len(asked) == 2 or link._task.done())
+        await until(lambda: len(asked) >= 2 or link._task.done())
         assert not link._task.done()
         link.close()
         watch.close()
@@ -633,6 +639,7 @@ def test_the_last_known_addresses_do_when_name_servers_are_gone() -> None:
                 assert link._connection is not None
                 link._connection.close()
                 await until(lambda: link._connection is None)
+            await until(lambda: len(asked) >= 2)  # the link does not wait for the lookup thread
             assert len(asked) == 2
         answers.set()
 

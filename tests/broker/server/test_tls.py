@@ -357,7 +357,7 @@ def test_a_busy_client_may_take_seconds_for_its_handshake(trust: Trust) -> None:
     ):
         client = Tls(client_context(trust, NAMES), "127.0.0.1")
         link.sendall(client.take())
-        eventually(lambda: [each for each in echo.port._connections if each._tls], WAIT_S, "TLS")
+        eventually(lambda: any(each._tls for each in list(echo.port._connections)), WAIT_S, "TLS")
         has_beaten = threading.Event()
 
         def beat() -> None:
@@ -559,8 +559,16 @@ def test_a_link_that_breaks_within_tls_is_a_reset_as_any_other(trust: Trust) -> 
     uvloop.run(main())
 
 
-def test_copies_for_a_repair_are_encrypted(trust: Trust) -> None:
+def test_copies_for_a_repair_are_encrypted(trust: Trust, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes of a cluster with security lend them to who knows its secret."""
+    receive, buffer_lock = Connection._receive, threading.Lock()
+
+    def receive_with_lock(connection: Connection) -> int:
+        """All connections of a process share one buffer, and this test has two event loops."""
+        with buffer_lock:
+            return receive(connection)
+
+    monkeypatch.setattr(Connection, "_receive", receive_with_lock)
     own, other = free_port(), free_port()
     cluster, part = b"12345678", EntryPart(1, 1, [], [(7, b"a body")])
     spoke_tls: list[bool] = []
