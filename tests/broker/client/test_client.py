@@ -32,6 +32,7 @@ from broker.errors import (
 )
 from broker.protocol import encode_content
 from tests.broker.client.loopback import Loopback
+from tests.broker.client.session.test_link import give_up_after
 from tests.cluster import eventually
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -200,18 +201,22 @@ def test_a_deadline_tells_why_nobody_answers(client: Client, node: Loopback) -> 
         client.inspect("nothing", timeout=0.1)
 
 
-def test_a_port_that_is_another_ones_is_asked_about() -> None:
+def test_a_port_that_is_another_ones_is_asked_about(monkeypatch: pytest.MonkeyPatch) -> None:
+    give_up_after(monkeypatch, "_dial", 200)
     with socket.create_server(("127.0.0.1", 0)) as other:  # a node's for HTTP, say
         url = f"raftmq://127.0.0.1:{other.getsockname()[1]}//"
         with pytest.raises(ConnectFailed, match=r"check that this is a node's port for clients"):
-            Client(url, connect_timeout=0.2).open()
+            Client(url, connect_timeout=SECONDS).open()
 
 
-def test_so_is_a_port_that_takes_the_greeting_and_says_nothing() -> None:
+def test_so_is_a_port_that_takes_the_greeting_and_says_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    give_up_after(monkeypatch, "_send_hello", 500)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as other:  # a node's for its peers
         url = f"raftmq://127.0.0.1:{other.bind_to_random_port('tcp://127.0.0.1')}//"
         with pytest.raises(ConnectFailed, match=r"not open the session in time: check that this"):
-            Client(url, connect_timeout=0.5).open()
+            Client(url, connect_timeout=SECONDS).open()
 
 
 def test_closed_clients_keep_no_descriptors(node: Loopback) -> None:
@@ -295,11 +300,14 @@ def stranger() -> Iterator[int]:
         thread.join()
 
 
-def test_what_speaks_another_language_is_passed_over(stranger: int, node: Loopback) -> None:
+def test_what_speaks_another_language_is_passed_over(
+    stranger: int, node: Loopback, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for _ in range(4):  # which is tried first is a matter of chance
         Client(f"raftmq://127.0.0.1:{stranger},127.0.0.1:{node.port}//").open().close()
+    give_up_after(monkeypatch, "_lose", 1000)
     with pytest.raises(ConnectFailed, match="not a port for clients"):
-        Client(f"raftmq://127.0.0.1:{stranger}//", connect_timeout=1).open()
+        Client(f"raftmq://127.0.0.1:{stranger}//", connect_timeout=SECONDS).open()
 
 
 def test_a_node_that_comes_back_finds_the_session_again() -> None:
@@ -322,7 +330,9 @@ def test_a_node_that_comes_back_finds_the_session_again() -> None:
         client.close()
 
 
-def test_a_client_moves_to_a_nearer_node_that_is_there() -> None:
+def test_a_client_moves_to_a_nearer_node_that_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    # After one slow handshake, the client would not try to move again for a minute.
+    monkeypatch.setattr("broker.client.session.io_thread.CONNECT_MS", 60_000)
     with Loopback() as first, Loopback() as second, Client(first.url, timeout=SECONDS) as client:
         first.nearer = f"127.0.0.1:{second.port}"
         client.publish(b"0", routing_key="q")
@@ -490,19 +500,18 @@ GREEN = """
 import gevent.monkey; gevent.monkey.patch_all()
 import gevent, sys, time
 from broker.client import Client
-ticks = 0
-def tick():
-    global ticks
-    while True:
-        ticks += 1
-        gevent.sleep(0.01)
-ticker = gevent.spawn(tick)
 client = Client(sys.argv[1], timeout=10).open()
-before = ticks
-assert client.next_event(0.5) is None
-assert ticks - before > 10, f"other greenlets stood still: {ticks - before}"
+assert client.next_event(0.05) is None
 channel = client.channel()
 channel.consume("q")
+def tick():
+    for _ in range(11):
+        gevent.sleep(0.01)
+    client.publish(b"ticked", routing_key="q")
+gevent.spawn(tick)
+ticked = client.next_event(10)
+assert ticked is not None, "other greenlets stood still"
+ticked.ack()
 got = []
 def consume():
     while len(got) < 200:
@@ -528,19 +537,18 @@ EVENTLET = """
 import eventlet; eventlet.monkey_patch()
 import sys
 from broker.client import Client
-ticks = 0
-def tick():
-    global ticks
-    while True:
-        ticks += 1
-        eventlet.sleep(0.01)
-eventlet.spawn(tick)
 client = Client(sys.argv[1], timeout=10).open()
-before = ticks
-assert client.next_event(0.5) is None
-assert ticks - before > 10, f"other greenlets stood still: {ticks - before}"
+assert client.next_event(0.05) is None
 channel = client.channel()
 channel.consume("q")
+def tick():
+    for _ in range(11):
+        eventlet.sleep(0.01)
+    client.publish(b"ticked", routing_key="q")
+eventlet.spawn(tick)
+ticked = client.next_event(10)
+assert ticked is not None, "other greenlets stood still"
+ticked.ack()
 got = []
 def consume():
     while len(got) < 200:

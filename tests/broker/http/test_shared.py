@@ -63,6 +63,7 @@ def test_a_page_that_costs_much_is_not_made_most_of_the_time() -> None:
 def test_a_page_that_costs_much_is_kept_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cached_page, "PAGE_KEPT_FROM_S", -1.0)
     monkeypatch.setattr(cached_page, "SHARE", 1e-9)
+    monkeypatch.setattr(cached_page, "KEPT_S", 60.0)
     looks = 0
 
     def look() -> int:

@@ -12,17 +12,39 @@ from typing import Any
 import pytest
 
 from broker.client import Client
+from broker.client.session import io_thread
 from broker.client.session.thread_line import Place
 from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.protocol import AnyAnswer, Denied
 from broker.wire.zmtp import opening
 from tests.broker.client.loopback import Loopback
 from tests.certificates import Authority, settings_of
-from tests.cluster import Cluster
+from tests.cluster import Cluster, eventually
+
+WAIT_S = 20.0
 
 
-def test_a_port_that_is_not_for_clients_is_not_called_unreachable() -> None:
+def give_up_after(monkeypatch: pytest.MonkeyPatch, step: str, ms: int) -> None:
+    """Let a client give up `ms` after its I/O thread first calls the method `step`.
+
+    No attempt times out before that, so a suspended process still reaches the step.
+    """
+    method = getattr(io_thread.IoThread, step)
+
+    def start_countdown(io: io_thread.IoThread, *args: Any, **options: Any) -> None:
+        method(io, *args, **options)
+        io._give_up_at = min(io._give_up_at, io_thread._now_ms() + ms)
+
+    monkeypatch.setattr(io_thread.IoThread, step, start_countdown)
+    monkeypatch.setattr(io_thread, "CONNECT_MS", 60_000)
+    monkeypatch.setattr(io_thread, "WELCOME_MS", 60_000)
+
+
+def test_a_port_that_is_not_for_clients_is_not_called_unreachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A node's HTTP port, say, which answers the handshake with an error and hangs up."""
+    give_up_after(monkeypatch, "_lose", 500)
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def refuse() -> None:
@@ -35,14 +57,17 @@ def test_a_port_that_is_not_for_clients_is_not_called_unreachable() -> None:
         thread.start()
         port = server.getsockname()[1]
         with pytest.raises(ConnectFailed, match="check that this is a node's port for clients"):
-            Client(f"raftmq://127.0.0.1:{port}//").open(0.5)
+            Client(f"raftmq://127.0.0.1:{port}//", connect_timeout=WAIT_S).open()
         server.shutdown(socket.SHUT_RDWR)
         thread.join()
 
 
 @pytest.mark.parametrize("url", ["raftmq://127.0.0.1:{}//", "raftmqs://127.0.0.1:{}//"])
 @pytest.mark.parametrize("first", [b"", opening(b"ROUTER")], ids=["at once", "after its greeting"])
-def test_a_node_that_closes_connections_may_only_be_busy(url: str, first: bytes) -> None:
+def test_a_node_that_closes_connections_may_only_be_busy(
+    url: str, first: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    give_up_after(monkeypatch, "_lose", 500)
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def refuse() -> None:
@@ -56,7 +81,7 @@ def test_a_node_that_closes_connections_may_only_be_busy(url: str, first: bytes)
         thread.start()
         said = "may be busy.*check that" if first == b"" or "mqs" not in url else "speaks no TLS"
         with pytest.raises(ConnectFailed, match=said):
-            Client(url.format(server.getsockname()[1])).open(0.5)
+            Client(url.format(server.getsockname()[1]), connect_timeout=WAIT_S).open()
         server.shutdown(socket.SHUT_RDWR)
         thread.join()
 
@@ -69,19 +94,25 @@ class Denying(Loopback):
         self.mute = True
 
 
-def test_a_last_try_without_time_does_not_hide_why_the_others_failed() -> None:
+def test_a_last_try_without_time_does_not_hide_why_the_others_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    give_up_after(monkeypatch, "_lose", 700)
     with Denying() as node:
         with pytest.raises(ConnectFailed, match=r"refused the session: try again in 8 s$"):
-            Client(node.url, connect_timeout=0.7).open()
+            Client(node.url, connect_timeout=WAIT_S).open()
         assert node.mute
 
 
-def test_a_call_whose_node_is_gone_says_so() -> None:
+def test_a_call_whose_node_is_gone_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(io_thread, "CONNECT_MS", 60_000)  # a timeout would be another reason
     with Loopback() as node:
         client = Client(node.url, reconnect=5.0)
         client.open(5.0)
-    gone = (
-        r"no answer within 0\.3 s; the operation may have been done or not \(127\.0\.0\.1:\d+ is "
+    eventually(lambda: not client.is_linked, WAIT_S, "the client to notice the loss")
+    gone = (  # the error names the rounded time that was left when the call began to wait
+        r"no answer within 0(\.\d{1,3})? s; the operation may have been done or not "
+        r"\(127\.0\.0\.1:\d+ is "
     )
     with pytest.raises(DeadlineExceeded, match=gone):
         client.publish(b"", "", "q", timeout=0.3000001)

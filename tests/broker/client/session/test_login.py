@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from broker.protocol import Beat, Hello, encode_answer, join_answers
 from tests.broker.client.loopback import Loopback
+from tests.cluster import eventually
 
 
 @pytest.fixture(autouse=True)
@@ -111,21 +111,34 @@ def test_a_password_goes_in_clear_text_to_this_machine_alone(
 
 
 class Checking(Listening):
-    """A node that takes some time to check a password, and says so."""
+    """A node that takes some time to check a password, and says so.
+
+    It advances the client's clock, each time after the client has received a heartbeat.
+    """
 
     logins = 0
+    now_ms: int
+    client: Client
+
+    def _is_heard(self, identity: bytes) -> bool:
+        self._socket.send_multipart([identity, join_answers([encode_answer(Beat(True))])])
+        io = self.client._io
+        return io is not None and io._heard == self.now_ms
 
     def _operate(self, op, identity, answers) -> None:
         if isinstance(op, Hello):
             self.logins += 1
             for _ in range(6):
-                time.sleep(0.1)
-                beat = join_answers([encode_answer(Beat(True))])
-                self._socket.send_multipart([identity, beat])
+                self.now_ms += 100
+                eventually(lambda: self._is_heard(identity), 5, "the client to get a heartbeat")
         super()._operate(op, identity, answers)
 
 
 def test_a_client_waits_while_a_node_checks_its_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_thread, "WELCOME_MS", 400)
-    with Checking() as node, Client(node.url.replace("//", "//shop:secret@", 1)):
-        assert node.logins == 1
+    with Checking() as node:
+        node.now_ms = io_thread._now_ms()
+        monkeypatch.setattr(io_thread, "_now_ms", lambda: node.now_ms)
+        node.client = Client(node.url.replace("//", "//shop:secret@", 1))
+        with node.client:
+            assert node.logins == 1

@@ -18,6 +18,7 @@ from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ConnectFailed
 from broker.host_names import Names, find_addresses, numeric
 from tests.broker.client.loopback import Loopback
+from tests.broker.client.session.test_link import give_up_after
 from tests.ports import free_port
 
 SECONDS = 5.0
@@ -46,11 +47,11 @@ def node() -> Iterator[Loopback]:
         yield node
 
 
-def io_thread(hosts: str, names: Names, connect_s: float = SECONDS) -> IoThread:
+def io_thread(hosts: str, names: Names) -> IoThread:
     return IoThread(
         ClientCore(token=b"a secret token!!"),
         parse_url(f"raftmq://{hosts}//").nodes,
-        connect_ms=int(connect_s * 1000),
+        connect_ms=int(SECONDS * 1000),
         reconnect_ms=1000,
         names=names,
     )
@@ -103,9 +104,10 @@ def test_a_late_answer_is_used(node: Loopback) -> None:
     it.close(SECONDS)
 
 
-def test_a_client_says_that_no_name_server_answers() -> None:
+def test_a_client_says_that_no_name_server_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    give_up_after(monkeypatch, "_lose", 200)
     servers = Servers()
-    it = io_thread("gone.example:1", Names(servers, patience_s=0.01), connect_s=0.2)
+    it = io_thread("gone.example:1", Names(servers, patience_s=0.01))
     with pytest.raises(
         ConnectFailed, match=r"gone.example:1 is not found: no DNS server has answered"
     ):
@@ -130,7 +132,8 @@ def test_an_address_of_ipv6_is_enough(host: str) -> None:
         router.ipv6 = True
         port = free_port()
         router.bind(f"tcp://[::1]:{port}")
-        link = Link(context, f"{host}:{port}", WakeSignal(), Names(Servers(v6only=["::1"])))
+        names = Names(Servers(v6only=["::1"]), patience_s=SECONDS)
+        link = Link(context, f"{host}:{port}", WakeSignal(), names)
         ends = time.monotonic() + SECONDS
         while not link.up:
             assert not link.down and time.monotonic() < ends

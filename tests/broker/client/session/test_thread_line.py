@@ -49,10 +49,11 @@ def test_many_threads_get_their_turns_in_order_as_others_end_theirs() -> None:
 
 
 def test_threads_that_hang_in_their_turns_do_not_stop_the_others() -> None:
-    line = ThreadLine(stuck_s=0.01)
+    line = ThreadLine(stuck_s=WAIT_S)
     with places(line, FEW + 1) as many:
         for place in many[:AT_ONCE]:
             place.begin_turn()
+        line._stuck_s = 0.01  # only now, so that all turns above still count
         thread = threading.Thread(target=many[-1].begin_turn, daemon=True)
         thread.start()
         thread.join(WAIT_S)

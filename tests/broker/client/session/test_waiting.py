@@ -30,8 +30,10 @@ def test_who_calls_just_before_the_thread_sleeps_is_not_overheard() -> None:
             seen.append("sleep")
             wait(timeout_ms)
 
-        io._link.wait, io._due = sleep, last_moment
-        io.wake_up()
+        def observe() -> None:
+            io._link.wait, io._due = sleep, last_moment
+
+        io.submit(observe)  # in the I/O thread, so at a known point of its turn
         eventually(lambda: "sleep" in seen, 5, "the thread to sleep")
         assert seen[:3] == ["last moment", "last moment", "sleep"]
 
