@@ -31,6 +31,7 @@ class Running:
     ) -> None:
         self.cluster, self.queue = cluster, f"shutdown-{uuid.uuid4().hex}"
         self._path, self._gate = folder / "lines", folder / "gate"
+        self._pool = pool
         self.worker = Worker(
             cluster.url,
             folder,
@@ -51,6 +52,10 @@ class Running:
         words = (str(self._path), 1, str(self._gate))
         self.app.send_task(hold.name, words, queue=self.queue)
         eventually(lambda: self.words == ["begins"], 20, "a task that runs")
+        if self._pool == "prefork":
+            # A shutdown waits for or cancels only the tasks whose start the main process knows.
+            asked = self.app.control.inspect(["leaving@test"], timeout=5, limit=1)
+            eventually(lambda: (asked.active() or {}).get("leaving@test"), 20, "an active task")
         self.app.send_task(record.name, (str(self._path), 2), queue=self.queue)
         eventually(lambda: sum(self.messages) == 2, 10, "two messages")
         return self

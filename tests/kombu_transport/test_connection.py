@@ -402,6 +402,8 @@ def test_a_program_that_tries_in_vain_again_and_again_says_so_in_the_log(
     for _ in range(3):
         with pytest.raises((*connection.recoverable_connection_errors, OperationalError)):
             connection.transport.establish_connection()
-        said.append(len(caplog.records))
+        # Clients of earlier tests may log from their threads.
+        records = [each for each in caplog.records if each.name == transport.logger.name]
+        said.append(len(records))
     assert said == [0, 1, 1]
-    assert "not reachable" in caplog.records[0].getMessage()
+    assert "not reachable" in records[0].getMessage()

@@ -84,7 +84,7 @@ def test_a_process_that_slept_too_long_goes_on(cache: Any, other: Party) -> None
         pids = {each["client"]["pid"] for each in client.inspect("sessions")}
         return str(other.process.pid) in pids
 
-    assert has_session()
+    eventually(has_session, 30, "its session")  # the list omits a node that answers late
     other.process.send_signal(signal.SIGSTOP)
     cache.set("a", 2)  # once its lease is over
     eventually(lambda: not has_session(), 30, "the end of its session")
@@ -117,16 +117,18 @@ def test_threads_share_the_copies_of_their_process(cache: Any) -> None:
     cache.set("a", [1])
     cache.set("n", 0)
     seen: set[int] = set()
+    barrier = threading.Barrier(4)
 
-    def use(_: int) -> int:
+    def use(number: int) -> int:
+        if number < barrier.parties:
+            barrier.wait(30)  # each thread gets at least one call
         mine: Any = caches["default"]
         seen.add(id(mine))
         assert mine.get("a") == [1] and mine.raftmq is cache.raftmq
         total: int = mine.incr("n")
         return total
 
-    barrier = threading.Barrier(4)
-    with ThreadPoolExecutor(4, initializer=barrier.wait) as pool:
+    with ThreadPoolExecutor(4) as pool:
         assert sorted(pool.map(use, range(100))) == list(range(1, 101))
     assert len(seen) == 4
     before = cache.raftmq.stats()

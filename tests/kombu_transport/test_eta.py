@@ -177,7 +177,9 @@ def test_a_retry_waits_in_the_broker(
     """Also that of a task with an id for deduplication, whose headers the retry inherits."""
     path = tmp_path / "lines"
     headers = {"x-deduplication-id": f"once-{queue}"}
-    with worker_of(triple, tmp_path, queue, name="again") as worker:
+    # With the default lead, the retry would be in the broker for only three seconds.
+    settings = {"broker_transport_options": {"eta_lead": 1}}
+    with worker_of(triple, tmp_path, queue, name="again", configuration=settings) as worker:
         worker.wait_ready()
         for _ in range(2):
             send(app, application.retry_later, str(path), 1, 8, queue=queue, headers=headers)

@@ -192,7 +192,8 @@ def test_a_rate_holds_at_the_api_while_leaders_are_killed(
 def test_a_hold_stops_one_key(
     triple: Cluster, tmp_path: Path, pool: str, settings: dict[str, Any]
 ) -> None:
-    path, queue, hold_s = tmp_path / "lines", f"hold-{pool}", 1.5
+    """The hold outlasts the checks. Then the test shortens it, and it expires."""
+    path, queue, hold_s, rest_s = tmp_path / "lines", f"hold-{pool}", 600, 0.5
     with (
         at(triple, tmp_path, queue),
         Client(triple.url) as client,
@@ -207,13 +208,18 @@ def test_a_hold_stops_one_key(
             "the hold",
         )
         assert [(each.key, each.ready, each.running) for each in seen] == [("A", 1, 0)]
+        held_at = seen[0].held_until_ms / 1000 - hold_s
+        assert float(lines_of(path)[0][1]) - 1 < held_at < time.time() + 1
         tasks.work.apply_async((str(path), 0), **key("A"))
         tasks.work.apply_async((str(path), 0), **key("B"))
+        eventually(lambda: len(lines_of(path)) >= 2, SOON_S, "the task of the other key")
+        shortened = time.time()
+        client.hold_key(queue, "A", rest_s)
         assert held.get(timeout=SOON_S) == [0, False], "it is no retry and no redelivery"
         eventually(lambda: len(lines_of(path)) == 4, SOON_S, "all tasks")
         lines = lines_of(path)
         assert [line[0] for line in lines] == ["A", "B", "A", "A"]
-        assert float(lines[2][1]) - float(lines[0][1]) >= hold_s
+        assert float(lines[2][1]) - shortened >= rest_s
         eventually(lambda: not client.queue_keys(queue).total, SOON_S, "no key to be left")
 
 
@@ -227,10 +233,13 @@ def test_a_long_task_counts_for_a_rate_only_when_it_begins(triple: Cluster, tmp_
     ):
         client.set_policy(queue, f"^{queue}$", {"rate-per-key": "1/300ms"})
         worker.wait_ready()
+        sent = time.time()
         for _ in range(3):
             tasks.work.apply_async((str(path), 60), **key("A"))
         eventually(lambda: len(lines_of(path)) == 3, SOON_S, "three tasks at a time")
-        assert fullest([float(line[1]) for line in lines_of(path)], 0.3) == 1
+        # A task may write its line long after its start, so two lines can be close together.
+        begun = sorted(float(line[1]) - sent for line in lines_of(path))
+        assert begun[1] >= 0.3 and begun[2] >= 0.6
         worker.kill()
 
 

@@ -86,6 +86,7 @@ def test_who_does_not_wait_is_told_with_the_next_message(program: Callable[..., 
     with one.app.connection_for_write() as connection:
         producer = one.app.amqp.Producer(connection)
         one.task.apply_async(producer=producer)
+        producer.channel.flush()  # or the deletion may overtake this task
         one.delete_queue()
         one.task.apply_async(producer=producer)
         with pytest.raises(PublishFailed, match="no queue takes"):

@@ -264,6 +264,7 @@ def test_many_threads_share_one_session(app: Celery, worker: Worker) -> None:
 
 def test_results_that_nobody_wants_leave_nothing_behind(app: Celery, worker: Worker) -> None:
     backend = app.backend
+    gc.collect()  # other tests' results
     # Celery keeps a result whose `get` timed out until the task is done: another test's.
     kept = dict(backend.result_consumer._watched)
     waiting = [app.AsyncResult(uuid.uuid4().hex) for _ in range(50)]
@@ -287,6 +288,7 @@ def test_a_program_that_sends_chords_and_waits_for_none_grows_not(
     app: Celery, worker: Worker
 ) -> None:
     backend = app.backend
+    gc.collect()  # other tests' results
     kept = dict(backend.result_consumer._watched)
     for _ in range(3):
         chord([tasks.add.s(1, 1), group(tasks.add.s(1, 1), tasks.add.s(1, 1))])(tasks.total.s())
@@ -297,23 +299,27 @@ def test_a_program_that_sends_chords_and_waits_for_none_grows_not(
 
 
 def test_a_result_is_kept_for_its_callback_and_not_for_a_wait_that_ended(
-    app: Celery, worker: Worker
+    app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
     concrete = app.backend._pending_results.concrete
-    slow, called = tasks.slow.delay(1.0, "at last"), []
-    with pytest.raises(CeleryTimeoutError):
-        slow.get(timeout=0.1)
-    assert slow.id not in concrete
-    slow.then(lambda result: called.append(result.result))
-    with pytest.raises(CeleryTimeoutError):
-        slow.get(timeout=0.1)
-    task_id = slow.id
-    del slow
-    gc.collect()
-    assert task_id in concrete
+    gate = tmp_path / "gate"
+    slow, called = tasks.hold.delay(str(tmp_path / "lines"), 7, str(gate)), []
+    try:
+        with pytest.raises(CeleryTimeoutError):
+            slow.get(timeout=0.1)
+        assert slow.id not in concrete
+        slow.then(lambda result: called.append(result.result))
+        with pytest.raises(CeleryTimeoutError):
+            slow.get(timeout=0.1)
+        task_id = slow.id
+        del slow
+        gc.collect()
+        assert task_id in concrete
+    finally:
+        gate.touch()
     other = AsyncResult(task_id, app=app)
-    assert other.get(timeout=SOON_S) == "at last"
-    assert called == ["at last"]
+    assert other.get(timeout=SOON_S) == 7
+    assert called == [7]
     assert task_id not in concrete
 
 
@@ -534,7 +540,10 @@ def test_who_waits_for_a_task_that_expires_hears_of_it(
             app.AsyncResult(body.id).get(timeout=30)  # else the part's own error comes first
 
 
-def test_the_states_of_a_group_are_read_together(app: Celery) -> None:
+def test_the_states_of_a_group_are_read_together(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kombu_transport.results.GLANCE_S", 60.0)  # a slow read is not repeated
     backend, asked = app.backend, []
     gc.collect()  # other tests' results
     results = [app.AsyncResult(uuid.uuid4().hex) for _ in range(30)]

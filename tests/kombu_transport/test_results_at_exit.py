@@ -15,6 +15,7 @@ import atexit, sys, threading, time
 atexit.register(time.sleep, 1.2)  # done last: time enough to complain
 from celery import Celery, exceptions
 app = Celery(backend="kombu_transport.results:RaftMQBackend+" + sys.argv[1])
+app.backend.client.open()  # a short wait logs an error if the session opens slowly
 for _ in range(int(sys.argv[2])):
     threading.Thread(target=app.AsyncResult("never").get, daemon=True).start()
 try:
