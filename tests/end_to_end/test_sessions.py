@@ -117,8 +117,8 @@ def test_a_clean_end_returns_messages_at_once_and_a_lost_client_after_its_grace(
         rude = Client(url, grace=2.0)
         second = rude.channel().get("handed")
         assert second is not None
-        rude.collect()  # not a word to the broker
         began = time.monotonic()
+        rude.collect()  # not a word to the broker
         again = wait_get(channel, "handed")
         assert 1.0 < time.monotonic() - began < 12.0
         assert (again.payload, again.redelivered) == (b"1", True)

@@ -64,7 +64,7 @@ def test_status_and_metrics_show_the_slow_and_then_stalled_disk_of_a_node(tmp_pa
                 slow_down(slow, 0)
                 unstall(slow)
             eventually(lambda: slow.metric(STALLED) == 0, 10.0, "the write to end")
-            assert "critical:" not in said()
+            eventually(lambda: "critical:" not in said(), 30.0, "the other node to know it")
 
 
 @pytest.mark.slow
@@ -128,8 +128,13 @@ def test_a_node_answers_while_its_disk_hangs_and_ends_cleanly_afterwards(tmp_pat
         with Publisher(cluster.url, "work") as traffic:
             traffic.wait_more(20)
             hanging = cluster.leader_of_queue("work")
+            before = hanging.metric("raftmq_thread_commits_total")
             slow_down(hanging, SYNC_MS)
-            traffic.wait_more(3)  # after a long write a thread waits for the next ones
+            eventually(  # confirms do not show this, because the other nodes are a majority
+                lambda: hanging.metric("raftmq_thread_commits_total") > before,
+                20.0,
+                "a thread to wait for the writes",
+            )
             stall(hanging)
             eventually(
                 lambda: "has not finished a write" in cluster.status(hanging).reason,

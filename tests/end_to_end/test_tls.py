@@ -115,6 +115,7 @@ def test_certificates_are_replaced_under_traffic(
     """Clients with TLS and without go on, and lose nothing."""
     ended = threading.Event()
     sent: list[int] = []
+    flowing: set[str] = set()
 
     def publish(url: str, queue: str) -> None:
         with Client(url) as client:
@@ -122,6 +123,7 @@ def test_certificates_are_replaced_under_traffic(
             number = 0
             while not ended.is_set():
                 client.publish(b"%d" % number, "", queue)
+                flowing.add(queue)
                 number += 1
             assert client.inspect("queues")
             sent.append(number)
@@ -130,6 +132,7 @@ def test_certificates_are_replaced_under_traffic(
     threads = [threading.Thread(target=publish, args=(url, name)) for name, url in urls.items()]
     for thread in threads:
         thread.start()
+    eventually(lambda: len(flowing) == len(urls), WAIT_S, "a message of each client")
     before = set(shown_by(cluster))
     new = authority.issue("new", "127.0.0.1", "localhost")
     for path, source in ((used.key, new.key), (used.cert, new.cert)):

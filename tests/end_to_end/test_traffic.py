@@ -57,8 +57,12 @@ def test_the_metrics_count_what_happened(calm_cluster: Cluster) -> None:
     assert {name: counted[name] for name in exact} == exact
     for name in ("client_frames", "peer_frames", "commits"):
         assert counted[name] > 0, name
-    leaders = [n.metric("raftmq_raft_is_leader", shard="0") for n in calm_cluster.nodes]
-    assert sorted(leaders) == [0, 0, 1]
+
+    def leaders() -> list[float]:
+        return sorted(n.metric("raftmq_raft_is_leader", shard="0") for n in calm_cluster.nodes)
+
+    # The nodes are asked one after the other, and leadership may move meanwhile.
+    eventually(lambda: leaders() == [0, 0, 1], 20, "one leader of shard 0")
 
 
 def test_two_workers_share_a_queue(calm_cluster: Cluster, tmp_path: Path) -> None:

@@ -148,10 +148,13 @@ def test_other_commands_log_in_over_http(raftmq: Callable[..., Result]) -> None:
     assert "security is on" in raftmq("security", "status").stdout
 
 
-def sent(url: str) -> str:
-    """The traceback of a program that sends a task."""
+def sent(url: str, timeout_s: float = 1.5) -> str:
+    """The traceback of a program that sends a task.
+
+    timeout_s: a fault of TLS is retried for so long, whereas a refused login ends the attempt.
+    """
     app = Celery("tests", broker=url, set_as_current=False)
-    app.conf.update(task_publish_retry=False, broker_connection_timeout=1.5)
+    app.conf.update(task_publish_retry=False, broker_connection_timeout=timeout_s)
     with pytest.raises((amqp.AccessRefused, OperationalError)) as caught:
         app.send_task("tests.celery_app.add", (1, 2))
     return "".join(traceback.format_exception(caught.value))
@@ -175,12 +178,15 @@ def test_each_fault_has_its_sentence_in_the_program_and_in_the_log(
         ),
         named: ("its certificate is not valid for localhost: use a name that", "is not valid: use"),
     }
+
+    def wait_logged(text: str) -> None:
+        eventually(lambda: any(text in node.log() for node in cluster.nodes), WAIT_S, text)
+
     for place, (sentence, logged) in faults.items():
-        told = sent(place)
+        told = sent(place) if logged else sent(place, WAIT_S)
         assert sentence in told
         assert not any(each in told for each in ("a-guess", shop, "of who looks", "of%20"))
-        logs = "".join(node.log() for node in cluster.nodes)
-        assert (logged or sentence) in logs, logs[-3000:]
+        wait_logged(logged or sentence)
 
 
 def test_who_comes_after_many_wrong_passwords_is_told_to_wait_and_gets_in(

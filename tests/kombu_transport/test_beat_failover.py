@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +41,7 @@ def beats_of(
         cluster.url,
         folder,
         name="beaten",
-        concurrency=2,
+        concurrency=1,  # lines are in the order of the firings, so a gap is never temporary
         pool="threads",
         queue=queue,
         application="tests.kombu_transport.beat_app",
@@ -106,7 +107,9 @@ def test_they_are_killed_and_stopped_again_and_again(triple: Cluster, tmp_path: 
             elif turn % 3 == 1:
                 leader.signal(signal.SIGSTOP)
                 goes_on(tmp_path)  # by another one, once its lease has run out
-                assert active(beats, triple, queue) is not leader
+                eventually(  # the firings may have been a backlog of the worker
+                    lambda old=leader: active(beats, triple, queue) is not old, SOON_S, "another"
+                )
                 leader.signal(signal.SIGCONT)
             else:
                 # For about as long as its lease lasts: it may have lost it, or not.
@@ -126,22 +129,29 @@ def test_they_are_killed_and_stopped_again_and_again(triple: Cluster, tmp_path: 
 
 def test_all_are_away_for_a_while(triple: Cluster, tmp_path: Path) -> None:
     """What is older than `catch_up` is passed over, the rest is made up for."""
-    with beats_of(triple, tmp_path, 1, catch_up=1.5) as ([beat], _):
-        eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "firings")
+    catch_up, step = timedelta(seconds=1.5), timedelta(seconds=STEP_S)
+    seen_at: dict[datetime, datetime] = {}
+
+    def look() -> set[datetime]:
+        times = set(fired(tmp_path))
+        for due in times:
+            seen_at.setdefault(due, datetime.now(timezone.utc))
+        return times
+
+    with beats_of(triple, tmp_path, 1, catch_up=catch_up.total_seconds()) as ([beat], _):
+        eventually(lambda: len(look()) > 3, SOON_S, "firings")
         beat.kill()
         time.sleep(4)
-        before = fired(tmp_path)
+        before = look()
         beat.start()
-        goes_on(tmp_path, 10)
-        times = fired(tmp_path)
-        assert max(times.values()) == 1
-        after = Counter({time: 1 for time in times if time not in before})
-        exactly_once(after)
-        exactly_once(before)
-        pause = min(after) - max(before)
-        assert timedelta(seconds=1.5) < pause
-        # On the beat, as if it had never been away.
-        assert pause % timedelta(seconds=STEP_S) == timedelta()
+        eventually(lambda: len(look()) >= len(before) + 10, SOON_S, "more firings")
+        assert max(fired(tmp_path).values()) == 1
+        assert min(set(seen_at) - before) - max(before) > catch_up
+        for earlier, later in itertools.pairwise(sorted(seen_at)):
+            # On the beat, as if it had never been away.
+            assert (later - earlier) % step == timedelta()
+            # A slow publish also lets due times grow too old, above all while it catches up.
+            assert later - earlier == step or seen_at[later] - (later - step) >= catch_up
 
 
 def test_nodes_are_killed_under_it(tmp_path: Path) -> None:

@@ -116,6 +116,7 @@ def test_who_cannot_read_what_was_fired_fires_nothing(
         return load(*arguments)
 
     monkeypatch.setattr(second.records, "load", loaded)
+    monkeypatch.setattr(beat_module, "STANDBY_S", SOON_S)  # the first tick must win the election
     assert [second.tick(), second.tick()] == [beat_module.PAUSE_S] * 2
     fire(second, 5)
     second.close()

@@ -14,12 +14,20 @@ from celery import Celery
 from tests.celery_app import app as tasks
 from tests.celery_app import record
 from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
+from tests.cluster import ROOT, Cluster, eventually
 
 pytestmark = pytest.mark.slow
 
 TASKS = 60
 """More than a worker with eight greenlets has at a time: its window moves on."""
+
+PATIENT_APP = """
+from tests.celery_app import app
+
+inspect = app.control.inspect
+app.control.inspect = lambda **options: inspect(**{**options, "timeout": 30, "limit": 1})
+"""
+"""Its worker mingles until the first reply arrives. Celery's own limit is one second."""
 
 
 @pytest.fixture
@@ -92,8 +100,12 @@ def test_remote_control(triple: Cluster, app: Celery, tmp_path: Path) -> None:
         broker = asked.stats()["ctl@test"]["broker"]
         assert (broker["transport"], broker.get("password")) == (triple.url.partition(":")[0], None)
         app.control.add_consumer("another", destination=["ctl@test"], reply=True, limit=1)
-        names = {one["name"] for one in asked.active_queues()["ctl@test"]}
-        assert names == {queue, "another"}
+
+        def names() -> set[str]:
+            return {one["name"] for one in asked.active_queues()["ctl@test"]}
+
+        # The worker replies first, and adds the consumer in a later turn of its loop.
+        eventually(lambda: names() == {queue, "another"}, 20, "both queues")
         app.control.shutdown(["ctl@test"])
         assert worker.process is not None
         assert worker.process.wait(20) == 0
@@ -105,7 +117,16 @@ def test_two_workers_mingle_and_see_each_other_go(
     queue = f"gossip-{uuid.uuid4().hex}"
     with Worker(triple.url, tmp_path, name="one", pool="solo", queue=queue) as one:
         one.wait_ready()
-        with Worker(triple.url, tmp_path, name="two", pool="solo", queue=queue) as two:
+        (tmp_path / "patient_app.py").write_text(PATIENT_APP)
+        with Worker(
+            triple.url,
+            tmp_path,
+            name="two",
+            pool="solo",
+            queue=queue,
+            application="patient_app",
+            environment={"PYTHONPATH": f"{tmp_path}:{ROOT}"},
+        ) as two:
             two.wait_ready()
             assert "mingle: sync with 1 nodes" in two.log()
             _both_answer(app)
@@ -113,7 +134,7 @@ def test_two_workers_mingle_and_see_each_other_go(
 
 
 def _both_answer(app: Celery) -> None:
-    pinged = app.control.ping(timeout=3, limit=2)
+    pinged = app.control.ping(timeout=20, limit=2)
     assert sorted(name for reply in pinged for name in reply) == ["one@test", "two@test"]
 
 
@@ -153,8 +174,8 @@ def test_purge(triple: Cluster, app: Celery, tmp_path: Path) -> None:
 
 def test_a_countdown_and_an_expiry(triple: Cluster, app: Celery, tmp_path: Path) -> None:
     queue, path = f"eta-{uuid.uuid4().hex}", tmp_path / "lines"
+    app.send_task(record.name, (str(path), 99), queue=queue, expires=0.1)
     with Worker(triple.url, tmp_path, name="eta", pool="prefork", queue=queue) as worker:
-        app.send_task(record.name, (str(path), 99), queue=queue, expires=0.1)
         worker.wait_ready()
         for number in range(10):
             app.send_task(record.name, (str(path), number), queue=queue, countdown=1)

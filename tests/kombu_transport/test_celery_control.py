@@ -122,6 +122,8 @@ def test_control_the_pool(remote: Remote, bench: Bench, triple: Cluster) -> None
     eventually(lambda: len(lines_of(path)) == 3, 20, "three tasks that run")
     gate.touch()
     eventually(lambda: len(lines_of(path)) == 28, 20, "all tasks done")
+    # A task writes its last line before the pool has its result, and only idle processes can go.
+    eventually(lambda: remote.inspect("active") == [], 20, "idle processes")
     assert remote.control("pool_shrink", "2") == {"ok": "pool will shrink"}
     processes(1)
     before = remote.inspect("stats")["pool"]["processes"]

@@ -15,6 +15,9 @@ from tests.kombu_transport.remote import Remote, commands
 
 pytestmark = pytest.mark.slow
 
+COUNTDOWN_S = 3600
+"""Longer than all tests: a task that is due moves from `scheduled` to `reserved`."""
+
 
 class Load:
     """A task that runs, one that is scheduled, and one that was revoked."""
@@ -22,17 +25,17 @@ class Load:
     def __init__(self, remote: Remote) -> None:
         self.path, self.gate = remote.folder / "load", remote.folder / "gate"
         send, queue = remote.app.send_task, remote.queue
-        sent = [
-            send(hold.name, (str(self.path), 1, str(self.gate)), queue=queue),
-            send(record.name, (str(self.path), 2), queue=queue, countdown=4),
-        ]
-        self.running, self.scheduled = (one.id for one in sent)
+        self.running = send(hold.name, (str(self.path), 1, str(self.gate)), queue=queue).id
+        at_once = {"eta_lead": COUNTDOWN_S}
+        with remote.app.connection_for_write(transport_options=at_once) as connection:
+            options = {"queue": queue, "countdown": COUNTDOWN_S, "connection": connection}
+            self.scheduled = send(record.name, (str(self.path), 2), **options).id
         self.revoked = uuid.uuid4().hex
         eventually(lambda: len(lines_of(self.path)) == 1, 20, "a task that runs")
 
     def end(self) -> None:
         self.gate.touch()
-        eventually(lambda: len(lines_of(self.path)) == 3, 20, "all tasks done")
+        eventually(lambda: len(lines_of(self.path)) == 2, 20, "the running task to end")
 
 
 @pytest.fixture(scope="module")
@@ -66,8 +69,7 @@ INSPECT: dict[str, Callable[[Any, Load, str], bool]] = {
 }
 
 
-# The scheduled one comes first, as it is scheduled for some seconds only.
-@pytest.mark.parametrize("command", sorted(INSPECT, key=lambda name: name != "scheduled"))
+@pytest.mark.parametrize("command", sorted(INSPECT))
 def test_inspect(remote: Remote, load: Load, command: str) -> None:
     if command == "revoked":
         remote.control("revoke", load.revoked)

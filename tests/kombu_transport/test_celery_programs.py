@@ -221,12 +221,14 @@ def test_beat(worker: Worker, queue: str, triple: Cluster, tmp_path: Path) -> No
     path = tmp_path / "lines"
     schedule = {"task": record.name, "schedule": 0.3, "args": [str(path), 1]}
     settings = {"beat_schedule": {"tick": {**schedule, "options": {"queue": queue}}}}
-    words = ("beat", "--schedule", str(tmp_path / "schedule"), "--loglevel", "INFO")
+    words = ("beat", "--schedule", str(tmp_path / "schedule"), "--loglevel", "DEBUG")
     with Program(triple.url, tmp_path, words, configuration=settings) as beat:
         eventually(lambda: len(lines_of(path)) >= 3, 20, "three ticks")
         assert beat.end() == 0
-        sent = beat.log().count("Sending due task tick")
-    eventually(lambda: len(lines_of(path)) == sent, 10, f"{sent} ticks")
+        begun = beat.log().count("Sending due task tick")
+        sent = beat.log().count(f"{record.name} sent.")
+    assert begun - sent in (0, 1), "the signal can interrupt only the last publish"
+    eventually(lambda: sent <= len(lines_of(path)) <= begun, 10, f"{sent} ticks")
 
 
 # --- Flower -------------------------------------------------------------------------------
@@ -261,11 +263,16 @@ def flower(
 
 
 def test_flower_shows_workers(flower: Ask, queue: str) -> None:
-    found = eventually(lambda: (flower("/api/workers?refresh=1") or {}).get("busy@test"), 20, "it")
+    def inspected() -> dict[str, Any] | None:
+        """Each part is the reply to a separate command, which can miss Flower's timeout."""
+        parts = (flower("/api/workers?refresh=1") or {}).get("busy@test", {})
+        return parts if {"active_queues", "registered", "stats"} <= set(parts) else None
+
+    found = eventually(inspected, 20, "all replies of the worker")
     assert [one["name"] for one in found["active_queues"]] == [queue]
     assert record.name in found["registered"]
     assert found["stats"]["broker"]["transport"] == "raftmq"
-    assert "busy@test" in flower("/workers")
+    eventually(lambda: "busy@test" in flower("/workers"), 20, "an event of the worker")
 
 
 def test_flower_shows_tasks(flower: Ask, app: Celery, queue: str, tmp_path: Path) -> None:
@@ -284,12 +291,13 @@ def test_flower_shows_tasks(flower: Ask, app: Celery, queue: str, tmp_path: Path
 
 
 def test_flower_controls(flower: Ask, queue: str) -> None:
-    answered = flower(f"/api/task/send-task/{add.name}", {"args": [2, 3], "queue": queue})
-    assert answered["task-id"]
     grown = flower("/api/worker/pool/grow/busy@test?n=1", {})
     assert "Growing" in grown["message"]
     shrunk = flower("/api/worker/pool/shrink/busy@test?n=1", {})
     assert "Shrinking" in shrunk["message"]
+    # The task comes last, because a pool whose processes are all busy refuses to shrink.
+    answered = flower(f"/api/task/send-task/{add.name}", {"args": [2, 3], "queue": queue})
+    assert answered["task-id"]
 
 
 def test_flower_shows_queues(flower: Ask, app: Celery, queue: str) -> None:
