@@ -46,8 +46,12 @@ def checkout(tmp_path: Path) -> Path:
     folder = tmp_path / "checkout"
     (folder / "tests").mkdir(parents=True)
     for name in SOURCES + FILES + PAGES:
-        copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copyfile
-        copy(ROOT / name, folder / name)
+        if (ROOT / name).is_dir():
+            # Other processes create and rename temporary files in the bytecode caches.
+            caches = shutil.ignore_patterns("__pycache__")
+            shutil.copytree(ROOT / name, folder / name, ignore=caches)
+        else:
+            shutil.copyfile(ROOT / name, folder / name)
     git(folder, "init", "--quiet")
     return folder
 

@@ -105,7 +105,7 @@ def test_threads_that_read_one_result_as_fast_as_they_can(
 
     def read() -> int:
         count = 0
-        while time.monotonic() < ends:
+        while not count or time.monotonic() < ends:  # a thread may start late
             assert app.AsyncResult(id).get(timeout=SOON_S) == 7
             count += 1
         return count

@@ -84,12 +84,12 @@ def meta(node: Loopback, id: str) -> dict[str, Any]:
     return stored
 
 
-def blocks(app: Celery, name: str, node: Loopback) -> bool:
+def blocks(app: Celery, name: str, node: Loopback, wait_s: float = BLOCKED_S) -> bool:
     """Whether a task's run ends only when the node answers."""
     node.still = True
     thread = threading.Thread(target=run, args=(app, name, 1))
     thread.start()
-    thread.join(BLOCKED_S)
+    thread.join(wait_s)
     waited = thread.is_alive()
     node.still = False
     thread.join(10)
@@ -164,16 +164,14 @@ def test_without_a_thread_who_waits_sends_again(
     app: Celery, node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start(_: threading.Thread) -> None:
-        refused.set()
         raise RuntimeError("can't start new thread")
 
-    refused = threading.Event()
     node.still = True
     id = run(app, "double", 4)
     with monkeypatch.context() as limited:
         limited.setattr(threading.Thread, "start", start)
         app.backend.client.collect()
-        assert refused.wait(5)
+        eventually(lambda: app.backend.unconfirmed._left, 10, "the work to be left to a waiter")
     node.still = False
     app.backend.unconfirmed.settle()
     assert meta(node, id)["result"] == 8
@@ -231,5 +229,5 @@ def test_unconfirmed_results_are_limited(
     monkeypatch.undo()
     app.backend.unconfirmed.settle()
     monkeypatch.setattr(results_unconfirmed, "UNCONFIRMED_BYTES_MAX", 10)
-    assert not blocks(app, "double", node)  # a large one is sent alone
+    assert not blocks(app, "double", node, wait_s=4)  # a large one is sent alone
     eventually(lambda: len(app.backend.unconfirmed) == 0, 10, "an answer")

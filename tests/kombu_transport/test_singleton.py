@@ -26,6 +26,10 @@ from tests.kombu_transport import singleton_app as tasks
 
 SOON_S = 30.0
 slow = pytest.mark.slow
+LONG_LEASES = {
+    f"{tasks.__name__}.{name}": {"singleton_ttl": 30.0} for name in ("one", "two", "reject")
+}
+"""A short pause of a worker or an election must not cost these tasks their locks."""
 
 
 @pytest.fixture(scope="module")
@@ -51,6 +55,7 @@ def worker_of(cluster: Cluster, folder: Path, app: Celery, name: str, **more: An
     configuration = {
         "result_backend": cluster.url,
         "task_default_queue": more["queue"],
+        "task_annotations": LONG_LEASES,
         **more.pop("configuration", {}),
     }
     return Worker(
@@ -242,8 +247,9 @@ def test_a_stopped_holder_finds_that_it_lost(triple: Cluster, app: Celery, tmp_p
     """It is stopped for longer than its lease; another one runs meanwhile, with a higher token."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
     queue = f"singleton-{uuid.uuid4().hex}"
+    short_lease: dict[str, Any] = {"configuration": {"task_annotations": None}}
     with (
-        worker_of(triple, tmp_path, app, "stops", queue=queue, pool="solo") as stops,
+        worker_of(triple, tmp_path, app, "stops", queue=queue, pool="solo", **short_lease) as stops,
         Client(triple.url) as client,
     ):
         stops.wait_ready()
@@ -290,7 +296,7 @@ def test_a_lock_that_was_lost_fails_the_task(app: Celery, worker: Worker, tmp_pa
 @slow
 def test_it_runs_for_longer_than_its_lease(app: Celery, worker: Worker, tmp_path: Path) -> None:
     path = tmp_path / "lines"
-    sent = [tasks.one.delay(str(path), n, "long", 1.5 * tasks.TTL_S) for n in range(2)]
+    sent = [tasks.wait_then_skip.delay(str(path), n, "long", 1.5 * tasks.TTL_S) for n in range(2)]
     assert [each.get(timeout=60) for each in sent] == [0, 1]
     assert most_at_a_time(path) == 1
 

@@ -572,6 +572,7 @@ def run_writer(path: Path, mode: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "tests.raftlog.store.store_writer", str(path), mode],
         stdout=subprocess.PIPE,
+        pipesize=PAGE_BYTES,  # so the writer cannot fill its store while the test is suspended
         text=True,
         cwd=Path(__file__).parents[3],
     )
