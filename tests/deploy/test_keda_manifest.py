@@ -59,11 +59,12 @@ def test_it_gets_the_number_of_tasks(tmp_path: Path) -> None:
             password = _add_user(node.address, trust.ca)
             assert asked(password)[0] == 404  # nobody has sent a task yet
             client.declare_queue("celery")
-            assert asked(password) == (200, 0)
+            # The node may answer from a snapshot that is up to a second old.
+            eventually(lambda: asked(password) == (200, 0), 15, "an empty queue")
             for number in range(3):
                 client.publish(str(number).encode(), "", "celery")
             assert client.channel().get("celery") is not None  # as a worker that runs it
-            assert asked(password) == (200, 3)
+            eventually(lambda: asked(password) == (200, 3), 15, "three tasks")
 
 
 def _add_user(address: str, ca: str) -> str:

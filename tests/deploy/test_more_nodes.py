@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import Cluster, eventually, python_environment
-from tests.end_to_end.test_members import wait_settled
+from tests.end_to_end.test_members import done, wait_settled
 
 pytestmark = pytest.mark.slow
 
 
 def raftmq(cluster: Cluster, *words: str) -> str:
-    done = subprocess.run(
+    ran = subprocess.run(
         [sys.executable, "-m", "broker.cli", *words, "--url", cluster.nodes[0].http_url],
         env=python_environment(),
         capture_output=True,
@@ -26,8 +26,8 @@ def raftmq(cluster: Cluster, *words: str) -> str:
         timeout=120,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    return ran.stdout
 
 
 def test_a_longer_list_adds_a_node_that_the_cluster_knows(tmp_path: Path) -> None:
@@ -43,7 +43,7 @@ def test_a_longer_list_adds_a_node_that_the_cluster_knows(tmp_path: Path) -> Non
             cluster.restart(node)
             cluster.wait_ready(nodes=[cluster.node(node)])
         cluster.wait_ready()
-        raftmq(cluster, "cluster", "promote", "n4")
+        done(cluster, "promote", "n4")  # it is refused while n4 lags behind in shard 0
         eventually(
             lambda: raftmq(cluster, "cluster", "members").count("member  yes") == 4, 60, "4 members"
         )

@@ -11,6 +11,7 @@ from broker.client import Client
 from broker.wire.status import decode_status
 from tests.cluster import Cluster
 from tests.end_to_end.test_cli import raftmq
+from tests.end_to_end.test_members import wait_settled
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +44,7 @@ def test_one_variable_is_enough_for_all_commands(calm_cluster: Cluster) -> None:
 
 
 def test_any_port_of_a_node_will_do_with_any_scheme_and_without(calm_cluster: Cluster) -> None:
+    wait_settled(calm_cluster)  # until then, `check-stop` says no
     node = calm_cluster.nodes[0]
     for port in (node.port, node.http_port):
         for scheme in ("raftmq://", "http://", ""):

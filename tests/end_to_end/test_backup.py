@@ -71,7 +71,7 @@ def assert_same(cluster: Cluster, before: list[tuple[int, str]]) -> None:
 
 def decisions(node: ClusterNode) -> dict[str, dict[str, Any]]:
     """What the audit log of a node says, by what was done."""
-    return {record["did"]: record for record in json.loads(node.http("/audit")[1])}
+    return {record["did"]: record for record in json.loads(node.http("/audit", 20.0)[1])}
 
 
 def test_a_cluster_goes_on_from_a_backup_and_from_the_last_disk(tmp_path: Path) -> None:

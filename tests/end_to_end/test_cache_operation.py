@@ -26,6 +26,7 @@ LEASE_S = 60.0
 @pytest.fixture
 def clients(calm_cluster: Cluster) -> Iterator[list[Client]]:
     """Two sessions."""
+    eventually(lambda: is_settled(calm_cluster), LIMIT_S, "the leaders to be where they stay")
     clients = [Client(calm_cluster.url).open() for _ in range(2)]
     yield clients
     for client in clients:
@@ -87,9 +88,14 @@ def test_a_write_that_waits_for_a_silent_reader_is_seen(
     writer.cache(name).put("k", 1)
     copies = reader.cache(name, lease=LEASE_S)
     assert copies.get("k") == 1
-    busy = threading.Event()
-    engine = reader.io_thread()
-    engine.submit(lambda: busy.wait(LIMIT_S))
+    blocked, busy = threading.Event(), threading.Event()
+
+    def block() -> None:
+        blocked.set()
+        busy.wait(LIMIT_S)
+
+    reader.io_thread().submit(block)
+    assert blocked.wait(LIMIT_S)
     change = threading.Thread(target=lambda: writer.cache(name).put("k", 2), daemon=True)
     change.start()
     with Client(calm_cluster.url) as looker:

@@ -15,6 +15,7 @@ from kombu import Connection
 
 from raftlog.record import group_key, seal, turn_bytes
 from tests.cluster import NODES, ROOT, Cluster, ClusterNode, eventually, python_environment
+from tests.end_to_end.test_cache_operation import is_settled
 from tests.end_to_end.traffic import queue_named, receive
 
 pytestmark = pytest.mark.slow
@@ -54,6 +55,8 @@ def test_a_damaged_entry_is_never_served_and_stops_its_node_alone(tmp_path: Path
     with Cluster(tmp_path, settings=settings) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
+        # Only the leader reads the entry, so the shard must not move to its preferred leader later.
+        eventually(lambda: is_settled(cluster), 30, "the leaders to be where they stay")
         cluster.wait_level()
         damaged = cluster.leader_of_queue("work")
         shard = cluster.queue("work").shard

@@ -110,9 +110,13 @@ def test_each_dead_letter_arrives_once_while_leaders_are_killed(cluster: Cluster
     assert not more, f"{more.total()} too many, {list(more)[:5]}"
     reasons = Counter(d.content.headers["x-first-death-reason"] for d in found)
     assert reasons == {"expired": SOURCES * EACH, "rejected": EACH}
-    for name in (*expiring, rejecting):
-        status = cluster.queue(name)
-        assert (status.ready, status.departing, status.parked) == (0, 0, 0)
+
+    def sources_are_empty() -> bool:
+        """A source learns of an arrival later than the consumer of the target may."""
+        sources = map(cluster.queue, (*expiring, rejecting))
+        return all((each.ready, each.departing, each.parked) == (0, 0, 0) for each in sources)
+
+    eventually(sources_are_empty, 30, "empty source queues")
     # Nodes count since their start: those that counted the others may all have been killed.
     client.publish_nowait(Content({}, {}, b"late"), "", expiring[0], options={"ttl_ms": 1})
     client.flush()

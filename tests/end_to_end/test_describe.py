@@ -23,7 +23,9 @@ def test_what_a_client_says_of_itself_is_seen_through_another_node(cluster: Clus
     with Client(cluster.url_of(second)) as asking:
         with Client(cluster.url_of(first)) as client:
             client.describe({"slots": 4})
-            assert info_of(asking, client.session) == {"slots": 4}
+            # The second node may not have applied the new session yet.
+            seen = eventually(lambda: info_of(asking, client.session), 10, "the session")
+            assert seen == {"slots": 4}
             client.describe_nowait({"slots": 4, "active": [["id", "a.task"]]})
             client.describe({"slots": 5})
             assert info_of(asking, client.session) == {"slots": 5}

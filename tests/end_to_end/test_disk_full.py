@@ -113,7 +113,7 @@ def small_stores(directory: Path, nodes: int) -> Cluster:
 
 def on_the_page(cluster: Cluster) -> list[str]:
     """The names of the findings about room."""
-    found = json.loads(cluster.nodes[0].http("/overview")[1])["findings"]
+    found = json.loads(cluster.nodes[0].http("/overview", 20.0)[1])["findings"]
     return [each["name"] for each in found if each["name"] in ("RaftMQNoRoom", "RaftMQStoreFills")]
 
 

@@ -81,7 +81,7 @@ def test_locks(calm_cluster: Cluster) -> None:
     assert "told: lock 'stock/17' with token" in printed[1] and printed[2:] == ["refused"]
 
 
-def test_an_election(calm_cluster: Cluster) -> None:
+def test_an_election(calm_cluster: Cluster, tmp_path: Path) -> None:
     first = subprocess.Popen(
         [sys.executable, "examples/locks/leader.py", "one"],
         cwd=ROOT,
@@ -90,13 +90,24 @@ def test_an_election(calm_cluster: Cluster) -> None:
         text=True,
     )
     assert first.stdout is not None
+    log = tmp_path / "two.log"
     try:
         printed = [first.stdout.readline() for _ in range(3)]
+        with log.open("wb") as file:
+            two = WORKERS.start(
+                [sys.executable, "examples/locks/leader.py", "two", "2"],
+                cwd=ROOT,
+                env=python_environment(RAFTMQ_URL=calm_cluster.url),
+                output=file,
+            )
+        # Kill the leader only now: its lease may end before another process has started.
+        eventually(lambda: "two waits" in log.read_text(), LIMIT_S, "the second candidate")
     finally:
         first.kill()
         first.communicate(timeout=10)
+    assert two.wait(LIMIT_S) == 0, log.read_text()
     assert printed[:2] == ["one waits; the leader is None\n", "one leads\n"]
-    second = run(calm_cluster, "examples/locks/leader.py", "two", "2").splitlines()
+    second = log.read_text().splitlines()
     assert second[:2] == ["two waits; the leader is one", "two leads"]
     assert int(second[2].split()[-1]) > int(printed[2].split()[-1])
 

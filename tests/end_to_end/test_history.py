@@ -312,6 +312,7 @@ def test_the_dry_run_names_what_cannot_run(shop: Shop) -> None:
     with shop.worker("w2", "gone") as worker:
         worker.wait_ready()
         (homeless,) = shop.failed("not", queue="gone")
+        worker.stop(LIMIT_S)  # a killed worker would be listed as dead in later tests
     shop.client.delete_queue("gone")
     shop.ended(task_id=big.id)
     dry, real = (
@@ -366,6 +367,7 @@ def test_a_full_queue_takes_the_rest_later(shop: Shop) -> None:
     with shop.worker("w5", "small") as worker:
         worker.wait_ready()
         shop.failed("full", 3, queue="small")
+        worker.stop(LIMIT_S)  # a killed worker would be listed as dead in later tests
     shop.says("policy", "set", "small", "^small$", "max-length=1", "overflow=reject-publish")
     choice = ("task", "again", "--key", "full", "--yes")
     assert "send only the rest" in shop.says(*choice, code=1)
@@ -381,6 +383,9 @@ def test_a_running_task_shows_its_worker_and_its_revocation(shop: Shop) -> None:
     id = shop.app.send_task("shop.stock.scan").id
     eventually(lambda: shop.http("GET", f"/tasks/{id}")["worker"] == "w1@test", LIMIT_S, "a start")
     try:
+        # The worker is shown from the delivery on, before the task runs.
+        held = lambda: shop.client.browse("celery", state="checked_out").messages  # noqa: E731
+        eventually(lambda: any(each.running for each in held()), LIMIT_S, "a running task")
         assert shop.json("task", "show", id)["worker"] == "w1@test"
     finally:
         shop.says("task", "revoke", id, "--yes")

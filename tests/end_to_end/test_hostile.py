@@ -33,6 +33,7 @@ from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.raw_client import RawClient, hello, round_trip
 
 SEED = 7650
+STRANGE_TERM = 1 << 60
 MALFORMED = "raftmq_malformed_frames_total"
 
 pytestmark = pytest.mark.slow
@@ -99,7 +100,7 @@ def test_messages_of_one_and_of_many_parts(calm_cluster: Cluster, port: str) -> 
     with RawClient(getattr(node, port)) as link:
         for parts in ([b"", b""], [b"a", b"b", b"c"], [b""] * 50):
             link.send(*parts)
-    wait_counted(node, before, 3)
+        wait_counted(node, before, 3)
 
 
 @pytest.mark.parametrize("port", ["port", "peer_port"])
@@ -123,7 +124,7 @@ def test_what_is_no_zeromq_at_all(calm_cluster: Cluster, port: str) -> None:
 def strange_peer_frames(cluster: Cluster) -> list[bytes]:
     """Well-formed frames of nodes that do not belong here."""
     address = "127.0.0.1:1"
-    leads = [Leads([(shard, 1 << 60) for shard in range(100)])]
+    leads = [Leads([(shard, STRANGE_TERM) for shard in range(100)])]
     return [
         encode_peer_frame(PeerFrame(b"another", "n2", 1, 1, 1, address, list(leads))),
         encode_peer_frame(PeerFrame(b"", "n2", 1, 1, 1, address, list(leads))),
@@ -134,11 +135,10 @@ def strange_peer_frames(cluster: Cluster) -> list[bytes]:
 
 def test_a_node_of_another_cluster_is_not_listened_to(calm_cluster: Cluster) -> None:
     node = calm_cluster.nodes[0]
-    before = {view.shard: view.term for view in calm_cluster.status(node).shards}
     send_all(node.peer_port, strange_peer_frames(calm_cluster))
     round_trip(node.port, "well", b"good")
-    after = {view.shard: view.term for view in calm_cluster.status(node).shards}
-    assert after == before
+    # Terms may grow meanwhile, for example when a shard moves to its preferred leader.
+    assert max(view.term for view in calm_cluster.status(node).shards) < STRANGE_TERM
 
 
 def operations() -> list[protocol.AnyOperation]:
@@ -407,4 +407,4 @@ def test_a_peer_whose_records_mean_nothing(calm_cluster: Cluster) -> None:
             for number, record in enumerate(records, start=1):
                 frame = PeerFrame(cluster, sender.id, 1, number, 0, "h:1", [record], disk=disk)
                 link.send(encode_peer_frame(frame))
-        wait_counted(node, before, 2)  # the last two Raft records at least
+            wait_counted(node, before, 2)  # the last two Raft records at least

@@ -204,7 +204,9 @@ def test_a_celery_worker_runs_tasks_and_their_results_are_told(
         def ended(id: str) -> Any:
             def look() -> Any:
                 seen = done(calm_cluster.nodes[1], "GET", f"/tasks/{id}")
-                return seen if seen["state"] in ("SUCCESS", "FAILURE") else None
+                # The result is stored first. Until the message is gone, `worker` may be a pid.
+                is_over = seen["state"] in ("SUCCESS", "FAILURE") and not seen["found"]
+                return seen if is_over else None
 
             return eventually(look, LIMIT_S, f"the end of task {id}")
 
