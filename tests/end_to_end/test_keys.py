@@ -64,7 +64,7 @@ def test_commands_show_and_change_keys(calm_cluster: Cluster) -> None:
         assert "1 of 4 keys" in say("queue", "keys", "mail", "--limit", 1)
         assert "raftmq queue keys mail" in say("queue", "show", "mail")
         assert "is not held" in say("key", "hold", "mail", "customer-4", 0)
-        assert calm_cluster.queue("mail").checked_out == 18
+        eventually(lambda: calm_cluster.queue("mail").checked_out == 18, 10, "the end of the hold")
         assert "no settings of its own" in say("key", "set", "mail", "customer-17")
         assert "such as 50/s" in say("key", "set", "mail", "a", "--rate", "fast", code=1)
         assert "not a duration" in say("key", "hold", "mail", "a", "soon", code=2)

@@ -133,6 +133,7 @@ def test_show_and_list_name_holders_and_waiters_in_their_order(
         assert waiter.token > token
         token = waiter.token
         waiter.lock.release()
+    eventually(lambda: holder.locks.show(name) is None, LIMIT_S, "the last release")
     assert raftmq(calm_cluster, "lock", "show", name, code=1) is None
     missing = raftmq(calm_cluster, "lock", "show", name, code=1, text=True)
     assert "raftmq lock list" in missing
@@ -140,7 +141,8 @@ def test_show_and_list_name_holders_and_waiters_in_their_order(
 
 def test_readers_upgrades_and_permits_are_told_apart(clients: list[Client], name: str) -> None:
     looker, *readers = clients
-    shared = [client.lock(name, "shared", owner=1) for client in readers]
+    # Without `confirm`, the request for the permit could overtake the last release.
+    shared = [client.lock(name, "shared", owner=1, confirm=True) for client in readers]
     for lock in shared:
         lock.acquire()
     upgrade = threading.Thread(target=lambda: shared[0].upgrade(wait=LIMIT_S), daemon=True)
@@ -402,7 +404,7 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
             lock.acquire()
         again = one.lock("held", domain="d0", owner=1)
         again.acquire()
-        waits = [Waiter(two, "held", domain) for domain in domains[:3]]
+        waits = [Waiter(two, "held", domain, 120.0) for domain in domains[:3]]
         for domain in domains[:3]:
             waiting(one, "held", 1, domain)
 
@@ -419,7 +421,7 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
                 )
             }
 
-        assert sums() == {
+        expected = {
             "locks": 12,
             "lock_waiters": 3,
             "lock_grants_total": 12,
@@ -427,6 +429,8 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
             "lock_broken_total": 0,
             "lock_deadlocks_total": 0,
         }
+        # A leader updates its counters at its next tick, after it has answered.
+        eventually(lambda: sums() == expected, LIMIT_S, f"the sums {expected}")
         assert total(cluster, "raftmq_lock_leases") >= 4
         assert one.locks.break_("held", "d0") == 1
         locks[1].release()
@@ -434,17 +438,21 @@ def test_sums_over_the_nodes_are_those_of_the_cluster(cluster: Cluster) -> None:
             wait.join(LIMIT_S)
         with pytest.raises(Deadlock):
             _upgrade_twice(one, two)
-        told = sums()
-        assert told["lock_broken_total"] == 1
-        assert told["lock_deadlocks_total"] == 1
-        # Two handed over; two that share it, of which one got it alone after it had waited.
-        assert told["lock_grants_total"] == 12 + 2 + 3
-        assert told["lock_wait_seconds_count"] == 2 + 1
+        before = {
+            "locks": 12,
+            "lock_waiters": 1,
+            # Two handed over; two that share it, of which one got it alone after it had waited.
+            "lock_grants_total": 12 + 2 + 3,
+            "lock_wait_seconds_count": 2 + 1,
+            "lock_broken_total": 1,
+            "lock_deadlocks_total": 1,
+        }
+        eventually(lambda: sums() == before, LIMIT_S, f"the sums {before}")
         buckets = total(cluster, "raftmq_lock_wait_seconds_bucket", le="+Inf")
-        assert buckets == told["lock_wait_seconds_count"]
+        assert buckets == before["lock_wait_seconds_count"]
         assert total(cluster, "raftmq_lock_wait_seconds_sum") > 0
         # Replicas have applied all of that too, and a new leader counts nothing of it again.
-        before, gone = sums(), cluster.answering[0]
+        gone = cluster.answering[0]
         counted = {
             name: gone.metric(f"raftmq_{name}") for name in before if name.endswith("_total")
         }

@@ -279,7 +279,8 @@ def test_an_interrupted_wait_leaves_nothing(client: Client, other: Client) -> No
         thread.join()
         wait_for_waiters(other, "interrupted", 0)
     wait_until_free(other, "interrupted")
-    assert len(client.io_thread().core.locks) == 0
+    requests = client.io_thread().core.locks
+    eventually(lambda: len(requests) == 0, SOON_S, "the cancellation is confirmed")
 
 
 def test_closing_a_client_releases_everything(calm_cluster: Cluster, other: Client) -> None:
@@ -301,9 +302,8 @@ def test_closing_a_client_releases_everything(calm_cluster: Cluster, other: Clie
 
 def test_a_lease_is_closed_when_nobody_needs_it(client: Client) -> None:
     with client.lock("idle", ttl=SHORT_S):
-        pass
-    leases = client.io_thread().core.locks.leases
-    assert len(leases) == 1
+        leases = client.io_thread().core.locks.leases
+        assert len(leases) == 1
     eventually(lambda: len(leases) == 0, SOON_S, "the lease is closed")
     with client.lock("idle", ttl=SHORT_S) as lock:
         lock.check()
@@ -682,10 +682,14 @@ def work():
 gevent.joinall([gevent.spawn(work) for _ in range(5)], timeout=60, raise_error=True)
 assert most == 1 and ticks > 10, (most, ticks)
 with lock:
-    before = ticks
     waits = gevent.spawn(client.lock("green").acquire)
-    gevent.sleep(0.2)
-    assert ticks > before + 3
+    with gevent.Timeout(20):
+        while not client.locks.show("green").waiting:
+            gevent.sleep(0.01)
+        before = ticks
+        while ticks <= before + 3:
+            gevent.sleep(0.01)
+    assert not waits.dead
     waits.kill()
 told = gevent.event.Event()
 broken = client.lock("green", on_lost=lambda lock, reason: (gevent.sleep(0.01), told.set()))
@@ -848,7 +852,7 @@ def test_when_the_leader_is_killed_the_other_candidate_leads(
     )
     assert first.stdout is not None
     token = int(first.stdout.readline())
-    election = client.election("leader", ttl=SHORT_S, note="second")
+    election = client.election("leader", note="second")
     assert election.leader() == "first"
     with pytest.raises(LockTimeout):
         election.campaign(wait=0)

@@ -133,12 +133,18 @@ def test_top_shows_the_queues_that_have_most(
     calm_cluster: Cluster, client: Client, queue: str
 ) -> None:
     publish(client, queue, 3)
-    seen = raftmq(calm_cluster, "top", "--sort", "ready")
+
+    def top_with_all_leaders() -> Any:
+        """The sum is different for a moment while the leadership of a shard moves."""
+        seen = raftmq(calm_cluster, "top", "--sort", "ready")
+        return sum(node["leads"] for node in seen["nodes"]) == calm_cluster.shards and seen
+
+    seen = eventually(top_with_all_leaders, LIMIT_S, "one leader for each shard")
     assert seen["queues"][0]["name"] == queue and seen["overview"]["sums"]["ready"] >= 3
     assert [node["node"] for node in seen["nodes"]] == ["n1", "n2", "n3"]
-    assert sum(node["leads"] for node in seen["nodes"]) == calm_cluster.shards
 
 
+@pytest.mark.timing
 def test_bench_measures_and_leaves_nothing(calm_cluster: Cluster, client: Client) -> None:
     words = ("--seconds", 0.5, "--clients", 2, "--size", 100, "--batch", 3)
     seen = raftmq(calm_cluster, "bench", *words)
@@ -405,6 +411,7 @@ def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queu
     said = raftmq(calm_cluster, "task", "find", waiting, later, text=True)
     assert f"held by {os.getpid()}@" in said and "until 2" in said
     delivery.requeue()
+    eventually(lambda: len(client.browse(queue).messages) == 2, LIMIT_S, "the requeued message")
     revoke = ("task", "revoke", waiting, later)
     assert raftmq(calm_cluster, *revoke, "--dry-run")["removed"] == 2
     assert raftmq(calm_cluster, *revoke, "--yes") == {"removed": 2, "marked": 0, "dry_run": False}
@@ -636,8 +643,11 @@ def test_a_node_whose_queues_were_looked_at_stops_as_ever(cluster: Cluster) -> N
     """The session by which HTTP asks is no reason to wait, and nothing of it stays."""
     asked, other = cluster.nodes[0], cluster.nodes[1]
     assert http(asked, "/locks")[0] == 200
-    names = [view.client.get("name") for view in cluster.status(other).sessions]
-    assert "http" in names
+    eventually(
+        lambda: "http" in [view.client.get("name") for view in cluster.status(other).sessions],
+        LIMIT_S,
+        "the session on the other node",
+    )
     process = asked.process
     assert process is not None
     process.send_signal(signal.SIGTERM)

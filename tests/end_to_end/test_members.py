@@ -14,7 +14,7 @@ from broker.cli import cli
 from broker.cli.completion import node_names
 from broker.cli.node_requests import ask
 from broker.wire.status import ClusterStatus, decode_cluster
-from tests.cluster import NODES, Cluster, ClusterNode, eventually, python_environment
+from tests.cluster import NODES, READY_S, Cluster, ClusterNode, eventually, python_environment
 from tests.end_to_end import test_cli
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 
@@ -143,7 +143,7 @@ def test_a_node_that_is_not_listed_waits_and_says_what_for(tmp_path: Path) -> No
         cluster.wait_ready()
         node = cluster.join("n4")
         cluster.restart(node)
-        eventually(lambda: "cluster add n4" in node.log(), 10.0, "to be told what is missing")
+        eventually(lambda: "cluster add n4" in node.log(), READY_S, "to be told what is missing")
         assert node.running
         done(cluster, "add", "n4", f"127.0.0.1:{node.peer_port}")
         cluster.wait_ready(nodes=[node])
@@ -186,7 +186,11 @@ def test_what_would_lose_the_majority_is_refused(tmp_path: Path) -> None:
         assert safe.returncode == 0 and "yes, n2 can stop" in safe.stdout, safe.stderr
         context = click.Context(cli)
         context.params["url"] = cluster.url
-        assert node_names(context, click.Argument(["name"]), "n") == ["n1", "n2", "n3"]
+        # Completion returns nothing if the cluster does not answer within its short timeout.
+        names = eventually(
+            lambda: node_names(context, click.Argument(["name"]), "n"), MOVED_S, "completions"
+        )
+        assert names == ["n1", "n2", "n3"]
         cluster.kill("n3")
         eventually(
             lambda: not {n.node: n.connected for n in members(cluster).nodes}["n3"], 15.0, "silence"

@@ -37,7 +37,12 @@ def test_a_client_moves_to_the_leader_and_back_when_that_is_killed(cluster: Clus
                 sent += 1
             return client.node == leader
 
-        eventually(lambda: publish_until_at(leader.id), 30, "the client is at the leader")
+        def is_at_leader() -> bool:
+            nonlocal leader
+            leader = cluster.leader_of_queue("work")  # it may move to the preferred node
+            return publish_until_at(leader.id)
+
+        eventually(is_at_leader, 30, "the client is at the leader")
         assert client.resumed == 0
         cluster.kill(leader)
         others = [node.id for node in cluster.running]

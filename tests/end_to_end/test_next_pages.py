@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.cluster import Cluster, ClusterNode
+from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.test_http_programs import done
 
 pytestmark = pytest.mark.slow
@@ -63,4 +63,6 @@ def test_dead_letters_go_to_the_exchange_that_is_named(node: ClusterNode) -> Non
     done(node, "PUT", "/queues/%2F/other", {})
     body = {"exchange": "", "routing_key": "other"}
     assert done(node, "POST", f"{ORDERS}/redrive", body)["done"] == 3
-    assert done(node, "GET", "/queues/%2F/other")["ready"] == 3
+    eventually(
+        lambda: done(node, "GET", "/queues/%2F/other")["ready"] == 3, 20, "the messages to arrive"
+    )

@@ -203,6 +203,17 @@ def test_a_pause_survives_the_death_of_all_nodes(cluster: Cluster, tmp_path: Pat
     paused = ask("pause", "held back")
     assert paused.returncode == 0, paused.stderr
     assert "`raftmq queue resume 'held back'`" in paused.stdout
+    with Client(cluster.url) as client:
+
+        def withholds() -> bool:
+            """The shard of the queue applies the pause after shard 0 has confirmed it."""
+            client.publish(b"probe", routing_key="held back")
+            if delivery := client.channel().get("held back"):
+                delivery.ack()
+            return delivery is None
+
+        eventually(withholds, 10, "the pause to take effect")
+        client.purge_queue("held back")
     for node in cluster.nodes:
         cluster.kill(node)
     for node in cluster.nodes:

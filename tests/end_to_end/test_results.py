@@ -182,6 +182,7 @@ def test_what_is_stored_shows_in_the_metrics(calm_cluster: Cluster, results: Res
         node = calm_cluster.nodes[0]
         return sum(node.metric("raftmq_results", shard=str(n)) for n in range(calm_cluster.shards))
 
+    calm_cluster.wait_level()  # the node may not have applied the changes of earlier tests yet
     before = stored()
     for n in range(20):
         results.put(f"counted {n}", b"")
@@ -298,15 +299,15 @@ import gevent, sys
 from broker.client import Client
 client = Client(sys.argv[1], timeout=10).open()
 watcher = client.results.watcher()
-ticks = 0
+assert watcher.next(0.1) is None
 def tick():
-    global ticks
-    while True:
-        ticks += 1
+    for _ in range(10):
         gevent.sleep(0.01)
+    client.results.put("ticked", b"")
+watcher.add(["ticked"])
 gevent.spawn(tick)
-assert watcher.next(0.5) is None
-assert ticks > 10, f"other greenlets stood still: {ticks}"
+assert watcher.next(20) == ("ticked", b""), "the wait blocked other greenlets"
+watcher.discard(["ticked"])
 keys = [f"green {n}" for n in range(60)]
 watcher.add(keys)
 takers = [gevent.spawn(lambda: [watcher.next(10) for _ in range(20)]) for _ in range(3)]
