@@ -13,7 +13,7 @@ from broker.actions.moments import check_moment, moment_ms
 from broker.actions.shell_words import command_line
 from broker.errors import ConfigError
 from broker.wire.status import excerpt, moment_text
-from broker.wire.task_ends import FAILED, STATE_NAMES, EndState
+from broker.wire.task_ends import CRASH_ERROR, CRASHED, FAILED, STATE_NAMES, EndState
 from broker.wire.tasks import TaskFilter
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 STATES: Final = {
     "failed": FAILED,
     **{name: (EndState(number),) for number, name in enumerate(STATE_NAMES)},
+    CRASHED: (EndState.RETRY,),  # with `CRASH_ERROR`
 }
 _ALSO: Final = {"succeeded": "success", "retried": "retry", "failures": "failure"}
 
@@ -54,7 +55,7 @@ class RunFilters(Action, kw_only=True):
         str,
         Meta(
             description=f"Some of {', '.join(STATE_NAMES)}, with commas. failed means failure, "
-            "rejected and lost."
+            "rejected and lost. crashed selects the retries after a process died."
         ),
         InCommand(metavar="STATES"),
     ] = ""
@@ -81,6 +82,8 @@ class RunFilters(Action, kw_only=True):
         check_moment("until", self.until)
         if not states_in(self.state) and self.state:
             raise ConfigError(f"state '{excerpt(self.state)}' names no state")
+        if self._wants_crashes and (self.error or self.state.strip(" ,").lower() != CRASHED):
+            raise ConfigError("state crashed cannot be combined with other states or with error")
         if self.error.strip().endswith("."):
             raise ConfigError(f"error '{excerpt(self.error)}' has no class name after the dot")
         if self.task and self.exact_task:
@@ -88,6 +91,10 @@ class RunFilters(Action, kw_only=True):
         for field in _FIELDS:
             if getattr(self, field.name).isspace():
                 raise ConfigError(f"{field.encode_name} is blank: give a value, or omit it")
+
+    @property
+    def _wants_crashes(self) -> bool:
+        return CRASHED in self.state.lower()
 
     def wanted(self, client: Client) -> TaskFilter:
         """Return the filter for the cluster."""
@@ -100,7 +107,7 @@ class RunFilters(Action, kw_only=True):
             queue=self.queue,
             worker=self.worker.strip(),
             key=self.key,
-            error=self.error.strip(),
+            error=CRASH_ERROR if self._wants_crashes else self.error.strip(),
             cause=self.cause,
             text=self.containing.strip(),
             task_id=self.task_id.strip(),

@@ -12,8 +12,8 @@ from broker.tables import Cell, Columns, fields, table_of
 from broker.wire.status import moment_text, printable
 
 if TYPE_CHECKING:
+    from broker.actions.task_view import TaskLoss, TaskResult, TaskView
     from broker.client import TaskRun
-    from broker.http.tasks import TaskLoss, TaskResult, TaskView
 
 RUNS: Final[Columns] = {
     "ENDED (UTC)": lambda run: clock_text(run.ended_ms),

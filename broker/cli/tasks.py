@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -29,7 +28,7 @@ from broker.wire.status import moment_text, printable
 if TYPE_CHECKING:
     from broker.client import Client, MessageView
     from broker.client.queues.messages import Found
-    from broker.http.tasks import NewTask, TaskView
+    from broker.http.tasks import NewTask
 
 
 _T = TypeVar("_T")
@@ -96,8 +95,8 @@ def _notes(client: Client, places: list[Found]) -> list[str]:
 
 
 def _note(client: Client, view: MessageView) -> str:
+    from broker.actions.task_view import TaskLoss
     from broker.client.tasks.past import lost_with
-    from broker.http.tasks import TaskLoss
 
     gone = lost_with(client, [(view.queue, view.id)]) if view.lost else None
     return note_of(view) if gone is None else loss_text(TaskLoss(gone.worker, gone.at_ms))
@@ -108,7 +107,7 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
 
     The state of a task that was sent again is "".
     """
-    from broker.http.tasks import result_of, view_of, with_past
+    from broker.actions.task_view import result_of, show_task
 
     try:
         values = client.results.get_many(f"{RESULT_KEY}{id}" for id in ids)
@@ -116,14 +115,16 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
         return {}
     ended = {}
     for number, (id, result) in enumerate(zip(ids, map(result_of, values), strict=True)):
-        view = view_of(id, [], None, result)
-        if number < SEARCHED_MAX and view.state != "SUCCESS":
-            view = with_past(client, view, None)
+        if number >= SEARCHED_MAX:
+            if result is not None:
+                ended[id] = result.status, f"its result is {result.status}"
+            continue
+        view = show_task(client, id)
         if view.again_id:
             ended[id] = "", f"it failed, and was sent again as {view.again_id}"
         elif view.lost is not None:
             ended[id] = view.state, f"it was {loss_text(view.lost)}"
-        elif result is not None:
+        elif result is not None and result.status == view.state:
             ended[id] = result.status, f"its result is {result.status}"
         elif view.runs:
             at = moment_text(view.runs[0].ended_ms)
@@ -141,8 +142,10 @@ def show(id: str, url: str, as_json: bool) -> None:
     from the history. The result is there if the Celery application has the result backend of
     RaftMQ.
     """
+    from broker.actions.task_view import show_task
+
     with connected(url) as client, progress_of_actions():
-        seen = _seen(client, id, client.find_tasks([id])[id])
+        seen = show_task(client, id)
         hint = _of_unknown(client, id) if seen.state == "UNKNOWN" and not as_json else ""
     tell(seen, as_json, lambda: task_text(seen))
     if hint:
@@ -161,34 +164,6 @@ def _of_unknown(client: Client, id: str) -> str:
     except (Refused, ConfigError):  # the user may not see stories, or it cannot be an id
         return ""
     return f"{printable(story.sentence)}\n`{command_line('task story', id)}` says more"
-
-
-def _worker_of(client: Client, message: MessageView | None) -> str:
-    """Return the name of the worker that has a message; "" if that is not known."""
-    if message is None or message.holder is None:
-        return ""
-    with suppress(Refused):
-        for session in client.inspect("sessions"):
-            if session["id"] == message.holder.session:
-                return str(session["info"].get("worker", ""))
-    return ""
-
-
-def _seen(client: Client, id: str, places: list[Found]) -> TaskView:
-    """Return all that the user may know of a task. places: of its messages."""
-    from broker.http.tasks import STATES, TaskPlace, is_first_attempt, result_of, view_of, with_past
-
-    found = [TaskPlace(*place) for place in places]
-    found.sort(key=lambda place: list(STATES).index(place.state))
-    message = None
-    with suppress(AccessRefused):
-        message = client.message(found[0].queue, found[0].id, preview=0) if found else None
-    # The result and the history come last: if the task has ended meanwhile, they have it.
-    result = None
-    with suppress(AccessRefused):
-        result = result_of(client.results.get(f"{RESULT_KEY}{id}"))
-    view = view_of(id, found, message, result, _worker_of(client, message))
-    return view if is_first_attempt(view, message) else with_past(client, view, message)
 
 
 @task.command("again", help=RunAgain.help())

@@ -171,12 +171,9 @@ class ClusterPages:
         sees = client.asker.sees
         return [queue for queue in self.look().status.queues if is_seen(sees, queue.vhost)]
 
-    def worker(self, session: int) -> str:
-        """Return the name of the Celery worker with this session; "" if it reports none."""
-        for each in self.look().status.sessions:
-            if each.id == session:
-                return str(each.info.get("worker", ""))
-        return ""
+    def report_of(self, session: int) -> dict[str, Any]:
+        """Return what a session, such as a Celery worker's, reports about itself."""
+        return next((each.info for each in self.look().status.sessions if each.id == session), {})
 
     # --- pages ----------------------------------------------------------------------------
 

@@ -280,7 +280,7 @@ def _of_queues(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpo
 
 
 def _of_tasks(cluster: ClusterPages) -> tuple[Endpoint, ...]:
-    show = tasks.TaskPages(cluster.worker).show
+    show = tasks.TaskPages(cluster.report_of).show
     return (
         Endpoint("POST", "/tasks", "sendTask", APP, tasks.send, body=TASK),
         Endpoint("GET", "/tasks/{id}", "getTask", MONITOR, show, OF_VHOST),

@@ -13,6 +13,7 @@ from uuid import uuid4
 import msgspec
 
 from broker.actions.progress import searching
+from broker.actions.task_view import TaskResult, result_of
 from broker.actions.tasks import RESULT_KEY
 from broker.client import Content, TaskFilter, TaskRun
 from broker.client.tasks import again
@@ -24,12 +25,10 @@ from broker.http.new_messages import Name
 from broker.http.page_clients import PageClient
 from broker.http.tasks import (
     SentTask,
-    TaskResult,
     TaskTarget,
     again_of,
     message_of,
     queue_for,
-    result_of,
     target_of,
 )
 from broker.protocol import task_key

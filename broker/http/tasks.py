@@ -18,21 +18,16 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.progress import searching
-from broker.actions.tasks import RESULT_KEY
-from broker.client import Client, Content, TaskRun
-from broker.client.tasks.past import lost_with, past_of
-from broker.errors import AccessRefused, Code, NotFound, Refused
+from broker.actions.task_view import TaskResult, TaskView, look_up, view_of
+from broker.client import Content
+from broker.client.tasks.lookup import Report
+from broker.errors import Code, Refused
 from broker.http.answers import BadRequest
-from broker.http.new_messages import Name, Priority, Seconds, asked, published
+from broker.http.new_messages import Name, Priority, Seconds, published
 from broker.http.page_clients import PageClient
 from broker.metadata.topics import matches, words_of
-from broker.protocol import Browse, FindTasks, task_key
-from broker.wire.plain_values import map_strings
-from broker.wire.queues import MessageView, PageView
-from broker.wire.redaction import redact
-from broker.wire.results import GetResults
-from broker.wire.task_ends import EndState, end_of
-from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
+from broker.protocol import task_key
+from broker.wire.task_json import encode_task_json
 
 QUEUE: Final = "celery"
 ETA_LEAD_MS: Final = 5000
@@ -40,21 +35,11 @@ ETA_LEAD_MS: Final = 5000
 same lead."""
 SHOWN: Final = 1024
 """Maximum length of the arguments in the logs of workers, in characters."""
+LOOKUPS_MAX: Final = 4
+"""Threads that read the messages and results of single tasks. Other requests wait."""
 SEARCHES_MAX: Final = 2
 """Searches for single tasks in the history that run at the same time. Others wait."""
 ENDED: Final = ("SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED")
-RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
-"""The states in which Celery stores an exception as the result."""
-
-STATES: Final = {
-    "checked_out": "CHECKED_OUT",
-    "ready": "QUEUED",
-    "departing": "QUEUED",
-    "scheduled": "SCHEDULED",
-    "parked": "DEAD",
-}
-"""The state of a task by the state of its message. If a task has several messages, the first state
-in this order counts."""
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 ONE_TIME: Final = "Send eta, countdown or none of them."
@@ -87,67 +72,11 @@ class SentTask(msgspec.Struct, frozen=True, omit_defaults=True):
     already: bool = False  #: of a task that runs again: it was sent before, and not once more
 
 
-class TaskPlace(msgspec.Struct, frozen=True):
-    """A message of a task."""
-
-    queue: str
-    id: int
-    state: str
-
-
-class TaskResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a task in the result backend. Null: not known.
-
-    Celery stores the fields from `name` on only with the setting `result_extended`.
-    """
-
-    status: str  #: SUCCESS, FAILURE, STARTED, RETRY, REVOKED, ...
-    result: Any = None  #: of a failure: exc_type, exc_message, exc_module
-    traceback: str | None = None
-    date_done: str | None = None
-    name: str | None = None
-    args: Any = None
-    kwargs: Any = None
-    worker: str | None = None
-    retries: int | None = None
-    queue: str | None = None  #: the routing key of the task's message
-    exchange: str | None = None  #: the exchange of its message; null: stored by an older version
-    priority: int | None = None
-    argsrepr: str | None = None  #: `args` as lists show them; null: stored by an older version
-    kwargsrepr: str | None = None  #: the same for `kwargs`
-
-
 class TaskTarget(NamedTuple):
     """The exchange and the routing key for a task's message."""
 
     exchange: str
     routing_key: str
-
-
-class TaskLoss(msgspec.Struct, frozen=True):
-    """The worker with which a task was lost."""
-
-    worker: str  #: "": not known
-    at_ms: int  #: when the worker went away, or else when the task was ended
-
-
-class TaskView(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a task, its messages, its result and its runs."""
-
-    task_id: str
-    found: list[TaskPlace]  #: its messages
-    state: str
-    """The state in the result or the history, or QUEUED, SCHEDULED, CHECKED_OUT, LOST, DEAD,
-    UNKNOWN."""
-    worker: str = ""  #: the worker that has the task, or had it last
-    since_ms: int | None = None  #: when that worker received the task
-    due_ms: int | None = None  #: when a scheduled task runs
-    result: TaskResult | None = None  #: null: there is no result, or the user may not see it
-    task: str = ""  #: its name, from its message or the history
-    arguments: str = ""  #: from there too, as Celery's `argsrepr` and `kwargsrepr` give them
-    runs: list[TaskRun] = []  #: from the history, the newest first; for the role app
-    lost: TaskLoss | None = None  #: null: it was not lost with a worker
-    again_id: str = ""  #: the task that was sent in its place after it failed
 
 
 async def send(client: PageClient, body: NewTask) -> SentTask:
@@ -271,124 +200,20 @@ def again_of(id: str, result: TaskResult | None) -> NewTask:
 class TaskPages:
     """Answers about single tasks."""
 
-    def __init__(self, worker: Callable[[int], str]) -> None:
-        """worker: returns the name of the Celery worker with a session. It runs in a thread."""
-        self._worker = worker
+    def __init__(self, report_of: Callable[[int], Report]) -> None:
+        """report_of: returns what a session reports about itself. It runs in a thread."""
+        self._report_of = report_of
+        self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
         self._searches = asyncio.Semaphore(SEARCHES_MAX)
 
     async def show(self, client: PageClient, id: str) -> TaskView:
         """The state of a Celery task, its messages, its result and its runs."""
-        found = [TaskPlace(*row[1:]) for row in await asked(client, lambda s: FindTasks(s, (id,)))]
-        found.sort(key=lambda place: list(STATES).index(place.state))
-        seen = await _message(client, found[0]) if found else None
-        # Read the result last: if the task has finished meanwhile, its result is there.
-        result = await _result(client, id)
-        holder, worker = seen.holder if seen is not None else None, ""
-        if holder is not None:
-            worker = await asyncio.to_thread(self._worker, holder.session)
-        view = view_of(id, found, seen, result, worker)
-        if is_first_attempt(view, seen):
-            return view
-        async with self._searches:
-            return await asyncio.to_thread(with_past, client, view, seen)
-
-
-def is_first_attempt(view: TaskView, seen: MessageView | None) -> bool:
-    """Whether a task waits or runs for the first time, so that the history has nothing of it."""
-    if seen is None or seen.lost or seen.deaths or seen.headers.get("retries"):
-        return False
-    return seen.deliveries <= (seen.holder is not None) and view.state not in ENDED
-
-
-def with_past(client: Client, view: TaskView, seen: MessageView | None) -> TaskView:
-    """Add what the history and the gone workers say of a task. seen: its first message."""
-    past = past_of(client, view.task_id, searching)
-    state, last, lost = view.state, past.last, None
-    if last is not None and not view.found and state not in ENDED:
-        state = last.state.upper() if past.end is not None or state == "UNKNOWN" else state
-    if view.found and state not in ENDED and (seen is None or seen.lost):
-        gone = lost_with(client, [(place.queue, place.id) for place in view.found])
-        lost = None if gone is None else TaskLoss(gone.worker, gone.at_ms)
-        state = "LOST" if lost is not None or seen is not None else state
-    elif last is not None and last.state == "lost" and state != "SUCCESS":
-        gone = lost_with(client, task_id=view.task_id)
-        lost = TaskLoss(last.worker, last.ended_ms if gone is None else gone.at_ms)
-    worker = (lost and lost.worker) or view.worker or (last and last.worker) or ""
-    if last is not None and seen is None:
-        view = msgspec.structs.replace(view, task=last.task, arguments=last.arguments)
-    return msgspec.structs.replace(
-        view, state=state, worker=worker, runs=list(past.runs), lost=lost, again_id=past.again_id
-    )
-
-
-def view_of(
-    id: str,
-    found: list[TaskPlace],
-    seen: MessageView | None,
-    result: TaskResult | None,
-    worker: str = "",
-) -> TaskView:
-    """Combine the messages and the result of a task.
-
-    found: its messages, sorted by `STATES`. seen: the first of them. worker: the name of the worker
-    that has it; "" if not known.
-    """
-    state = STATES[found[0].state] if found else "UNKNOWN"
-    if result is not None and (result.status in ENDED or state in ("UNKNOWN", "CHECKED_OUT")):
-        state = result.status
-    holder = seen.holder if seen is not None else None
-    if holder is not None:
-        worker = worker or f"{holder.host}:{holder.pid}"
-    elif result is not None:
-        worker = result.worker or ""
-    return TaskView(
-        task_id=id,
-        found=found,
-        state=state,
-        worker=worker,
-        since_ms=holder.since_ms if holder is not None else None,
-        due_ms=seen.due_ms if seen is not None else None,
-        result=result,
-        task="" if seen is None else seen.task,
-        arguments="" if seen is None else end_of(seen.headers, EndState.RETRY, 0).arguments,
-    )
-
-
-async def _message(client: PageClient, place: TaskPlace) -> MessageView | None:
-    try:
-        page = await asked(client, lambda seq: Browse(seq, place.queue, ids=(place.id,), preview=0))
-    except (AccessRefused, NotFound):  # the user may not see messages, or the queue is gone
-        return None
-    messages = msgspec.convert(page, PageView).messages
-    return messages[0] if messages else None
-
-
-async def _result(client: PageClient, id: str) -> TaskResult | None:
-    """Return the result of a task; None if there is none, or if it is not JSON."""
-    try:
-        (data,) = await asked(client, lambda seq: GetResults(seq, (f"{RESULT_KEY}{id}",)))
-    except AccessRefused:
-        return None
-    return result_of(data)
-
-
-def result_of(data: bytes | None, *, exact: bool = False) -> TaskResult | None:
-    """Decode a task's result from the result store, with its error redacted.
-
-    exact: see `decode_task_json`.
-    """
-    try:
-        return _redacted(decode_task_json(data, TaskResult, exact=exact)) if data else None
-    except UNREADABLE:
-        return TaskResult(status="UNREADABLE")
-
-
-def _redacted(result: TaskResult) -> TaskResult:
-    if result.status not in RAISED:
-        return result
-    traceback = result.traceback and redact(result.traceback)
-    error = map_strings(redact, result.result)
-    return msgspec.structs.replace(result, result=error, traceback=traceback)
+        async with self._lookups:
+            found = await asyncio.to_thread(look_up, client, id, self._report_of)
+        if found.needs_history:
+            async with self._searches:
+                await asyncio.to_thread(found.read_history, searching)
+        return view_of(found)
 
 
 def _due_ms(body: NewTask, now_ms: int) -> int | None:

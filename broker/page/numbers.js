@@ -29,6 +29,7 @@ export const STATES = {
   success: ["good", "succeeded"],
   failure: ["critical", "failed"],
   retry: ["warning", "retried"],
+  crashed: ["critical", "crashed"],
   rejected: ["critical", "rejected"],
   lost: ["critical", "lost"],
   revoked: ["plain", "revoked"],

@@ -10,7 +10,7 @@ const LISTED = 200;
 const LISTED_MAX = 10000;
 const COLOURS = {
   success: "good", running: "chosen", held: "chosen", retry: "warning", revoked: "warning", ignored: "warning",
-  failure: "critical", rejected: "critical", lost: "critical", dead: "critical",
+  failure: "critical", crashed: "critical", rejected: "critical", lost: "critical", dead: "critical",
 };
 const UNDER_WAY = ["waiting", "scheduled", "held", "running"];
 

@@ -270,6 +270,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True):
     ran_s: float = 0.0  #: these together
     usual_timed: int = 0  #: the same of earlier runs, which count half each day
     usual_ran_s: float = 0.0
+    retried: int = 0  #: runs in the last minutes that asked for a retry
+    crashed: int = 0  #: runs in the last minutes whose process died, and whose task ran again
 
 
 class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):

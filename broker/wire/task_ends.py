@@ -99,6 +99,20 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
     followers: Annotated[tuple[Follower, ...], Meta(max_length=FOLLOWERS_MAX)] = ()
 
 
+CRASHED: Final = "crashed"
+CRASH_ERROR: Final = "WorkerLostError"
+
+
+def outcome_of(end: TaskEnd) -> str:
+    """Return one of `STATE_NAMES`, or `CRASHED` if the run's process died and the task runs again.
+
+    A crash is stored as a retry with `CRASH_ERROR`, because released nodes and clients cannot
+    decode a new `EndState`.
+    """
+    is_crash = end.state is EndState.RETRY and end.error == CRASH_ERROR
+    return CRASHED if is_crash else STATE_NAMES[end.state]
+
+
 encode_end: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
 END_BYTES_MAX: Final = 128 << 10

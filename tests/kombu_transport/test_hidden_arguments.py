@@ -13,11 +13,11 @@ import msgspec
 import pytest
 from celery import Celery
 
+from broker.actions.task_view import show_task
 from broker.actions.tasks import RESULT_KEY
 from broker.cli.task_as_text import task_text
 from broker.client import Client, TaskFilter, TaskRun
 from broker.http.task_again import Again, send_again
-from broker.http.tasks import result_of, view_of
 from broker.protocol import Content, decode_content
 from kombu_transport.message import encode_message
 from tests.celery_worker import Worker
@@ -80,8 +80,7 @@ def test_retry_keeps_arguments_hidden(
     assert [run.arguments for run in runs] == [SHOWN, SHOWN]
     assert SECRET not in repr(runs)
     assert SECRET not in str(read(single.nodes[0], f"/tasks/{id}/story"))
-    result = result_of(client.results.get(RESULT_KEY + id))
-    assert SECRET not in task_text(view_of(id, [], None, result))
+    assert SECRET not in task_text(show_task(client, id))
     if how == "exhaust":
         assert runs[1].message == f"Can't retry pay[{id}]"
 
@@ -161,7 +160,7 @@ def test_surrogates_arrive_and_are_shown_escaped(
     result = read(single.nodes[0], f"/tasks/{sent.id}")["result"]
     assert result["status"] == run.state.upper()
     assert result["result"] == escaped or result["result"]["exc_message"] == [escaped]
-    view = view_of(sent.id, [], None, result_of(client.results.get(RESULT_KEY + sent.id)))
+    view = show_task(client, sent.id)
     assert escaped in task_text(view)
     assert msgspec.json.encode(view)
     for id in (sent.id, send_again(client, sent.id, Again(), "test").task_id):

@@ -40,9 +40,10 @@ def test_where_a_task_is(triple: Cluster, tmp_path: Path) -> None:
         ) as worker:
             eventually(lambda: lines_of(path), 30, "the task runs")
             seen = state(queued)
-            assert (seen.state, seen.deliveries) == ("CHECKED_OUT", 1)
+            assert seen.state in ("CHECKED_OUT", "STARTED") and seen.deliveries == 1
             assert abs(seen.since.timestamp() - time.time()) < 30
-            eventually(lambda: state(queued).worker == "holds@test", 15, "the worker's name")
+            eventually(lambda: state(queued).state == "STARTED", 30, "the worker's report")
+            assert state(queued).worker == "holds@test"
             worker.kill()
         with worker_of(triple.url, tmp_path, queue, name="ends", pool="solo"):
             assert queued.get(timeout=30) == 1

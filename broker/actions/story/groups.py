@@ -25,6 +25,7 @@ from broker.actions.story.traces import (
     age_of,
     attention_of,
     body_of,
+    current_line,
     json_of,
     listed,
     present,
@@ -200,7 +201,9 @@ class Gathering:
         traces = self._now.find([id]) or [
             *self._past.runs(TaskFilter(task_id=id, since_ms=since_ms), 1).traces
         ]
-        return present(traces)[id].line if traces else unsent(self._body)
+        if not traces:
+            return unsent(self._body)
+        return current_line(traces, self._past.results([id]))
 
     # --- counting -------------------------------------------------------------------------
 
@@ -260,13 +263,15 @@ class Gathering:
         )
 
 
-_OPEN: Final = ("retry", "ignored", views.NOT_SENT, views.UNKNOWN)
+_OPEN: Final = (*views.RUNS_AGAIN, "ignored", views.NOT_SENT, views.UNKNOWN)
 """A part in these states may have a message that no search has found."""
 
 
 def _stand_in(part: Follower, steps: list[Trace]) -> TaskLine:
     """Return a part that is not sent yet, as the step that it waits for or that has failed."""
-    going = [each.line for each in steps if each.line.state in (*views.IN_QUEUES, "retry")]
+    going = [
+        each.line for each in steps if each.line.state in (*views.IN_QUEUES, *views.RUNS_AGAIN)
+    ]
     broken = [each.line for each in steps if each.line.state in (*views.BROKEN, "rejected")]
     if not going and not broken:
         last = max(steps, key=age_of).line

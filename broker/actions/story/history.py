@@ -13,7 +13,7 @@ from broker.actions.tasks import RESULT_KEY
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, parts
 from broker.errors import AccessRefused, Refused
-from broker.wire.tasks import FoundTasks, SearchHistory, TaskFilter
+from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
 
 SEARCH_S: Final = 1.5
 """One search ends after this time."""
@@ -92,6 +92,13 @@ class Past:
             lambda seq: SearchHistory(seq, wanted, after, limit, tracebacks), None
         )
         return msgspec.convert(value, FoundTasks)
+
+    def gone_workers(self) -> list[GoneWorker]:
+        """Return the workers that disconnected in the last day; none if the nodes are too old."""
+        try:
+            return self._client.tasks.gone_workers()
+        except Refused:
+            return []
 
     def results(self, task_ids: Sequence[str]) -> list[Trace]:
         """Return those of the first tasks whose end is in the result backend of RaftMQ."""

@@ -20,8 +20,9 @@ from broker.actions.story.history import Limits
 from broker.actions.story.key_waits import KeyWaits
 from broker.actions.story.sentences import NO_CONSUMER
 from broker.actions.story.traces import SeenWorker, Trace, trace_of_message
-from broker.actions.story.views import DEAD, WAITING
+from broker.actions.story.views import WAITING
 from broker.client import Client
+from broker.client.tasks.lookup import started_tasks
 from broker.errors import NotFound
 from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueStatus
@@ -79,26 +80,17 @@ class Present:
         workers = {}
         for session in self._client.inspect("sessions"):
             if "worker" in (info := session["info"]):
-                tasks: list[tuple[str, str, int]] = []
-                with suppress(msgspec.ValidationError):
-                    tasks = msgspec.convert(info.get("tasks"), list[tuple[str, str, int]])
-                begun = {id: begun_ms for id, _, begun_ms in tasks}
-                workers[session["id"]] = SeenWorker(str(info["worker"]), begun)
+                workers[session["id"]] = SeenWorker(str(info["worker"]), started_tasks(info))
         return workers
 
     def trace(self, message: MessageView) -> Trace:
         """Return the task of a message."""
         worker = self._workers.get(message.holder.session) if message.holder else None
-        trace = trace_of_message(message, worker)
-        origin = message.deaths[0].get("queue") if message.deaths else message.queue
-        line = trace.line
-        if line.state != WAITING or (queue := self.queues.get(message.queue)) is None:
-            return trace
-        if origin != message.queue and not queue.consumers:
-            line = replace(line, state=DEAD, note=f"a dead letter of queue {origin}")
-        elif queue.keys is not None and not (message.lost or message.revoked):
-            line = replace(line, note=self._key_waits.why(message))
-        return trace._replace(line=line)
+        queue = self.queues.get(message.queue)
+        trace = trace_of_message(message, worker, has_consumers=not queue or bool(queue.consumers))
+        if trace.line.state == WAITING and queue is not None and queue.keys is not None:
+            return trace._replace(line=replace(trace.line, note=self._key_waits.why(message)))
+        return trace
 
     def whole(self, message: MessageView) -> MessageView:
         """Return a message with as much of its body as the cluster shows."""

@@ -26,6 +26,7 @@ _ENDS: Final = {
     "success": ("succeeded", "succeeded"),
     "failure": ("failed", "failed"),
     "retry": ("asked for a retry", "asked for a retry"),
+    "crashed": ("crashed", "crashed"),
     "rejected": ("was rejected", "were rejected"),
     "revoked": ("was revoked", "were revoked"),
     "lost": ("was lost", "were lost"),
@@ -107,7 +108,8 @@ def _end_text(line: TaskLine) -> str:
         text += f" {'with' if line.state == 'lost' else 'on'} {line.worker}"
     if line.begun_ms is not None and line.ended_ms is not None:
         text += f" after {duration_text(line.ended_ms - line.begun_ms)}"
-    return f"{text}: {error}" if (error := error_text(line)) else text
+    detail = error_text(line) or (line.note if line.message_id is not None else "")
+    return f"{text}: {detail}" if detail else text
 
 
 def task_sentence(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
@@ -116,7 +118,8 @@ def task_sentence(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
     if line.retries:
         name = f"Retry {line.retries} of {line.task or 'the task'}"
     text = f"{name} {state_text(line, obstacle, now_ms)}".rstrip(".") + "."
-    return f"{text} The message of the retry was not found." if line.state == "retry" else text
+    is_missing = line.state in views.RUNS_AGAIN
+    return f"{text} The message of the retry was not found." if is_missing else text
 
 
 def unsent_sentence(name: str, before: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
@@ -228,7 +231,7 @@ def _worker_clauses(by_state: dict[str, list[TaskLine]], now_ms: int) -> Iterato
 def _missing_clauses(
     tally: Tally, by_state: dict[str, list[TaskLine]], obstacle: Obstacle
 ) -> Iterator[str]:
-    if parts := by_state.get("retry"):
+    if parts := by_state.get("retry", []) + by_state.get("crashed", []) or None:
         yield f"{len(parts):,} asked for a retry that was not found"
     if parts := by_state.get(views.NOT_SENT):
         yield _some(len(parts), "has not been sent", "have not been sent")

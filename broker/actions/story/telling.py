@@ -10,6 +10,7 @@ Messages are read before the history, so that a task which ends meanwhile is in 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,8 +20,16 @@ from broker.actions.story.groups import UNLOCK, Gathering
 from broker.actions.story.history import Limits, Past
 from broker.actions.story.queues import PREVIEW, Present, Unread, Window
 from broker.actions.story.sentences import events_of, task_sentence, unsent_sentence
-from broker.actions.story.traces import Trace, age_of, attention_of, listed, present, unsent
-from broker.actions.story.views import GroupStory, Story, TaskLine, TaskList
+from broker.actions.story.traces import (
+    Trace,
+    age_of,
+    attention_of,
+    current_line,
+    listed,
+    present,
+    unsent,
+)
+from broker.actions.story.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
 from broker.client import Client
 from broker.errors import NotFound
 from broker.wire.status import moment_text
@@ -95,7 +104,8 @@ class Teller:
         return sorted(runs + going, key=age_of)
 
     def _of_task(self, runs: list[Trace], leads: list[Trace]) -> Story:
-        task, followers = present(runs)[self._id]
+        task = current_line(runs, self._past.results([self._id]))
+        followers = present(runs)[self._id].followers
         lines, obstacle = [each.line for each in runs], self._now.obstacle
         awaited = _follower(leads, self._id)
         group_id = task.group_id or _group_behind(followers)
@@ -105,13 +115,35 @@ class Teller:
             task_sentence(task, obstacle, self._now_ms),
             task=task,
             runs=lines,
-            events=list(events_of(lines, obstacle, self._now_ms)),
+            events=self._with_lost_workers(events_of(lines, obstacle, self._now_ms), lines),
             parents=self._parents(task),
             after=[] if task.state in views.ENDED else [unsent(each) for each in followers],
             children=self._children(lines),
             header=None if awaited is None else self._group(awaited.header_id, leads),
             group=self._group(group_id, runs),
         )
+
+    def _with_lost_workers(
+        self, events: Iterable[StoryEvent], lines: list[TaskLine]
+    ) -> list[StoryEvent]:
+        """Add the workers that were lost with the task unacknowledged. They could not record a run,
+        and the broker does not know whether they had started it."""
+        merged, places = list(events), {(line.queue, line.message_id) for line in lines}
+        for worker in self._past.gone_workers():
+            held = worker.went_back
+            if any(
+                each.task_id == self._id or (each.queue, each.message) in places for each in held
+            ):
+                text = (
+                    f"was requeued, because worker {worker.worker} was lost while it had the task"
+                )
+                later = (
+                    at for at, each in enumerate(merged) if (each.at_ms or 1 << 62) > worker.at_ms
+                )
+                merged.insert(
+                    next(later, len(merged)), StoryEvent(worker.at_ms, views.WAITING, text)
+                )
+        return merged
 
     def _parents(self, task: TaskLine) -> list[TaskLine]:
         """Return the tasks from the root down to the parent of a task."""
@@ -153,7 +185,7 @@ class Teller:
         for each in unread:
             self._limits.miss(each.text)
         children = present(traces + ended)
-        retried = [id for id, each in children.items() if each.line.state == "retry"]
+        retried = [id for id, each in children.items() if each.line.state in views.RUNS_AGAIN]
         children |= present(self._now.find(retried))
         children.pop(self._id, None)
         return listed((each.line for each in children.values()), self._limit)
@@ -245,6 +277,6 @@ def _group_behind(followers: tuple[Follower, ...]) -> str:
 def _has_ended(message: Trace, run: Trace) -> bool:
     """Whether a run is the end of a message that was under way a moment ago."""
     was, end = message.line, run.line
-    if was.state not in views.UNDER_WAY or was.sent_ms != end.sent_ms or end.state == "retry":
+    if was.state == views.DEAD or was.sent_ms != end.sent_ms or end.state in views.RUNS_AGAIN:
         return False
     return (end.ended_ms or 0) >= time.time() * 1000 - SLACK_MS

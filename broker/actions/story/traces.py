@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from datetime import datetime
 from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from broker.actions.story import views
 from broker.actions.story.views import TaskLine, TaskList
+from broker.client.tasks import status
+from broker.client.tasks.status import Evidence, Status
 from broker.queues.timeline import REASONS
 from broker.wire.followers import followers_in
 from broker.wire.queues import FAILED_TASKS, MessageView
 from broker.wire.redaction import redact
 from broker.wire.task_ends import (
     MESSAGE_MAX,
-    STATE_NAMES,
     TRACEBACK_MAX,
     EndState,
     Follower,
@@ -23,6 +25,7 @@ from broker.wire.task_ends import (
     cut,
     end_of,
     name_of,
+    outcome_of,
 )
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import EndedTask
@@ -36,6 +39,7 @@ class Trace(NamedTuple):
 
     line: TaskLine
     followers: tuple[Follower, ...] = ()
+    evidence: Evidence = status.NO_EVIDENCE
 
 
 class SeenWorker(NamedTuple):
@@ -50,7 +54,7 @@ def trace_of_row(row: EndedTask) -> Trace:
     end = row.end
     line = _line(
         end,
-        state=STATE_NAMES[end.state],
+        state=outcome_of(end),
         queue=row.queue,
         worker=end.worker,
         begun_ms=max(end.sent_ms, row.ended_ms - end.ran_us // 1000) if end.ran_us >= 0 else None,
@@ -59,22 +63,20 @@ def trace_of_row(row: EndedTask) -> Trace:
         message=end.message,
         traceback=end.traceback,
     )
-    return Trace(line, end.followers)
+    return Trace(line, end.followers, status.of_run(line.state, end.sent_ms, row.ended_ms))
 
 
-def trace_of_message(message: MessageView, worker: SeenWorker | None) -> Trace:
-    """Return a task that is in a queue. worker: that has the message, if it has said its name."""
+def trace_of_message(
+    message: MessageView, worker: SeenWorker | None, *, has_consumers: bool = True
+) -> Trace:
+    """Return a task that is in a queue. worker: the one that holds it, if it reports its name."""
     end = end_of(message.headers, EndState.SUCCESS, message.published_ms)
-    due_ms, holder = eta_of(message), message.holder
-    state, note = _state_of(message)
-    name, begun_ms = "", None
-    if holder is not None:
+    due_ms, holder = status.eta_ms(message), message.holder
+    name, begun_ms = "", worker.begun_ms.get(end.task_id) if worker else None
+    evidence = status.of_message(message, is_reported=bool(begun_ms), has_consumers=has_consumers)
+    state, note = evidence.status.value, _note_for(message, evidence.status)
+    if holder is not None and state in views.UNDER_WAY:
         name = worker.name if worker else f"{holder.host or '?'}:{holder.pid or '?'}"
-        begun_ms = worker.begun_ms.get(end.task_id) if worker else None
-        if message.running or begun_ms:
-            state = views.RUNNING
-        elif due_ms and due_ms > message.published_ms + message.age_ms:
-            state = views.SCHEDULED
         if state != views.SCHEDULED:
             begun_ms = max(begun_ms or 0, holder.since_ms, due_ms or 0)
     line = _line(
@@ -88,7 +90,7 @@ def trace_of_message(message: MessageView, worker: SeenWorker | None) -> Trace:
         note=note,
     )
     body = body_of(message)
-    return Trace(line, followers_in(body[2], end.group_id) if body else ())
+    return Trace(line, followers_in(body[2], end.group_id) if body else (), evidence)
 
 
 def _line(end: TaskEnd, **more: Any) -> TaskLine:
@@ -107,28 +109,17 @@ def _line(end: TaskEnd, **more: Any) -> TaskLine:
     )
 
 
-def _state_of(message: MessageView) -> tuple[str, str]:
-    """Return the state of a message's task, and a note."""
-    if message.state == "checked_out":
-        return views.HELD, ""
+def _note_for(message: MessageView, found: Status) -> str:
+    if found in (Status.LOST, Status.REVOKED):
+        has_expired = found is Status.REVOKED and not message.revoked
+        return f"{'it has expired, and ' if has_expired else ''}the next worker finalizes it"
+    if found is not Status.DEAD:
+        return ""
     if message.state == "parked":
-        return views.DEAD, REASONS.get(message.reason, message.reason)
+        return REASONS.get(message.reason, message.reason)
     if message.queue == FAILED_TASKS:
-        return views.DEAD, "it has failed, and is kept to run again"
-    if message.lost:
-        return views.WAITING, "its worker went away, and the next one ends it as lost"
-    if message.revoked:
-        return views.WAITING, "it is revoked, and the next worker ends it"
-    return (views.SCHEDULED if message.state == "scheduled" else views.WAITING), ""
-
-
-def eta_of(message: MessageView) -> int | None:
-    """Return when a task is to run. Its message is due some seconds before."""
-    try:
-        eta = datetime.fromisoformat(str(message.headers.get("eta")).replace("Z", "+00:00"))
-        return message.due_ms if eta.tzinfo is None else int(eta.timestamp() * 1000)
-    except (ValueError, OverflowError):
-        return message.due_ms
+        return "it has failed, and is kept to run again"
+    return f"a dead letter of queue {message.deaths[0].get('queue')}"
 
 
 def body_of(message: MessageView) -> tuple[Any, Any, Any] | None:
@@ -148,8 +139,8 @@ def json_of(data: bytes | str | None, kind: Any) -> Any:
 def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     """Return a task of which only its result is known; None unless that says how it ended."""
     stored = json_of(data, dict[str, Any]) or {}
-    state = str(stored.get("status")).lower()
-    if state not in views.ENDED:
+    evidence = status.of_result({**stored, "status": str(stored.get("status"))})
+    if (state := evidence.status.value) not in views.ENDED:
         return None
     error = stored.get("result") if state != "success" else None
     error = error if isinstance(error, dict) else {}
@@ -165,7 +156,7 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
         traceback=redact(str(stored.get("traceback") or ""))[-TRACEBACK_MAX:],
         note="from its stored result",
     )
-    return Trace(line)
+    return Trace(line, (), evidence)
 
 
 def unsent(follower: Follower) -> TaskLine:
@@ -187,20 +178,20 @@ def age_of(trace: Trace) -> tuple[int, int, int]:
 
 
 def present(traces: Iterable[Trace]) -> dict[str, Trace]:
-    """Return the trace of each task that says how it is now."""
-    found: dict[str, Trace] = {}
+    """Return the trace of each task that has its current status."""
+    by_task: dict[str, dict[Evidence, Trace]] = {}
     for trace in traces:
-        known = found.setdefault(trace.line.task_id, trace)
-        if known is not trace and _weight(trace) > _weight(known):
-            found[trace.line.task_id] = trace
-    return found
+        by_task.setdefault(trace.line.task_id, {}).setdefault(trace.evidence, trace)
+    return {id: known[status.decide(known)] for id, known in by_task.items()}
 
 
-def _weight(trace: Trace) -> tuple[int, tuple[int, int, int]]:
-    line = trace.line
-    if line.queue == FAILED_TASKS and line.state == views.DEAD:
-        return -1, age_of(trace)  # a copy: the run itself says more
-    return (line.state in views.IN_QUEUES) + (line.state in views.UNDER_WAY), age_of(trace)
+def current_line(traces: list[Trace], stored: list[Trace]) -> TaskLine:
+    """Return one task as it is now. stored: its result, which can be ahead of the other traces."""
+    (line,) = (each.line for each in present(traces).values())
+    state = present([*traces, *stored]).get(line.task_id, Trace(line)).line.state
+    return (
+        line if state == line.state else replace(line, state=state, note="from its stored result")
+    )
 
 
 def attention_of(line: TaskLine) -> tuple[int, int, int]:

@@ -6,19 +6,20 @@ from typing import Final
 
 import msgspec
 
-from broker.wire.task_ends import STATE_NAMES
+from broker.wire.task_ends import CRASHED, STATE_NAMES
 
 RUNNING: Final = "running"
 HELD: Final = "held"
 WAITING: Final = "waiting"
 SCHEDULED: Final = "scheduled"
 DEAD: Final = "dead"
-NOT_SENT: Final = "not_sent"
 UNKNOWN: Final = "unknown"
+"""These and the outcomes of runs are the values of `Status`."""
+NOT_SENT: Final = "not_sent"
 
+RUNS_AGAIN: Final = ("retry", CRASHED)
 UNDER_WAY: Final = (RUNNING, HELD, WAITING, SCHEDULED)
 IN_QUEUES: Final = (*UNDER_WAY, DEAD)
-"""The states of a task that has a message. If it has several, the first in this order counts."""
 ENDED: Final = tuple(name for name in STATE_NAMES if name != "retry")
 BROKEN: Final = ("failure", "lost", "revoked")
 """A task that ends so fails its chord, and ends its chain."""
@@ -32,8 +33,9 @@ class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
     task_id: str
     task: str = ""  #: its name
     state: str
-    """As in the history: success, failure, retry, rejected, revoked, lost, ignored, merged. With a
-    message: scheduled, waiting, held (by a worker), running, dead. Else: not_sent, unknown."""
+    """As in the history: success, failure, retry, crashed, rejected, revoked, lost, ignored,
+    merged. With a message: scheduled, waiting, held (by a worker), running, dead. Otherwise:
+    not_sent, unknown."""
     arguments: str = ""
     queue: str = ""
     message_id: int | None = None  #: of its message in that queue

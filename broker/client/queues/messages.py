@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -132,9 +133,18 @@ class Messages(Session):
 
     def trace_task(self, task_id: str, *, timeout: float | None = None) -> list[Found | Removed]:
         """What `find_tasks` finds of a task, and its removed messages that still need an end."""
-        ids = tuple(_checked_ids([task_id]))
-        rows = self.call(lambda seq: p.FindTasks(seq, ids, removed=True), timeout)
-        return [Removed(*row) if row[2] == p.ENDING else Found(*row) for _, *row in rows]
+        return next(iter(self.trace_tasks([task_id], timeout=timeout).values()))
+
+    def trace_tasks(
+        self, task_ids: Iterable[str], *, timeout: float | None = None
+    ) -> dict[str, list[Found | Removed]]:
+        """The result of `trace_task` for each of these tasks."""
+        found: dict[str, list[Found | Removed]] = {id: [] for id in _checked_ids(task_ids)}
+        for part in parts(found, TASKS_MAX):
+            request = partial(p.FindTasks, task_ids=part, removed=True)
+            for task, *row in self.call(request, timeout):
+                found[task].append(Removed(*row) if row[2] == p.ENDING else Found(*row))
+        return found
 
     def remove_messages(
         self, queue: str, ids: Iterable[int], *, timeout: float | None = None

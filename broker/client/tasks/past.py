@@ -10,7 +10,7 @@ from broker.client.tasks.again import note_of
 from broker.client.tasks.new_message import id_after
 from broker.client.tasks.runs import TaskRun
 from broker.errors import Refused
-from broker.wire.task_ends import FAILED, STATE_NAMES
+from broker.wire.task_ends import CRASHED, FAILED, STATE_NAMES
 from broker.wire.tasks import GoneWorker, TaskFilter
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 RUNS_MAX: Final = 100
 """Most runs of one task that are looked up."""
 _FAILED: Final = tuple(STATE_NAMES[state] for state in FAILED)
-_NO_ENDS: Final = ("retry", "merged")
+_NO_ENDS: Final = ("retry", CRASHED, "merged")
 
 
 class Past(NamedTuple):

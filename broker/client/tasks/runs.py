@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from broker.wire.task_ends import STATE_NAMES
+from broker.wire.task_ends import outcome_of
 from broker.wire.tasks import EndedTask
 
 
@@ -13,7 +13,7 @@ class TaskRun(msgspec.Struct, frozen=True, kw_only=True):
 
     task_id: str
     task: str  #: its name
-    state: str  #: success, failure, retry, rejected, revoked, lost, ignored, merged
+    state: str  #: success, failure, retry, crashed, rejected, revoked, lost, ignored, merged
     arguments: str  #: as Celery's `argsrepr` and `kwargsrepr` give them
     queue: str
     worker: str  #: that ran it, or with which it was lost; "": none
@@ -48,7 +48,7 @@ def run_of(row: EndedTask) -> TaskRun:
     return TaskRun(
         task_id=end.task_id,
         task=end.task,
-        state=STATE_NAMES[end.state],
+        state=outcome_of(end),
         arguments=end.arguments,
         queue=row.queue,
         worker=end.worker,

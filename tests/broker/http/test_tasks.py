@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from broker.actions.task_view import TaskResult
 from broker.errors import Refused
-from broker.http.tasks import TaskResult, TaskTarget, queue_for, target_of
+from broker.http.tasks import TaskTarget, queue_for, target_of
 
 KINDS = {"feeds": "topic", "celery": "direct", "all": "fanout"}
 BINDINGS = [

@@ -1,0 +1,150 @@
+"""All that is known about one task, as `raftmq task show` and `GET /tasks/{id}` return it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from broker.actions.progress import searching
+from broker.actions.tasks import RESULT_KEY
+from broker.client import Client, TaskRun
+from broker.client.tasks.lookup import Report, TaskLookup
+from broker.client.tasks.status import Status, is_custom
+from broker.errors import AccessRefused
+from broker.wire.plain_values import map_strings
+from broker.wire.redaction import redact
+from broker.wire.task_ends import EndState, end_of
+from broker.wire.task_json import UNREADABLE, decode_task_json
+
+RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
+"""The states in which Celery stores an exception as the result."""
+
+
+class TaskPlace(msgspec.Struct, frozen=True):
+    """A message of a task."""
+
+    queue: str
+    id: int
+    state: str
+
+
+class TaskResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a task in the result backend. Null: not known.
+
+    Celery stores the fields from `name` on only with the setting `result_extended`.
+    """
+
+    status: str  #: SUCCESS, FAILURE, STARTED, RETRY, REVOKED, ...
+    result: Any = None  #: of a failure: exc_type, exc_message, exc_module
+    traceback: str | None = None
+    date_done: str | None = None
+    name: str | None = None
+    args: Any = None
+    kwargs: Any = None
+    worker: str | None = None
+    retries: int | None = None
+    queue: str | None = None  #: the routing key of the task's message
+    exchange: str | None = None  #: the exchange of its message; null: stored by an older version
+    priority: int | None = None
+    argsrepr: str | None = None  #: `args` as lists show them; null: stored by an older version
+    kwargsrepr: str | None = None  #: the same for `kwargs`
+    raftmq_run: list[int] | None = None
+    """The run that stored it: publish time and id of its message, and its retries."""
+
+
+class TaskLoss(msgspec.Struct, frozen=True):
+    """The worker with which a task was lost."""
+
+    worker: str  #: "": not known
+    at_ms: int  #: when the worker went away, or else when the task was ended
+
+
+class TaskView(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a task, its messages, its result and its runs."""
+
+    task_id: str
+    found: list[TaskPlace]  #: its messages
+    state: str
+    """SCHEDULED, QUEUED, CHECKED_OUT, STARTED or a custom state; RETRY, CRASHED; SUCCESS, FAILURE,
+    REVOKED, REJECTED, IGNORED, LOST, MERGED, DEAD; UNKNOWN."""
+    worker: str = ""  #: the worker that has the task, or had it last
+    since_ms: int | None = None  #: when that worker received the task
+    due_ms: int | None = None  #: when a scheduled task runs
+    result: TaskResult | None = None  #: null: there is no result, or the user may not see it
+    task: str = ""  #: its name, from its message or the history
+    arguments: str = ""  #: from there too, as Celery's `argsrepr` and `kwargsrepr` give them
+    runs: list[TaskRun] = []  #: from the history, the newest first; for the role app
+    lost: TaskLoss | None = None  #: null: it was not lost with a worker
+    again_id: str = ""  #: the task that was sent in its place after it failed
+
+
+def look_up(
+    client: Client, task_id: str, report_of: Callable[[int], Report] | None = None
+) -> TaskLookup:
+    """Return the evidence about a task, with its result from the cluster but without history."""
+
+    def read_result() -> dict[str, Any] | None:
+        result = None
+        with suppress(AccessRefused):
+            result = result_of(client.results.get(f"{RESULT_KEY}{task_id}"))
+        return None if result is None else msgspec.structs.asdict(result)
+
+    return TaskLookup(client, task_id, read_result, report_of)
+
+
+def show_task(client: Client, task_id: str) -> TaskView:
+    return view_of(look_up(client, task_id).read_history(searching))
+
+
+def view_of(found: TaskLookup) -> TaskView:
+    message, last, gone = found.message, found.past.last, found.lost_with
+    result = None if found.result is None else TaskResult(**found.result)
+    state = found.state
+    if result is not None and found.status is Status.RUNNING and is_custom(result.status):
+        state = result.status  # set by the task, such as PROGRESS
+    lost = None
+    if gone is not None and found.status is not Status.SUCCEEDED:
+        lost = TaskLoss(gone.worker, gone.at_ms)
+    elif last is not None and found.status is Status.LOST and message is None:
+        lost = TaskLoss(last.worker, last.ended_ms)
+    holder = None if message is None else message.holder
+    task, arguments = (last.task, last.arguments) if last is not None else ("", "")
+    if message is not None:
+        task, arguments = message.task, end_of(message.headers, EndState.RETRY, 0).arguments
+    workers = [getattr(source, "worker", None) for source in (lost, found, result, last)]
+    return TaskView(
+        task_id=found.task_id,
+        found=[TaskPlace(*place) for place in found.places],
+        state=state,
+        worker=next(filter(None, workers), ""),
+        since_ms=None if holder is None else holder.since_ms,
+        due_ms=None if message is None else message.due_ms,
+        result=result,
+        task=task,
+        arguments=arguments,
+        runs=list(found.past.runs),
+        lost=lost,
+        again_id=found.past.again_id,
+    )
+
+
+def result_of(data: bytes | None, *, exact: bool = False) -> TaskResult | None:
+    """Decode a task's result from the result store, with its error redacted.
+
+    exact: see `decode_task_json`.
+    """
+    try:
+        return _redacted(decode_task_json(data, TaskResult, exact=exact)) if data else None
+    except UNREADABLE:
+        return TaskResult(status="UNREADABLE")
+
+
+def _redacted(result: TaskResult) -> TaskResult:
+    if result.status not in RAISED:
+        return result
+    traceback = result.traceback and redact(result.traceback)
+    error = map_strings(redact, result.result)
+    return msgspec.structs.replace(result, result=error, traceback=traceback)

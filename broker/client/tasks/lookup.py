@@ -1,0 +1,141 @@
+"""Collects what the cluster knows about one task, and lets `status` decide."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from broker.client.queues.messages import Found, Removed
+from broker.client.tasks import status
+from broker.client.tasks.past import Past, lost_with, past_of
+from broker.client.tasks.status import Evidence, Status
+from broker.errors import Refused
+from broker.wire.queues import MessageView
+from broker.wire.tasks import GoneWorker
+
+if TYPE_CHECKING:
+    from broker.client.client import Client
+
+MESSAGES_MAX: Final = 20
+"""Messages of one task that are read. Of further ones, only the place is known."""
+_PLACE_ORDER: Final = ("checked_out", "ready", "departing", "scheduled", "parked")
+
+Report = Mapping[str, Any]
+
+
+class TaskLookup:
+    """A task's status, with as much of the evidence as the user may see."""
+
+    def __init__(
+        self,
+        client: Client,
+        task_id: str,
+        read_result: Callable[[], Mapping[str, Any] | None],
+        report_of: Callable[[int], Report] | None = None,
+    ) -> None:
+        """Read the messages, and then the result, so that a task that finishes is not missed.
+
+        read_result: returns the task's entry in the result backend, or None.
+        report_of: returns what a session reports about itself. By default, the cluster is asked.
+        """
+        self._client, self.task_id = client, task_id
+        self._report_of = report_of or partial(_report_of, client)
+        traced = client.trace_task(task_id)
+        self.removed = next((each for each in traced if isinstance(each, Removed)), None)
+        """A message that has left its queue, and whose task is not finalized yet."""
+        self.places = [each for each in traced if isinstance(each, Found)]
+        self.places.sort(key=lambda place: _PLACE_ORDER.index(place.state))
+        self._messages: dict[Evidence, tuple[MessageView, str]] = {}
+        self._evidence = [self._read(place) for place in self.places[:MESSAGES_MAX]]
+        self._evidence += [status.of_place(p.queue, p.state) for p in self.places[MESSAGES_MAX:]]
+        if self.removed is not None:
+            self._evidence.append(status.of_removal(self.removed.ending))
+        self.result = read_result()
+        if self.result is not None:
+            self._evidence.append(status.of_result(self.result))
+        self.past = Past()
+        self.lost_with: GoneWorker | None = None
+
+    @property
+    def status(self) -> Status:
+        return status.decide(self._evidence).status
+
+    @property
+    def state(self) -> str:
+        """The status in Celery's style."""
+        stored_state = None if self.result is None else self.result["status"]
+        return status.in_celery_style(self.status, stored_state)
+
+    @property
+    def message(self) -> MessageView | None:
+        """The message that has the status, or else the first one."""
+        return self._shown_message()[0]
+
+    @property
+    def worker(self) -> str:
+        """The worker that holds `message`; host:pid if it does not report its name."""
+        return self._shown_message()[1]
+
+    @property
+    def needs_history(self) -> bool:
+        """False if the task waits or runs for the first time, so that a search would be futile."""
+        message = self.message
+        if message is None or len(self._evidence) > 1 + (self.status is Status.RUNNING):
+            return True
+        if message.lost or message.deaths or message.headers.get("retries"):
+            return True
+        return message.deliveries > (message.holder is not None)
+
+    def read_history(self, progress: Callable[[int], object] = lambda left: None) -> TaskLookup:
+        """Complete the evidence, and return this object. progress: see `past_of`."""
+        if not self.needs_history:
+            return self
+        self.past = past = past_of(self._client, self.task_id, progress)
+        self._evidence += [status.of_run(run.state, run.sent_ms, run.ended_ms) for run in past.runs]
+        if self.status is Status.LOST or (past.last is not None and past.last.state == "lost"):
+            places = [(place.queue, place.id) for place in self.places]
+            self.lost_with = lost_with(self._client, places, self.task_id)
+        return self
+
+    def _shown_message(self) -> tuple[MessageView | None, str]:
+        first = next(iter(self._messages.values()), (None, ""))
+        return self._messages.get(status.decide(self._evidence), first)
+
+    def _read(self, place: Found) -> Evidence:
+        message = None
+        with suppress(Refused):  # the user may not see messages, or the queue is gone
+            message = self._client.message(place.queue, place.id, preview=0)
+        if message is None:
+            return status.of_place(place.queue, place.state)
+        worker, is_reported = "", False
+        if (holder := message.holder) is not None:
+            report = self._report_of(holder.session)
+            worker = str(report.get("worker") or f"{holder.host}:{holder.pid}")
+            is_reported = message.task_id in started_tasks(report)
+        has_consumers = not message.deaths or _has_consumers(self._client, message.queue)
+        evidence = status.of_message(message, is_reported=is_reported, has_consumers=has_consumers)
+        self._messages.setdefault(evidence, (message, worker))
+        return evidence
+
+
+def started_tasks(report: Report) -> dict[str, int]:
+    """Return when the tasks in a worker's report started, by id. Any client can send a report."""
+    with suppress(TypeError, ValueError, OverflowError):
+        return {str(id): int(started_ms) for id, _, started_ms in report.get("tasks", ())}
+    return {}
+
+
+def _report_of(client: Client, session: int) -> Report:
+    with suppress(Refused):
+        sessions = client.inspect("sessions")
+        return next((each["info"] for each in sessions if each["id"] == session), {})
+    return {}
+
+
+def _has_consumers(client: Client, queue: str) -> bool:
+    with suppress(Refused):
+        place, queues = (client.address.vhost, queue), client.inspect("queues")
+        return any((each["vhost"], each["name"]) == place and each["consumers"] for each in queues)
+    return True

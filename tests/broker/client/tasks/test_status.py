@@ -1,0 +1,100 @@
+"""The status of a task, from its messages, its stored result and its runs."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import pytest
+
+from broker.actions.story import views
+from broker.client.tasks import status
+from broker.client.tasks.status import Status, decide, in_celery_style, of_result, of_run
+from broker.wire.queues import FAILED_TASKS, Ending, MessageView
+from broker.wire.task_ends import CRASHED, STATE_NAMES
+
+PAST, FUTURE = "1970-01-01T00:00:01+00:00", "2100-01-01T00:00:00+00:00"
+
+
+def message(state="ready", sent_ms=5000, *, queue="celery", **fields):
+    options = {
+        name: fields.pop(name) for name in ("is_reported", "has_consumers") if name in fields
+    }
+    place = {"queue": queue, "id": 1, "state": state, "exchange": "", "routing_key": queue}
+    sizes = {"priority": 0, "deliveries": 0, "bytes": 0, "age_ms": 9000 - sent_ms}
+    view = MessageView(**place, **sizes, published_ms=sent_ms, **fields)
+    return status.of_message(view, **options)
+
+
+def result(state, sent_ms=5000):
+    return of_result({"status": state, "raftmq_run": [sent_ms, 1, 0]})
+
+
+def run(state, sent_ms=5000, ended_ms=8000):
+    return of_run(state, sent_ms, ended_ms)
+
+
+MOVED = {"queue": "letters", "deaths": [{"queue": "celery"}]}
+CASES = {
+    "nothing": ([], Status.UNKNOWN),
+    "waiting": ([message()], Status.QUEUED),
+    "prefetched": ([message("checked_out")], Status.RESERVED),
+    "waits for its ETA": ([message("checked_out", headers={"eta": FUTURE})], Status.SCHEDULED),
+    "begun": ([message("checked_out", running=True)], Status.RUNNING),
+    "reported": ([message("checked_out", is_reported=True)], Status.RUNNING),
+    "custom state": ([message("checked_out"), result("PROGRESS")], Status.RUNNING),
+    "started in an earlier run": ([message("checked_out"), result("STARTED", 1)], Status.RESERVED),
+    "result before the ack": ([message("checked_out"), result("SUCCESS")], Status.SUCCEEDED),
+    "finished while it was read": ([message(), run("failure", ended_ms=9001)], Status.FAILED),
+    "ignored result": ([run("success")], Status.SUCCEEDED),
+    "no history": ([result("FAILURE")], Status.FAILED),
+    "retry waits": ([message(sent_ms=7000), result("RETRY"), run("retry")], Status.QUEUED),
+    "retry recorded last": ([run("retry", 5000, 8500), run("success", 7000)], Status.SUCCEEDED),
+    "crashed and requeued": ([message(), run("crashed")], Status.QUEUED),
+    "id sent again": ([message(), result("SUCCESS", 1), run("success", 1, 2)], Status.QUEUED),
+    "reused id lost": ([result("SUCCESS", 1), run("success", 1, 2), run("lost")], Status.LOST),
+    "lost, not finalized": ([message(lost=True)], Status.LOST),
+    "lost after its result": ([message(lost=True), result("SUCCESS")], Status.SUCCEEDED),
+    "lost and finalized": ([result("FAILURE"), run("lost")], Status.LOST),
+    "success after a false loss": ([result("SUCCESS"), run("lost")], Status.SUCCEEDED),
+    "revoked part of a group": ([message(revoked=True)], Status.REVOKED),
+    "expired in its queue": ([message(headers={"expires": PAST})], Status.REVOKED),
+    "not expired yet": ([message(headers={"expires": FUTURE})], Status.QUEUED),
+    "purged": ([status.of_removal(Ending.PURGED)], Status.REVOKED),
+    "merged": ([result("SUCCESS"), run("merged")], Status.MERGED),
+    "own state, then Ignore": ([result("FAILURE"), run("ignored")], Status.FAILED),
+    "parked": ([message("parked"), result("FAILURE"), run("lost")], Status.DEAD),
+    "parked and sent back": ([message(), result("FAILURE"), run("lost")], Status.QUEUED),
+    "kept copy": ([message(sent_ms=8000, queue=FAILED_TASKS), run("failure")], Status.FAILED),
+    "only a copy": ([message(**MOVED, has_consumers=False)], Status.DEAD),
+    "dead letter with a consumer": ([message(**MOVED)], Status.QUEUED),
+}
+
+
+@pytest.mark.parametrize(("evidence", "expected"), CASES.values(), ids=CASES)
+def test_status_follows_from_the_evidence_in_any_order(evidence, expected):
+    assert {decide(order).status for order in permutations(evidence)} == {expected}
+
+
+@pytest.mark.parametrize(
+    ("found", "stored", "spelling"),
+    [
+        (Status.LOST, None, "LOST"),
+        (Status.LOST, "FAILURE", "FAILURE"),
+        (Status.LOST, "SUCCESS", "LOST"),
+        (Status.QUEUED, "FAILURE", "QUEUED"),
+        (Status.RUNNING, None, "STARTED"),
+        (Status.MERGED, "SUCCESS", "SUCCESS"),
+    ],
+)
+def test_celery_style_agrees_with_a_matching_result(found, stored, spelling):
+    assert in_celery_style(found, stored) == spelling
+
+
+def test_history_and_timeline_spell_exactly_the_statuses():
+    spelled = {*STATE_NAMES, CRASHED, *views.IN_QUEUES, views.UNKNOWN}
+    assert spelled == {each.value for each in Status}
+
+
+@pytest.mark.parametrize("date_done", ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00+01:00"])
+def test_result_of_another_backend_is_dated_by_its_time(date_done):
+    assert of_result({"status": "SUCCESS", "date_done": date_done}).sent_ms == 86_400_000
