@@ -20,7 +20,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from broker.config import is_here, split_address
-from broker.task_findings import failing_tasks, gone_workers, slow_tasks
+from broker.task_findings import crash_loops, failing_tasks, gone_workers, retry_storms, slow_tasks
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.status import NodeStatus, QueueStatus, ShardTasks, Signs, age_text, excerpt
 
@@ -270,6 +270,34 @@ def _no_room(seen: Evidence) -> Found:
 def _tasks_fail(seen: Evidence) -> Found:
     for text, about in failing_tasks(seen.tasks):
         yield WARNING, text, f"/history/failures?{urlencode(about)}", about
+
+
+@rule(
+    "runbook.md#a-task-crashes-or-keeps-retrying",
+    "Find its arguments with `raftmq task history --state crashed`, and check the worker's memory.",
+    "RaftMQTaskCrashLoop",
+    f"{_OF_TASK} (raftmq_task_recent_crashes)",
+    "> 0",
+    "A task keeps crashing its process: {{ $labels.task }}.",
+    lasts="1m",
+)
+def _crash_loops(seen: Evidence) -> Found:
+    for text, about in crash_loops(seen.tasks):
+        yield WARNING, text, f"/history?{urlencode(about)}", about
+
+
+@rule(
+    "runbook.md#a-task-crashes-or-keeps-retrying",
+    "See why with `raftmq task history --state retry`, and check what the task calls.",
+    "RaftMQTaskRetryStorm",
+    f"{_OF_TASK} (raftmq_task_recent_retries)",
+    "> 0",
+    "A task is retried far more often than it finishes: {{ $labels.task }}.",
+    lasts="5m",
+)
+def _retry_storms(seen: Evidence) -> Found:
+    for text, about in retry_storms(seen.tasks):
+        yield WARNING, text, f"/history?{urlencode(about)}", about
 
 
 @rule(

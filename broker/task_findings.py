@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -27,6 +27,10 @@ TIMED_LEAST: Final = 20
 SLOWER: Final = 3.0
 SLOWER_S: Final = 1.0
 """A task is slow if it takes so many times as long as usual, and so much longer."""
+CRASHES_LEAST: Final = 5
+RETRIES_LEAST: Final = 100
+RETRIES_PER_END: Final = 3
+"""A retry storm has `RETRIES_LEAST` recent retries, and this many for each run that finished."""
 AFTER_DEPLOY_MS: Final = 15 * 60_000
 """What begins within this time after a deploy is said to be so since that deploy."""
 SHOWN_MAX: Final = 5
@@ -56,6 +60,42 @@ def slowdown(task: TaskStatus) -> float:
         return 0.0
     mean_s, usual_s = task.ran_s / task.timed, max(task.usual_ran_s / task.usual_timed, 1e-6)
     return mean_s / usual_s if mean_s >= max(SLOWER * usual_s, usual_s + SLOWER_S) else 0.0
+
+
+def crash_loop_size(task: TaskStatus) -> int:
+    """Return a task's recent crashes; 0 if they are too few to matter."""
+    return task.crashed if task.crashed >= CRASHES_LEAST else 0
+
+
+def retry_storm_size(task: TaskStatus) -> int:
+    """Return a task's recent retries; 0 if they are too few to matter."""
+    return task.retried if task.retried >= max(RETRIES_LEAST, RETRIES_PER_END * task.ended) else 0
+
+
+def crash_loops(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+    """Return the tasks that keep crashing their processes, the worst first."""
+    return _repeating(shards, crash_loop_size, "has crashed its process", "crashed", "crash")
+
+
+def retry_storms(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
+    """Return the tasks that retry far more often than they finish, the worst first."""
+    return _repeating(shards, retry_storm_size, "was retried", "retry", "keep retrying")
+
+
+def _repeating(
+    shards: Mapping[int, ShardTasks],
+    size_of: Callable[[TaskStatus], int],
+    predicate: str,
+    state: str,
+    plural_verb: str,
+) -> list[Trouble]:
+    since, troubles = str(_now_ms(shards) - LATELY_MS), []
+    tasks = _merged(task for task in _tasks(shards) if size_of(task))
+    for task in sorted(tasks, key=lambda each: (-size_of(each), each.task)):
+        count = f"{size_of(task):,} times in the last {LATELY_MS // 60_000} minutes"
+        about = {"vhost": task.vhost, "task": task.task, "since": since, "state": state}
+        troubles.append(Trouble(f"{_name(task)} {predicate} {count}.", about))
+    return _few(troubles, plural_verb)
 
 
 def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
@@ -125,7 +165,16 @@ def _tasks(shards: Mapping[int, ShardTasks]) -> Iterator[TaskStatus]:
 def _merged(tasks: Iterable[TaskStatus]) -> list[TaskStatus]:
     """Return each task once, with its recent runs in all shards."""
     known: dict[tuple[str, str], TaskStatus] = {}
-    summed = ("ended", "failed", "failed_in_a_row", "timed", "ran_s", "usual_timed", "usual_ran_s")
+    summed: tuple[str, ...] = (
+        "ended",
+        "failed",
+        "failed_in_a_row",
+        "timed",
+        "ran_s",
+        "usual_timed",
+        "usual_ran_s",
+    )
+    summed += ("retried", "crashed")
     for task in sorted(tasks, key=lambda each: each.failed_ms or 0):
         if (other := known.get((task.vhost, task.task))) is not None:
             sums = {name: getattr(task, name) + getattr(other, name) for name in summed}

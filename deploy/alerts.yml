@@ -50,6 +50,24 @@ groups:
           advice: See why with `raftmq task failures`, and run them again with `raftmq task again`.
           runbook: docs/runbook.md#tasks-fail
 
+      - alert: RaftMQTaskCrashLoop
+        expr: max by (job, vhost, task) (raftmq_task_recent_crashes) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A task keeps crashing its process: {{ $labels.task }}."
+          advice: Find its arguments with `raftmq task history --state crashed`, and check the worker's memory.
+          runbook: docs/runbook.md#a-task-crashes-or-keeps-retrying
+
+      - alert: RaftMQTaskRetryStorm
+        expr: max by (job, vhost, task) (raftmq_task_recent_retries) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A task is retried far more often than it finishes: {{ $labels.task }}."
+          advice: See why with `raftmq task history --state retry`, and check what the task calls.
+          runbook: docs/runbook.md#a-task-crashes-or-keeps-retrying
+
       - alert: RaftMQTasksSlower
         expr: max by (job, vhost, task) (raftmq_task_slowdown_ratio) > 0
         for: 5m

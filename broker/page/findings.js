@@ -21,7 +21,7 @@ function linkOf({ link: path, name, about }) {
   return path === "/cluster/limits" ? "#/cluster?tab=limits" : `#/${SHOWN[first] ?? "cluster"}`;
 }
 
-const isOfTasks = (finding) => finding.name?.startsWith("RaftMQTasks");
+const isOfTasks = (finding) => finding.name?.startsWith("RaftMQTask");
 const idOf = ({ name, text, about }) => (about?.vhost ? JSON.stringify([name, about.vhost, about.task, about.worker]) : text);
 
 const REST_MS = 1500;
@@ -54,10 +54,10 @@ const BUTTONS = 5; // findings with buttons; each costs the node a search
 
 function TaskFinding({ finding, hasButtons, decide }) {
   const { about, name, severity, text } = finding;
-  const isSlow = name === "RaftMQTasksSlower";
-  const filters = hasButtons && !isSlow && about?.vhost && hasRole(about.vhost, "app") ? { ...about, task: "", exact_task: about.task } : null;
+  const isWarning = ["RaftMQTasksSlower", "RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm"].includes(name);
+  const filters = hasButtons && !isWarning && about?.vhost && hasRole(about.vhost, "app") ? { ...about, task: "", exact_task: about.task } : null;
   const { data } = useCauses(filters, idOf(finding));
-  return html`<li class=${`headline ${isSlow ? severity : "critical"}`}>
+  return html`<li class=${`headline ${isWarning ? severity : "critical"}`}>
     <a href=${linkOf(finding)}><bdi>${text}</bdi></a>
     ${!filters || data?.length === 0
       ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>See ${about?.task ? "its numbers" : "the workers"}</a></span>`

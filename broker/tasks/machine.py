@@ -16,11 +16,12 @@ import msgspec
 from broker.shard.contract import Apply, Context, Held, Machine, MachineState, TaskLedger
 from broker.tasks.history import HistoryState, ShardHistory, history_from
 from broker.tasks.numbers import ShardNumbers
+from broker.tasks.recent_retries import RecentRetries
 from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire import tasks as wire
 from broker.wire.base import Command
 from broker.wire.features import Feature
-from broker.wire.task_ends import decode_end, encode_end
+from broker.wire.task_ends import EndState, decode_end, encode_end
 
 DEPLOYS_MAX: Final = 2000
 """Deploys that the cluster keeps for each virtual host."""
@@ -62,6 +63,7 @@ class TaskMachine(Machine, TaskLedger):
         self.workers = ShardWorkers()
         self.deploys: list[wire.Deploy] = []  #: by their times
         self.limits = HistoryLimits()
+        self.recent_retries = RecentRetries()
 
     @property
     def is_used(self) -> bool:
@@ -94,6 +96,8 @@ class TaskMachine(Machine, TaskLedger):
             record.worker = lost_with
             end = encode_end(record)
         self.numbers.count(vhost, record, now_ms, per_vhost=self._limits_per_vhost)
+        if record.state is EndState.RETRY:
+            self.recent_retries.count(vhost, record, now_ms)
         self.history.add((now_ms, vhost, queue, end))
 
     def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from broker.structures.metrics import filled
-from broker.task_findings import failing_share, slowdown
+from broker.task_findings import crash_loop_size, failing_share, retry_storm_size, slowdown
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import NodeStatus
 
@@ -54,6 +54,16 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
     yield filled(
         GaugeMetricFamily("raftmq_task_slowdown_ratio", text, labels=_OF_TASK),
         ((labels, slowdown(task)) for labels, task, _ in tasks),
+    )
+    text = "Crashes of a task's process in the last minutes; 0 while they are too few to matter."
+    yield filled(
+        GaugeMetricFamily("raftmq_task_recent_crashes", text, labels=_OF_TASK),
+        ((labels, crash_loop_size(task)) for labels, task, _ in tasks),
+    )
+    text = "Retries of a task in the last minutes; 0 unless they far outnumber its finished runs."
+    yield filled(
+        GaugeMetricFamily("raftmq_task_recent_retries", text, labels=_OF_TASK),
+        ((labels, retry_storm_size(task)) for labels, task, _ in tasks),
     )
     text = "Times that a worker went away without a goodbye in the last hour."
     gone = Counter(

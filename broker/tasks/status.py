@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from broker.shard.shard import Shard
 from broker.tasks.machine import TaskMachine
 from broker.tasks.numbers import encoded, with_slice
+from broker.tasks.recent_retries import Retries
 from broker.tasks.trends import Trend
 from broker.wire.status import GONE_MS, LATELY_MS, ShardTasks, TaskStatus
 from broker.wire.task_counts import decode_counts
@@ -43,13 +44,13 @@ def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
         history_bytes=history.bytes_since(0) + history.open_bytes,
     )
 
-    deploys = list(machine.deploys)
+    deploys, retries = list(machine.deploys), machine.recent_retries.totals(now_ms)
 
     def make() -> ShardTasks:
         counts = {vhost: decode_counts(names) for vhost, names in opened.items()}
         oldest_ms = now_ms - max(SPANS_MS.values())
         tasks = [
-            _status(vhost, task, trend, now_ms)
+            _status(vhost, task, trend, retries.get((vhost, task), Retries()), now_ms)
             for (vhost, task), trend in with_slice(trends, counts, start_ms).items()
             if trend.last_ms >= oldest_ms
         ]
@@ -68,7 +69,7 @@ def _recent(deploys: list[Deploy]) -> list[Deploy]:
     return recent[::-1]
 
 
-def _status(vhost: str, task: str, trend: Trend, now_ms: int) -> TaskStatus:
+def _status(vhost: str, task: str, trend: Trend, retries: Retries, now_ms: int) -> TaskStatus:
     lately, failing = trend.lately(now_ms), trend.failing
     # Runs from before its failures began would make them look rarer than they are.
     counted = failing if failing and failing.at_ms > now_ms - LATELY_MS else lately
@@ -88,4 +89,6 @@ def _status(vhost: str, task: str, trend: Trend, now_ms: int) -> TaskStatus:
         ran_s=lately.ran_us / 1e6,
         usual_timed=trend.usual.timed,
         usual_ran_s=trend.usual.ran_us / 1e6,
+        retried=retries.retried,
+        crashed=retries.crashed,
     )

@@ -12,6 +12,7 @@ from broker.wire.tasks import DAY_MS, FINE_MS
 from tests.broker.tasks.working import HOUR_MS, Working, end
 
 OF_TASKS = ("RaftMQTasksFail", "RaftMQTasksSlower", "RaftMQTasksLost", "RaftMQWorkerDied")
+OF_TASKS += ("RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm")
 FAILURE = end(state=EndState.FAILURE, error="KeyError", message="'currency'\nand more")
 
 
@@ -143,3 +144,27 @@ def test_a_node_without_the_shard_hears_of_its_tasks() -> None:
     nodes = {name: each.status() for name, each in cluster.engines.items()}
     for seen in (findings(gathered[0].status()), findings(far.status(), {}, Measured(nodes))):
         assert "100 % of shop.pay fail" in seen[0].text
+
+
+def test_crash_loop_is_reported_until_it_stops() -> None:
+    cluster, crash = Working(), end(state=EndState.RETRY, error="WorkerLostError")
+    ann = cluster.worker()
+    ann.run([crash] * 4)
+    assert texts(cluster) == []
+    ann.run([crash])
+    assert texts(cluster) == ["shop.pay has crashed its process 5 times in the last 5 minutes."]
+    assert metric(cluster, "raftmq_task_recent_crashes") == [5]
+    work(cluster, ann, 37, [end()])
+    assert texts(cluster) == []
+
+
+def test_retry_storm_needs_many_retries_and_few_finished_runs() -> None:
+    cluster, retry = Working(), end(state=EndState.RETRY, error="TimeoutError")
+    ann = cluster.worker()
+    ann.run([retry] * 99)
+    assert texts(cluster) == []
+    ann.run([retry] + [end()] * 33)
+    assert texts(cluster) == ["shop.pay was retried 100 times in the last 5 minutes."]
+    assert metric(cluster, "raftmq_task_recent_retries") == [100]
+    ann.run([end()])
+    assert texts(cluster) == []

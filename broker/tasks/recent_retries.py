@@ -1,0 +1,48 @@
+"""Counts the retries and crashes of each task name in the last minutes, for health checks.
+
+No checkpoint has these counts and no command depends on them, so replicas need not agree. A
+restarted node has them again after a few minutes.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from broker.tasks.numbers import SHARD_NAMES_MAX
+from broker.wire.status import LATELY_MS
+from broker.wire.task_ends import CRASHED, TaskEnd, outcome_of
+
+MINUTE_MS: Final = 60_000
+
+
+class Retries(NamedTuple):
+    retried: int = 0  #: without the crashes
+    crashed: int = 0
+
+
+class RecentRetries:
+    def __init__(self) -> None:
+        self._minutes: dict[int, dict[tuple[str, str], Retries]] = {}
+
+    def count(self, vhost: str, end: TaskEnd, now_ms: int) -> None:
+        """Count a run after which its task runs again."""
+        minute = now_ms // MINUTE_MS
+        if minute not in self._minutes:
+            self._minutes = {**self._recent(now_ms), minute: {}}
+        counts, key, is_crash = self._minutes[minute], (vhost, end.task), outcome_of(end) == CRASHED
+        if key in counts or len(counts) < SHARD_NAMES_MAX:
+            retried, crashed = counts.get(key, Retries())
+            counts[key] = Retries(retried + (not is_crash), crashed + is_crash)
+
+    def totals(self, now_ms: int) -> dict[tuple[str, str], Retries]:
+        """Return the counts by virtual host and task name."""
+        totals: dict[tuple[str, str], Retries] = {}
+        for counts in self._recent(now_ms).values():
+            for key, more in counts.items():
+                retried, crashed = totals.get(key, Retries())
+                totals[key] = Retries(retried + more.retried, crashed + more.crashed)
+        return totals
+
+    def _recent(self, now_ms: int) -> dict[int, dict[tuple[str, str], Retries]]:
+        first = (now_ms - LATELY_MS) // MINUTE_MS
+        return {minute: counts for minute, counts in self._minutes.items() if minute >= first}
