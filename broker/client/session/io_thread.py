@@ -308,6 +308,8 @@ class IoThread:
                     self._lose(now, "the connection was lost")
                     break
             else:
+                if self._leaving:
+                    link.await_written()
                 while self._leaving and not link.holds_back:
                     self._leaving.pop().resolve()
         core.announce()

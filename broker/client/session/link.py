@@ -22,6 +22,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from broker.client.session.url import PORT
 from broker.client.session.wake_signal import WakeSignal
+from broker.client.session.write_barrier import WriteBarrier
 from broker.host_names import NAMES, Lookup, Names
 
 HEARTBEAT_MS = 1_000
@@ -67,6 +68,7 @@ class Link:
         self._context, self._wake, self._names = context, wake, names
         self._socket: Any = None
         self._monitor: Any = None
+        self._barrier: WriteBarrier | None = None
         self._address = ""  #: the address to which the socket connects
         self._left: list[str] = []  #: addresses to try after that
         self._lookup: Lookup | None = names.look_up(self._host, wake.set)
@@ -206,8 +208,14 @@ class Link:
     @property
     def holds_back(self) -> bool:
         """Whether some sent bytes are still in this process. Always false with libzmq, which does
-        not report it."""
+        not report it: see `await_written`."""
         return False
+
+    def await_written(self) -> None:
+        """Wait until libzmq's thread has passed the sent frames to the kernel."""
+        if self._barrier is None:
+            self._barrier = WriteBarrier(self._context)
+        self._barrier.wait()
 
     def receive(self) -> bytes | None:
         """The next frame from the node, if there is one."""
@@ -220,6 +228,9 @@ class Link:
         """Close the link without waiting. Frames that cannot leave within `linger_ms` are lost."""
         self._lookup = None
         self._drop(linger_ms=linger_ms)
+        if self._barrier is not None:
+            self._barrier.close()
+            self._barrier = None
 
     def forked(self) -> None:
         """This process is a forked child: the link belongs to its parent."""

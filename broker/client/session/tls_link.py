@@ -239,6 +239,9 @@ class TlsLink(Link):
         """See `Link`."""
         return bool(self._unsent)
 
+    def await_written(self) -> None:
+        """Do nothing, because this link writes to the kernel itself."""
+
     def receive(self) -> bytes | None:
         """The next frame from the node, if there is one."""
         return self._messages.popleft() if self._messages else None
