@@ -24,6 +24,8 @@ LOWEST_TESTS := tests/kombu_transport tests/broker/cli tests/broker/http/test_ap
 LOWEST_SLOW_TESTS := tests/kombu_transport/test_results.py tests/kombu_transport/test_celery.py
 OLDEST ?= python3.10
 TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml
+# The conformance matrix also starts workers with these versions.
+OLDER_CELERY := 5.5 5.6
 VENDOR := broker/page/vendor
 SEEDS ?= 1-500
 LEVEL ?= cluster
@@ -36,7 +38,7 @@ SLICE ?=
 JOBS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs demo test test-lowest test-long check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             three nodes and a Celery worker on this machine, and a node killed"
@@ -44,6 +46,7 @@ help:
 	@echo "make test             the whole test suite: about 20 minutes on two cores"
 	@echo "make test-lowest      the quick part of it on the lowest versions that setup.cfg allows"
 	@echo "make test-long        tests of minutes each; make sim, chaos-* and peer-suites go further"
+	@echo "make matrix CELLS=... the task lifecycle in every pool, backend and version of Celery"
 	@echo "make docs             docs/reference anew, from the help texts in the code"
 	@echo "make sim SEEDS=1-500  the whole cluster simulated under faults, seed after seed"
 	@echo "make walks            locks and the cache's protocol in every order, further than the tests go"
@@ -94,6 +97,10 @@ $(STAMP): setup.cfg setup.py pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade pip
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable ".[dev]"
+	for version in $(OLDER_CELERY); do \
+		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade \
+			--target $(VENV)/celery-$$version "celery==$$version.*" "kombu==$$version.*" || exit; \
+	done
 	rm -rf raftmq.egg-info  # of another installation: Python would find its entry points first
 	touch $@
 
@@ -137,6 +144,10 @@ test-lowest: $(STAMP)
 	$(LOWEST)/bin/python $(PYTEST) -n 2 -m "not timing" $(LOWEST_SLOW_TESTS)
 	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m "$(QUICK) and timing" $(LOWEST_TESTS)
 	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m timing $(LOWEST_SLOW_TESTS)
+
+# All 18,000 cells take about half a day. CELLS="gevent redis terminated" selects some.
+matrix: $(STAMP)
+	MATRIX_CELLS="$(CELLS)" $(BIN)/python $(PYTEST_SERIAL) tests/kombu_transport/lifecycle/test_matrix.py
 
 test-long: $(STAMP)
 	$(BIN)/python $(PYTEST_SERIAL) -m long tests

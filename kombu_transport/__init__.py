@@ -14,19 +14,21 @@ Celery loads the package by itself, see `kombu_transport.register`. For Celery a
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
+from kombu_transport.old_paths import install_old_paths
 from kombu_transport.register import register
 
 if TYPE_CHECKING:
     from kombu_transport.app_caches import app_cache
-    from kombu_transport.cancellation import is_cancelled
     from kombu_transport.celery_settings import safe_defaults
-    from kombu_transport.holds import Hold
     from kombu_transport.singleton_task import SingletonTask, singleton
     from kombu_transport.task_states import TaskState, task_state
     from kombu_transport.together import publish_together
-    from kombu_transport.worker_report import report_worker
+    from kombu_transport.worker.cancellation import is_cancelled
+    from kombu_transport.worker.hold import Hold
+    from kombu_transport.worker.report import report_worker
 
 __all__ = [
     "Hold",
@@ -42,13 +44,14 @@ __all__ = [
 ]
 
 register()
+install_old_paths(sys.modules[__name__])
 
 _LATE = {
-    "Hold": "kombu_transport.holds",
+    "Hold": "kombu_transport.worker.hold",
     "app_cache": "kombu_transport.app_caches",
-    "is_cancelled": "kombu_transport.cancellation",
+    "is_cancelled": "kombu_transport.worker.cancellation",
     "safe_defaults": "kombu_transport.celery_settings",
-    "report_worker": "kombu_transport.worker_report",
+    "report_worker": "kombu_transport.worker.report",
     "SingletonTask": "kombu_transport.singleton_task",
     "singleton": "kombu_transport.singleton_task",
     "TaskState": "kombu_transport.task_states",

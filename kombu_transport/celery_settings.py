@@ -32,13 +32,13 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     A worker acknowledges a task when it is done and reserves one task at a time. If the process
     that runs a task dies, another worker gets the task. Every publish waits for its confirm.
 
-    So a task that crashes its worker is delivered to one worker after the other. Only a delivery
-    limit stops it, which is a setting of the queue: see docs/celery.md.
+    A task that crashes its worker therefore runs again, until it reaches the transport option
+    `crash_limit` or its queue's delivery limit.
 
     keep_failed: keep the message of each task that failed for good in the queue `celery.failed`,
     and the task's name and arguments in its result, so that people can run it again.
     """
-    from kombu_transport.cancellation import offer_to_tasks  # late: see `__init__`
+    from kombu_transport.worker.cancellation import offer_to_tasks  # late: see `__init__`
 
     offer_to_tasks()  # a worker does so too, but a task may also be called directly
     defaults = {**SAFE, "result_extended": True} if keep_failed else SAFE
@@ -51,7 +51,7 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     # A later `config_from_object` builds the configuration again.
     app.on_after_configure.connect(apply, weak=False)
     if keep_failed:
-        from kombu_transport.failed_tasks import KeepFailedTasks  # it imports Celery's worker
+        from kombu_transport.worker.keep_failed import KeepFailedTasks  # it imports Celery's worker
 
         app.steps["consumer"].add(KeepFailedTasks)
 

@@ -30,8 +30,6 @@ from broker.client import Client, Consumer, Delivery, Outcome
 from broker.errors import Code, NoRoute, RaftMQError
 from broker.protocol import Content
 from broker.wire.plain_values import plain
-from broker.wire.queues import FAILED_TASKS, MessageState
-from broker.wire.tasks import TaskFilter
 from kombu_transport.batch import PublishBatch
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translated
 from kombu_transport.message import Message, encode_message, to_content
@@ -39,7 +37,6 @@ from kombu_transport.missing_queues import MissingQueues, needs_queue
 from kombu_transport.options import BEYOND_GRACE_S, Options
 from kombu_transport.revocation import is_control, revoked_tasks
 from kombu_transport.stream import BLOCK, Sent, Stream
-from kombu_transport.worker_shutdown import is_handling_signal
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +66,7 @@ class ChannelConnection(Protocol):
     channels: dict[int, Any]
     has_consumed: bool
     is_worker: bool
-    ends_at_once: bool
+    finalizes_tasks: bool
 
     @property
     def connected(self) -> bool:
@@ -90,7 +87,7 @@ class ChannelConnection(Protocol):
     def flush(self, timeout: float | None = None) -> None:
         """Wait for the confirms of all that was published ahead."""
 
-    def dispatch_received(self) -> None:
+    def on_consumer_cancelled(self) -> None:
         """Handle the events that have arrived."""
 
 
@@ -515,10 +512,7 @@ class Channel(StdChannel):
             self._channel.cancel(consumer, CANCEL_TIMEOUT_S)
         except RaftMQError as error:
             raise translated(error) from error
-        if is_handling_signal():
-            connection.ends_at_once = connection.is_worker  # not that of a task, in another thread
-        else:
-            connection.dispatch_received()
+        connection.on_consumer_cancelled()
 
     def basic_get(self, queue: str = "", no_ack: bool = False) -> Message | None:
         """Return one message, or None if no message is ready."""
@@ -566,13 +560,13 @@ class Channel(StdChannel):
         del self._unsettled[delivery_tag]
         return delivery
 
-    def end(self, delivery: Delivery) -> None:
-        """Tell the broker that a task has ended.
+    def end(self, delivery: Delivery, outcome: Outcome = Outcome.ENDED) -> None:
+        """Settle a message for which `begin` was called.
 
         If the connection is lost, the broker knows already that the worker is.
         """
         with contextlib.suppress(RaftMQError):
-            self._channel.end(delivery)
+            self._channel.end(delivery, outcome)
 
     def start(self, delivery_tag: int) -> None:
         """Tell the broker that the work on an unsettled message begins, if a rate counts it."""
@@ -589,50 +583,6 @@ class Channel(StdChannel):
         if delivery is not None:
             with contextlib.suppress(RaftMQError):
                 self._channel.hold(delivery, seconds, has_begun=begun is not None)
-
-    def place_of(self, delivery_tag: int) -> tuple[str, int]:
-        """Return the queue of an unsettled message, and its id there."""
-        delivery = self._unsettled[delivery_tag]
-        return delivery.queue, delivery.message.id
-
-    def has_successor(self, delivery_tag: int, task_id: str) -> bool:
-        """Whether the broker has another message of the task whose message this is. Dead messages
-        do not count."""
-        own = self.place_of(delivery_tag)
-        found = self._ask(self._broker.find_tasks, [task_id])[task_id]
-        return any(
-            (each.queue, each.id) != own
-            and each.state != MessageState.PARKED
-            and each.queue != FAILED_TASKS
-            for each in found
-        )
-
-    def is_back(self, delivery_tag: int, task_id: str) -> bool:
-        """Whether the queue of a removed message has a living message of its task."""
-        queue, _ = self.place_of(delivery_tag)
-        found = self._ask(self._broker.find_tasks, [task_id])[task_id]
-        return any(each.queue == queue and each.state != MessageState.PARKED for each in found)
-
-    def is_under_way(self, task_id: str) -> bool:
-        """Whether a task waits, runs, or is still to be ended."""
-        return self.is_reported(task_id) or any(
-            each.state != MessageState.PARKED and each.queue != FAILED_TASKS
-            for each in self._ask(self._broker.trace_task, task_id)
-        )
-
-    def last_state(self, task_id: str) -> str:
-        """Return how the last run of a task has ended; "" if the history does not say it soon."""
-        page = self._ask(self._broker.tasks.history, TaskFilter(task_id=task_id), limit=1)
-        return str(page.runs[0].state) if page.runs else ""
-
-    def is_reported(self, task_id: str) -> bool:
-        """Whether a worker that is connected reports that it runs this task."""
-        return any(
-            task_id == running
-            for session in self._ask(self._broker.inspect, "sessions")
-            if session["connected"]
-            for running, *_ in session["info"].get("tasks", ())
-        )
 
     def release(self, delivery_tag: int) -> None:
         """Return a message to its place in the queue, as if it had not been delivered."""

@@ -31,7 +31,7 @@ from kombu_transport.errors import BrokerUnavailable, PublishFailed, translated
 from kombu_transport.options import Options
 from kombu_transport.results_link import DAY_S, ends_with_program
 from kombu_transport.tracing import channel_class
-from kombu_transport.worker_shutdown import is_told
+from kombu_transport.worker.shutdown import is_handling_signal, is_told
 
 logger = logging.getLogger(__name__)
 
@@ -82,8 +82,8 @@ class Connection:
         self._closed = False
         self.is_worker = False
         """Whether this connection belongs to a Celery worker, which runs the tasks that arrive."""
-        self.worker_consumer: Any = None
-        """That worker's `Consumer` of Celery."""
+        self.finalizes_tasks = False
+        """Whether that worker recognizes the messages of tasks that must not run."""
         self.is_stopping = False
         """Whether the program is stopping. Messages that it has not handled return to their
         queues."""
@@ -163,8 +163,11 @@ class Connection:
             consumer.on_cancel(consumer)
         return True
 
-    def dispatch_received(self) -> None:
+    def on_consumer_cancelled(self) -> None:
         """Handle the events that have arrived, without waiting for more, unless `is_stopping`."""
+        if is_handling_signal():
+            self.ends_at_once = self.is_worker  # not that of a task, in another thread
+            return
         if self.is_stopping:
             return
         for _ in range(self.broker.events_waiting):

@@ -12,17 +12,9 @@ transport. For RaftMQ this module makes the function answer no.
 
 from __future__ import annotations
 
-import sys
+from collections.abc import Callable
 from functools import wraps
 from typing import Any
-
-_ASKS = (
-    "celery.app.base",
-    "celery.worker.consumer.delayed_delivery",
-    "celery.worker.consumer.tasks",
-)
-"""Modules that may have imported the function under its name."""
-_NAME = "detect_quorum_queues"
 
 
 class DriverType(str):
@@ -30,22 +22,9 @@ class DriverType(str):
     RaftMQ."""
 
 
-def install() -> None:
-    """Wrap Celery's function, if it exists. Later calls do nothing."""
-    try:
-        from celery.utils import quorum_queues
-    except ImportError:  # without Celery, or with a version that lacks this module
-        return
-    asked = getattr(quorum_queues, _NAME, None)
-    if asked is None or hasattr(asked, "__wrapped__"):
-        return
-
-    @wraps(asked)
+def without_quorum_queues(detect: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(detect)
     def detect_quorum_queues(app: Any, driver_type: str) -> Any:
-        return (False, "") if isinstance(driver_type, DriverType) else asked(app, driver_type)
+        return (False, "") if isinstance(driver_type, DriverType) else detect(app, driver_type)
 
-    setattr(quorum_queues, _NAME, detect_quorum_queues)
-    for name in _ASKS:
-        module = sys.modules.get(name)
-        if getattr(module, _NAME, None) is asked:
-            setattr(module, _NAME, detect_quorum_queues)
+    return detect_quorum_queues

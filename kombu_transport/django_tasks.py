@@ -21,7 +21,8 @@ from typing import Any, Final
 
 import msgspec
 from celery import current_app, shared_task, states
-from celery.exceptions import Ignore, Reject, Retry
+from celery import signals as celery_signals
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.utils import uuid
 from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
@@ -277,6 +278,7 @@ def run(self: Any, data: dict[str, Any]) -> Any:
         store_finished(self.app, request.id, record, time.monotonic() - started)
         result.errors.append(TaskError(exception_class_path=record.error_class, traceback=trace))
         _change(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
+        request.is_announced = True
         task_finished.send(sender, task_result=result)
         raise
     store_finished(self.app, request.id, record, time.monotonic() - started)
@@ -288,3 +290,29 @@ def run(self: Any, data: dict[str, Any]) -> Any:
     )
     task_finished.send(sender, task_result=result)
     return value
+
+
+@celery_signals.task_failure.connect(weak=False)  # type: ignore[untyped-decorator]
+def _on_failure(sender: Any, exception: BaseException, **_: Any) -> None:
+    if getattr(sender, "name", None) == RUN:
+        _announce_failure(sender.request, exception)
+
+
+@celery_signals.task_revoked.connect(weak=False)  # type: ignore[untyped-decorator]
+def _on_revoked(sender: Any, request: Any, expired: bool, **_: Any) -> None:
+    if getattr(sender, "name", None) == RUN:
+        _announce_failure(request, TaskRevokedError("expired" if expired else "revoked"))
+
+
+def _announce_failure(request: Any, error: BaseException) -> None:
+    """Send `task_finished` for a task that could not send it: one that was lost or revoked."""
+    if not request.args or request.get("is_announced"):
+        return
+    request.is_announced = True
+    record = msgspec.convert(request.args[0], TaskRecord)
+    task = task_of(record)
+    result = result_of(request.id, task, record)
+    trace = "".join(format_exception(error))
+    result.errors.append(TaskError(exception_class_path=_class_path(error), traceback=trace))
+    _change(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
+    task_finished.send(type(task.get_backend()), task_result=result)

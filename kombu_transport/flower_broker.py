@@ -7,8 +7,7 @@ module wraps that choice, and handles only the schemes of RaftMQ.
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from kombu import Connection
@@ -53,17 +52,10 @@ class FlowerBroker:
         ]
 
 
-def register_with_flower() -> None:
-    """Let Flower show the queues, if this process is Flower."""
-    flower = sys.modules.get("flower.utils.broker")
-    choice = getattr(flower, "Broker", None)
-    if choice is None or getattr(choice, "knows_raftmq", False):
-        return
-    others = choice.__new__
-
+def choosing_raftmq(choose_other: Callable[..., Any], _: object) -> Callable[..., Any]:
     def choose(cls: type, broker_url: str, *args: Any, **options: Any) -> Any:
         if broker_url.partition(":")[0] in SCHEMES:
             return FlowerBroker(broker_url, *args, **options)
-        return others(cls, broker_url, *args, **options)
+        return choose_other(cls, broker_url, *args, **options)
 
-    choice.__new__, choice.knows_raftmq = choose, True
+    return choose

@@ -5,7 +5,7 @@ takes a thousand commits. Here the tasks are sent without waiting, and the call 
 confirmed. Tasks without a confirm, for example because the session ended, are published again one
 by one, with the retries of Celery's settings.
 
-Celery has no hook for that. So `celery_patches` wraps one of its methods.
+Celery has no hook for that. So `install` wraps one of its methods.
 Other transports, and `batch_groups = False`, keep Celery's own way.
 """
 

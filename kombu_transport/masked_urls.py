@@ -6,17 +6,14 @@ several URLs only the first password is hidden. Celery 5.7 has a function of its
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 SCHEMES = ("raftmq", "raftmqs")
-READER = "maybe_sanitize_url"
 
 
-def mask_urls(utils: Any) -> None:
-    """Let `celery.app.utils` show the URL of our result backend with a hidden password."""
-    others = getattr(utils, READER, None)
-    if others is None:
-        return
+def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap Celery's function that hides the password in a URL."""
 
     def shown(url: Any, mask: str = "**") -> Any:
         scheme, _, rest = url.partition("://") if isinstance(url, str) else ("", "", "")
@@ -33,4 +30,4 @@ def mask_urls(utils: Any) -> None:
         except ConfigError:  # the password may be the part that is written wrongly
             return f"{scheme}://{mask}"
 
-    setattr(utils, READER, shown)
+    return shown

@@ -11,18 +11,17 @@ compressed or binary body stays bytes. Nothing is encoded as base64.
 from __future__ import annotations
 
 import contextlib
-import logging
 import sys
-import threading
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from kombu.compression import decompress
 from kombu.message import Message as KombuMessage
 
-from broker.client import Delivery
+from broker.client import Client, Delivery, Outcome
+from broker.errors import RaftMQError
 from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
-from broker.wire.queues import REMOVED
+from broker.wire.queues import Ending
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
 from kombu_transport.header_values import ESCAPED, encodable_headers, restore_headers
@@ -30,22 +29,30 @@ from kombu_transport.hidden_arguments import CHORD_UNLOCK, without_chord_argumen
 from kombu_transport.key_header import with_key
 from kombu_transport.revocation import tell_worker
 
-logger = logging.getLogger(__name__)
-
 _AMQP = (
     *("content_type", "content_encoding", "delivery_mode", "priority", "correlation_id"),
     *("reply_to", "expiration", "message_id", "timestamp", "type", "user_id", "app_id"),
     "cluster_id",
 )
 FENCING_TOKEN = "fencing_token"
-OFTEN = 10
-"""A worker warns of a task after each further group of this many deliveries."""
-AGAIN_S = 5.0
-"""Seconds until the next attempt to end a task: the result backend is down, or the task still runs
-in a worker that was cut off."""
+RUN_PROPERTY = "raftmq_run"
+MAY_HOLD_PROPERTY = "may_hold"
+"""Properties that a worker adds, because a running task can read them: its `RunId`, and whether
+the worker and the cluster support `Hold`."""
 
 _TEXTS = frozenset({str})
 _TEXT = frozenset({"utf-8", "UTF-8", "utf8", "us-ascii", "ascii"})
+
+
+class RunId(NamedTuple):
+    """Identifies the message of a run. A retry, and a second call with the same task id, have
+    another one.
+
+    The fencing token will not do: a lost task is finalized in a new delivery, with a new token.
+    """
+
+    sent_ms: int  #: the cluster's time of the publish; 0 with nodes of release 0.1.0
+    message_id: int
 
 
 class Message(KombuMessage):
@@ -54,8 +61,9 @@ class Message(KombuMessage):
     # Most messages have no errors, so a list is created only if one has.
     errors: Sequence[Any] = ()
 
-    ending = 0  #: why the task only needs an end: an `Ending`
-    may_hold = False  #: the message is of a task that can hold its key
+    ending = 0  #: an `Ending`, if the task must be finalized instead of run
+    lifecycle: Any = None  #: of the Celery worker that has received the message
+    is_counted_as_crash = False  #: see `worker.crash_limit`
     _begun: Delivery | None = None  #: of a task of which the broker knows that it runs
     _has_ended = False
 
@@ -83,21 +91,12 @@ class Message(KombuMessage):
             # Celery's tasks see the headers, but little of the other data. A retry brings the token
             # of the attempt before, so replace it.
             headers[FENCING_TOKEN] = delivery.message.token
-            self.may_hold = delivery.message.may_hold and delivery.message.may_begin
             if delivery.message.revoked:
-                self.ending = delivery.message.ending
-                if self.ending < REMOVED:  # a removed task may still come as a dead letter
+                self.ending = delivery.message.ending or Ending.REVOKED
+                if not channel.connection.finalizes_tasks:
                     tell_worker(headers["id"])
             if delivery.message.early and channel.connection.is_worker:
                 headers["eta"] = None  # a worker would wait for it
-            is_often = not delivery.message.count % OFTEN and self.ending < REMOVED
-            if is_often and channel.connection.is_worker:
-                logger.warning(
-                    "task %s[%s] was delivered %d times. It may crash its workers. A delivery "
-                    "limit stops such tasks: raftmq policy set returns '' delivery-limit=20 "
-                    "--priority -1",
-                    *(headers["task"], headers["id"], delivery.message.count),
-                )
         self.channel = channel
         self.delivery = delivery
         self.delivery_tag = delivery_tag
@@ -126,38 +125,100 @@ class Message(KombuMessage):
         """Whether its headers name a task of Celery."""
         return all(isinstance(self.headers.get(name), str) for name in ("task", "id"))
 
+    # --- for Celery workers ---------------------------------------------------------------
+
+    @property
+    def run_id(self) -> RunId:
+        return RunId(self.delivery.message.sent_ms, self.delivery.message.id)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the session that received the message can still settle it."""
+        connection = self.channel.connection
+        return connection is not None and connection.connected
+
+    @property
+    def client(self) -> Client:
+        """The client that received the message. Raise `BrokerUnavailable` if it is closed."""
+        if self.channel.connection is None:
+            raise BrokerUnavailable("the channel is closed")
+        client: Client = self.channel.connection.broker
+        return client
+
+    def assign_to(self, lifecycle: Any) -> None:
+        """Note that a worker has received the message."""
+        self.lifecycle, envelope = lifecycle, self.delivery.message
+        if envelope.sent_ms:
+            self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
+        if envelope.may_hold and envelope.may_begin and FENCING_TOKEN in self.headers:
+            self.properties[MAY_HOLD_PROPERTY] = True
+
+    @property
+    def has_begun(self) -> bool:
+        return self._begun is not None
+
     def begin(self) -> None:
-        """Tell the broker that a worker runs the task, which is to run only once. Call `end` later.
+        """Free the message's prefetch slot. Until `end`, the broker keeps the message, and has it
+        finalized if this worker is lost.
 
         Celery acknowledges the message too, but some pools do that only when the task is over.
         """
-        self._begun = self.channel.begin(self.delivery_tag)
-        if self._begun is not None:
-            self._state = "ACK"
+        if self._begun is None:
+            self._begun = self.channel.begin(self.delivery_tag)
+            if self._begun is not None:
+                self._state = "ACK"
+            else:
+                self.start()
+
+    def begin_before_running(self) -> bool:
+        """Call `begin`, and wait until that has left this process, so that a crash cannot make the
+        task run again. Return False if the session has ended, which requeues the message."""
+        self.begin()
+        try:
+            if self._begun is None and not self.acknowledged:  # the nodes are too old for `begin`
+                self.ack()
+            self.client.io_thread().wait_until_sent()
+        except (RaftMQError, BrokerUnavailable):
+            return False
+        return True
 
     def ack(self, multiple: bool = False) -> None:
-        """Acknowledge the message, unless `begin` has done that."""
-        if self._begun is None:
+        """Acknowledge the message, unless the worker has done that ahead of Celery."""
+        if self._begun is None and not (self.lifecycle and self._state == "ACK"):
             super().ack(multiple)
 
     def reject(self, requeue: bool = False) -> None:
-        """Reject the message. A worker does so without a record if it cannot run the task."""
-        consumer = getattr(self.channel.connection, "worker_consumer", None)
-        if consumer is not None and not requeue and not self.delivery.end:
-            from kombu_transport.task_records import record_refusal  # late: it needs Celery
+        if self._begun is None:
+            super().reject(requeue)
+        else:
+            self.end(Outcome.REQUEUE if requeue else Outcome.DROP)
 
-            record_refusal(self.delivery, self.headers, consumer)
-        super().reject(requeue)
-
-    def end(self) -> None:
-        """Tell the broker that the task has ended. Later calls do nothing."""
+    def end(self, outcome: Outcome = Outcome.ENDED) -> None:
+        """Settle the message if `begin` was called. Later calls do nothing."""
         if self._begun is not None and not self._has_ended:
             self._has_ended = True
-            self.channel.end(self._begun)
+            self.channel.end(self._begun, outcome)
+
+    def finish(self) -> None:
+        """Remove the message from its queue, unless it is settled or the connection is lost."""
+        if self._begun is not None:
+            self.end()
+        elif not self.acknowledged:
+            with contextlib.suppress(BrokerUnavailable):
+                self.ack()
+
+    def release(self) -> None:
+        """Return the message to its queue as if it had not been delivered, unless the connection is
+        lost."""
+        self.delivery.end = b""
+        if self._begun is not None:
+            self.end(Outcome.RELEASE)
+        else:
+            with contextlib.suppress(BrokerUnavailable):
+                self.channel.release(self.delivery_tag)
 
     def start(self) -> None:
-        """Tell the broker that a worker runs the task, if a rate has to know and `begin` has not
-        told it."""
+        """Tell the broker that a worker runs the task, if a rate limit counts it."""
         self.channel.start(self.delivery_tag)
 
     def hold(self, seconds: float) -> None:
@@ -166,43 +227,19 @@ class Message(KombuMessage):
         self.channel.hold(self.delivery_tag, self._begun, seconds)
 
     def came_again_as(self, again: Message) -> bool:
-        """Whether this message of a running task was delivered again, because the session was
-        lost. A retry of the task has another message."""
-        if self._begun is None:
-            return False
-        place = again.channel.place_of(again.delivery_tag)
-        return bool(place == (self._begun.queue, self._begun.message.id))
+        """Whether this message of a running task was redelivered, because its session was lost."""
+        is_same = self.run_id == again.run_id and self.delivery.queue == again.delivery.queue
+        return self._begun is not None and is_same
 
     def continue_as(self, again: Message) -> None:
-        """End this delivery of the message instead, when the task ends. Another thread may call
-        `end` meanwhile."""
+        """Settle the new delivery instead, when the run finishes. Another thread may call `end`
+        meanwhile."""
         again.begin()
         before, self.delivery = self.delivery, again.delivery
         self.channel, self._begun = again.channel, again._begun
         again.delivery.end = again.delivery.end or before.end
         if self._has_ended:
             again.end()
-
-    def has_successor(self) -> bool:
-        """Whether the broker has another message of the same task that is not dead: a retry."""
-        return bool(self.channel.has_successor(self.delivery_tag, self.headers["id"]))
-
-    def is_back_in_its_queue(self) -> bool:
-        """Whether somebody has sent the dead letter of this removed message back."""
-        return bool(self.channel.is_back(self.delivery_tag, self.headers["id"]))
-
-    def release_later(self) -> None:
-        """Return the message after a while. Its worker may get it then, or another one."""
-        timer = threading.Timer(AGAIN_S, self.release)
-        timer.daemon = True
-        timer.start()
-
-    def release(self) -> None:
-        """Return the message to its queue, as if it had not been delivered. Do nothing if the
-        connection was lost, because the broker has the message back then."""
-        self.delivery.end = b""
-        with contextlib.suppress(BrokerUnavailable):
-            self.channel.release(self.delivery_tag)
 
 
 def to_content(

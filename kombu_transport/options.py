@@ -66,11 +66,15 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     batch_groups: bool = True
     """Publish the tasks of a Celery group, and of a chord's header, in one batch."""
 
+    crash_limit: int = 20
+    """A Celery task that crashes its process or worker this often fails and is kept as a dead
+    letter, unless its queue has a delivery limit. 0 turns this off."""
+
     connection_name: str = ""
     """Shown by the broker's tools."""
 
 
-_MAY_BE_ZERO = frozenset({"eta_lead"})
+_MAY_BE_ZERO = frozenset({"eta_lead", "crash_limit"})
 """Options that may be 0, besides those whose default is 0."""
 
 _OF_OTHERS = frozenset({"connect_timeout", "ssl"})

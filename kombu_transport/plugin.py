@@ -8,7 +8,7 @@
     purge       remove the waiting messages of one task
 
 Celery loads this module when its command line starts, and reports an error in it as a broken
-command. `worker_setup` then adds options to `celery worker`. Celery does this for every broker, so
+command. It also adds options to `celery worker`. Celery does this for every broker, so
 the commands import the package `broker` only when they run.
 """
 
@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 import msgspec
-from celery.app import utils
 from celery.bin.base import (
     COMMA_SEPARATED_LIST,
     CeleryCommand,
@@ -34,9 +33,9 @@ from celery.bin.base import (
 from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
-from kombu_transport.masked_urls import mask_urls
+from kombu_transport.install import Moment, install, install_for_apps
 from kombu_transport.name_collision import collision_message
-from kombu_transport.worker_setup import add_worker_options
+from kombu_transport.worker.report import add_worker_options
 
 if TYPE_CHECKING:
     from broker.client import Client, MessageView
@@ -83,7 +82,8 @@ WAITING = ("ready", "scheduled", "parked")
 F = TypeVar("F", bound=Callable[..., Any])
 
 add_worker_options(worker)
-mask_urls(utils)
+install_for_apps()
+install(Moment.COMMAND_LINE)
 
 
 @click.group(name="raftmq")

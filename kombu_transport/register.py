@@ -17,7 +17,7 @@ import logging
 import sys
 from importlib.metadata import entry_points
 
-from kombu_transport.celery_patches import install_with_first_app
+from kombu_transport.install import install_with_first_app
 from kombu_transport.name_collision import collision_message
 
 SCHEME = "raftmq"

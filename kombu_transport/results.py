@@ -30,11 +30,14 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
+from broker.client.tasks.new_message import REPAIRS_PART
+from broker.client.tasks.status import RUN_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, Unavailable
-from kombu_transport import celery_patches
 from kombu_transport import url as urls
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.hidden_arguments import REPR_HEADERS
+from kombu_transport.install import install_for_apps
+from kombu_transport.message import RUN_PROPERTY
 from kombu_transport.options import encrypted, parsed
 from kombu_transport.results_chord import Chords
 from kombu_transport.results_consumer import ResultConsumer, consumer_of
@@ -126,7 +129,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         """Raise `ConfigError` if the URL or an option is wrong. This does not connect."""
         super().__init__(app, expires_type=int, url=url, **kwargs)
-        celery_patches.install()  # must happen before the first chord's header is published
+        install_for_apps()  # must happen before the first chord's header is published
         # Otherwise Celery creates a backend for each thread, and one thread cannot wait for a group
         # that another has sent.
         self.thread_safe = True
@@ -307,6 +310,8 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             result=result, state=state, traceback=traceback, request=request
         )
         meta["task_id"] = bytes_to_str(task_id)
+        if run := (getattr(request, "properties", None) or {}).get(RUN_PROPERTY):
+            meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
         if "queue" in meta:  # with result_extended; this is the routing key, not a queue
             info = getattr(request, "delivery_info", None) or {}
             meta.update(exchange=info.get("exchange"), priority=info.get("priority"))
@@ -362,6 +367,8 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         else:
             with self._begun:
                 super().mark_as_done(task_id, result, request, store_result, state)
+        if isinstance(part_id := getattr(request, REPAIRS_PART, None), str):
+            self.repair_chord(part_id, result)
 
     def settle(self) -> None:
         """Wait until all results that this thread has sent are stored."""

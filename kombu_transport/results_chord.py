@@ -26,9 +26,10 @@ from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
-from kombu_transport.follow_ups import send_follow_up
 from kombu_transport.options import BEYOND_GRACE_S
+from kombu_transport.results_chord_repair import ChordRepair
 from kombu_transport.results_unconfirmed import Unconfirmed
+from kombu_transport.worker.follow_ups import send_follow_up
 
 logger = logging.getLogger(__name__)
 
@@ -117,8 +118,17 @@ class Chords:
         def bring(results: Any) -> Any:
             return results.chord_part(key, part, data, index=index, ttl=ttl)
 
+        def needs_work(progress: Any) -> bool:
+            return progress.claimed or _is_stuck(progress) or is_late_success(progress)
+
+        def is_late_success(progress: Any) -> bool:
+            return bool(progress.ended) and state == states.SUCCESS
+
         def go_on(progress: Any) -> None:
-            self._end_chord(progress, bring, group_id, key, request.chord)
+            if is_late_success(progress):
+                self.repair_chord(task_id, result)
+            else:
+                self._end_chord(progress, bring, group_id, key, request.chord)
 
         if not self.goes_ahead(request, state):
             progress = self.ensured(bring)
@@ -135,11 +145,26 @@ class Chords:
                 "chord %r: cannot count task %s: %s", group_id, task_id, error
             ),
             go_on=lambda progress: (
-                partial(as_task, go_on, progress)
-                if progress.claimed or _is_stuck(progress)
-                else None
+                partial(as_task, go_on, progress) if needs_work(progress) else None
             ),
         )
+
+    def repair_chord(self, part_id: str, result: Any) -> None:
+        """Replace a failed part of a failed chord with the result of its retry. Send the body if no
+        other part is missing."""
+        repair = ChordRepair(self)
+        if (gap := repair.gap_of(part_id)) is None or (
+            body := repair.body_of(gap.group_id)
+        ) is None:
+            return
+        key, state = repair.key_of(gap.group_id), states.SUCCESS
+        data = str_to_bytes(self.encode([1, part_id, state, self.encode_result(result, state)]))
+        for position in gap.positions:
+
+            def bring(results: Any, position: int = position) -> Any:
+                return results.chord_part(key, str(position), data, index=position)
+
+            self._end_chord(self.ensured(bring), bring, gap.group_id, key, body)
 
     def _end_chord(
         self, progress: Any, bring: Callable[[Any], Any], group_id: Any, key: str, body: Any
@@ -156,7 +181,7 @@ class Chords:
 
     def _finish(self, group_id: Any, key: str, body: Any) -> None:
         try:
-            values = self._header_values(group_id, key)
+            values = self._header_values(group_id, key, body)
         except ChordError as error:
             logger.exception("chord %r: a task of its header failed", group_id)
             self.chord_error_from_stack(body, error)
@@ -172,19 +197,29 @@ class Chords:
         # This does not run if the process is killed. Then the claim ends with the session.
         self.ensured(lambda results: results.chord_end(key))
 
-    def _header_values(self, group_id: Any, key: str) -> list[Any]:
+    def _header_values(self, group_id: Any, key: str, body: Any) -> list[Any]:
         """Return the results of the header tasks, in order. Raise ChordError if one failed."""
         group_key = self.get_key_for_group(group_id)
         saved = self.ensured(lambda results: results.get(group_key))
         if saved is None:
             parts = self.ensured(lambda results: results.chord_values(key))
-            return [self._unpacked(part) for part in parts]
+            try:
+                return [self._unpacked(part) for part in parts]
+            except ChordError:
+                self._prepare_repair(group_id, body, parts)
+                raise
         header = result_from_tuple(self.decode(saved)["result"], self.app)
         with allow_join_result():
             joined: list[Any] = header.join_native(
                 timeout=self.app.conf.result_chord_join_timeout, propagate=True
             )
             return joined
+
+    def _prepare_repair(self, group_id: Any, body: Any, parts: list[bytes]) -> None:
+        try:
+            ChordRepair(self).prepare(group_id, body, parts, self._chord_ttl())
+        except Exception:  # such as a full store; the chord must still fail with its own error
+            logger.exception("chord %r: retrying its failed parts will not complete it", group_id)
 
     def _unpacked(self, part: bytes) -> Any:
         _, task_id, state, value = self.decode(part)

@@ -36,6 +36,7 @@ from broker.errors import AccessRefused, RaftMQError, Refused
 from broker.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results_link import DAY_S, Link, ends_with_program, is_over
+from kombu_transport.results_removed import RemovedTaskCheck
 from kombu_transport.results_states import Listener, StoredState, refused
 
 # --- The results that the threads of a process wait for, by task id ---
@@ -556,7 +557,10 @@ class ResultConsumer(BaseResultConsumer):
             self.consume_from_all([member.id for member in missing])
             if listener is not None:
                 listener.look()
-            yield from self.drain_events_until(_Ready(members), timeout, on_interval)
+            check_removed = RemovedTaskCheck(self.backend, result)
+            for _ in self.drain_events_until(_Ready(members), timeout, on_interval):
+                check_removed()
+                yield
             if listener is not None:
                 listener.look()
             if on_interval is not None and has_failed(result):

@@ -33,9 +33,9 @@ from broker.client.session.waiting import Platform
 from broker.errors import Refused, Unavailable
 from broker.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results_ahead import mark, place_of
 from kombu_transport.results_link import Link
 from kombu_transport.results_states import refused
+from kombu_transport.worker.pending_results import mark, place_of
 
 logger = logging.getLogger(__name__)
 

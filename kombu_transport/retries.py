@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.worker_shutdown import is_told
+from kombu_transport.worker.shutdown import is_told
 
 logger = logging.getLogger(__name__)
 

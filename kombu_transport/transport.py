@@ -19,11 +19,12 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError
-from kombu_transport import celery_patches, delays, flower_broker, options, url
+from kombu_transport import delays, options, url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
 from kombu_transport.connection import Connection
 from kombu_transport.errors import translated
-from kombu_transport.worker_shutdown import end_if_told
+from kombu_transport.install import Moment, install, install_for_apps
+from kombu_transport.worker.shutdown import end_if_told
 
 if "celery.app.backends" in sys.modules:
     # Without current entry points, `kombu_transport.register` has to register the result backend
@@ -95,9 +96,8 @@ class Transport(base.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         url.tidy(client)
-        celery_patches.install()
-        delays.install()
-        flower_broker.register_with_flower()
+        install_for_apps()
+        install(Moment.TRANSPORT)
 
     def driver_version(self) -> str:
         """Return the version of the installed package."""

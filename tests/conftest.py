@@ -48,6 +48,14 @@ def log_settings() -> Iterator[None]:
     root.handlers[:] = handlers
 
 
+@pytest.fixture(autouse=True)
+def blocking_get_allowed() -> Iterator[None]:
+    """A Celery worker that a test creates in this process forbids `get()` for the whole process."""
+    yield
+    if (state := sys.modules.get("celery._state")) is not None:
+        state._set_task_join_will_block(False)
+
+
 def pytest_xdist_auto_num_workers() -> int:
     """For `-n auto`. Many tests wait for real processes, so one worker cannot keep a core busy.
 

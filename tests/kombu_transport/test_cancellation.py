@@ -16,7 +16,8 @@ from kombu import Message
 from broker.client import Client, TaskFilter
 from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
-from kombu_transport.cancellation import REMEMBERED, follow_revocations, note_keys, note_revoked
+from kombu_transport.worker import shared_memory
+from kombu_transport.worker.cancellation import REMEMBERED, note_keys, note_revoked
 from tests import results_app as tasks
 from tests.celery_worker import lines_of
 from tests.cluster import Cluster, eventually
@@ -80,7 +81,7 @@ def test_a_bound_task_asks_itself() -> None:
         return self.is_cancelled()
 
     assert not ask()
-    follow_revocations()
+    shared_memory.create()
     note_revoked("bound")
     assert ask.apply(task_id="bound").get() and not ask.apply(task_id="other").get()
 
@@ -89,7 +90,7 @@ def test_a_worker_remembers_the_last_ones() -> None:
     app = Celery("tests", set_as_current=False)
     ask = app.task(is_cancelled, name="ask")
     assert not ask.apply(task_id="first").get()
-    follow_revocations()
+    shared_memory.create()
     note_revoked("first")
     assert ask.apply(task_id="first").get()
     assert not ask.apply(task_id="second").get()
@@ -108,6 +109,6 @@ def test_a_task_that_runs_is_not_pushed_out(monkeypatch: pytest.MonkeyPatch) -> 
     message = Message(body=b"", headers=headers)
     request = Request(message, app=app, body=((), {}, {}), decoded=True)
     monkeypatch.setitem(worker_state.requests, "runs", request)
-    follow_revocations()
+    shared_memory.create()
     note_keys(map(task_key, ["runs", "waits elsewhere", *map(str, range(2 * REMEMBERED))]))
     assert ask.apply(task_id="runs").get() and not ask.apply(task_id="waits elsewhere").get()

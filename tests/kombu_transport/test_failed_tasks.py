@@ -17,7 +17,7 @@ from broker.errors import ConfigError, NotFound
 from broker.findings import findings
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
-from kombu_transport.failed_tasks import KeepFailedTasks
+from kombu_transport.worker.keep_failed import KeepFailedTasks
 from tests.celery_worker import Worker, lines_of
 from tests.cluster import Cluster, eventually
 from tests.kombu_transport import failing_app as tasks

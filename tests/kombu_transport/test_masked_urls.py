@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import celery.bin.celery  # noqa: F401  (loads the plugin)
 import pytest
 from celery import Celery
 
-from kombu_transport.masked_urls import mask_urls
+from kombu_transport.masked_urls import masking_all_nodes
 
 URLS = {
     "raftmq://me:s3cret@h1:1,h2:2/shop": "raftmq://me:{}@h1:1,h2:2/shop",
@@ -21,9 +19,8 @@ URLS = {
 
 @pytest.mark.parametrize("url", URLS)
 def test_a_url_is_shown_without_its_passwords(url: str) -> None:
-    utils = SimpleNamespace(maybe_sanitize_url=lambda url, mask: "of others")
-    mask_urls(utils)
-    assert utils.maybe_sanitize_url(url, mask="****") == URLS[url].format("****")
+    sanitize = masking_all_nodes(lambda url, mask: "of others", None)
+    assert sanitize(url, mask="****") == URLS[url].format("****")
 
 
 @pytest.mark.parametrize("url", list(URLS)[:2])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -32,22 +31,6 @@ def delivered(payload: bytes, channel: Any = None, info: dict[str, Any] | None =
     answer = DeliveryAnswer(0, 1, 1, 1, 1, 1, "", "q", 0, payload)
     consumer = Consumer(1, "q", None, "tag", ChannelWindow())
     return Message(channel, Delivery(consumer, QueueCheckouts(0, 1), answer), 1, info or {})
-
-
-@pytest.mark.parametrize(
-    ("is_worker", "count", "warns"), [(True, 10, 1), (True, 9, 0), (False, 10, 0)]
-)
-def test_a_worker_warns_of_a_task_that_comes_again_and_again(
-    is_worker: bool, count: int, warns: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    payload = encode_content(Content({}, {"task": "shop.pay", "id": "7"}, b""))
-    answer = DeliveryAnswer(0, 1, 1, 1, 1, count, "", "q", 0, payload)
-    delivery = Delivery(
-        Consumer(1, "q", None, "tag", ChannelWindow()), QueueCheckouts(0, 1), answer
-    )
-    channel = SimpleNamespace(connection=SimpleNamespace(is_worker=is_worker))
-    Message(channel, delivery, 1, {})
-    assert caplog.text.count("task shop.pay[7] was delivered 10 times") == warns
 
 
 def through(body: Any, headers: dict[str, Any] | None = None, **properties: Any) -> Message:

@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 from kombu import Connection, Consumer, Producer, Queue
 
-from kombu_transport.worker_setup import _on_worker_setup
+from kombu_transport.worker.startup import enable_read_ahead
 from tests.cluster import Cluster, eventually
 
 
@@ -26,7 +26,7 @@ def test_a_worker_with_a_prefetch_multiplier_above_1_reads_ahead(
 ) -> None:
     app = Celery(broker=url, set_as_current=False)
     app.conf.broker_transport_options = own
-    _on_worker_setup(SimpleNamespace(app=app, prefetch_multiplier=multiplier, hostname="w1"))
+    app.WorkController(prefetch_multiplier=multiplier, pool="threads", hostname="w1@test")
     assert app.conf.broker_transport_options == expected
 
 
@@ -34,7 +34,7 @@ def test_read_ahead_is_added_to_namespaced_transport_options() -> None:
     app = Celery(broker="raftmq://127.0.0.1:1//", set_as_current=False)
     django_settings = SimpleNamespace(CELERY_BROKER_TRANSPORT_OPTIONS={"session_grace": 7})
     app.config_from_object(django_settings, namespace="CELERY")
-    _on_worker_setup(SimpleNamespace(app=app, prefetch_multiplier=4, hostname="w1"))
+    enable_read_ahead(app, 4)
     assert app.conf.broker_transport_options == {"read_ahead": True, "session_grace": 7}
 
 

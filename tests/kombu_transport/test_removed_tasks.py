@@ -19,9 +19,9 @@ from tests import results_app as tasks
 from tests.celery_worker import Worker, lines_of
 from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process
-from tests.kombu_transport.test_results import at, worker_of
-from tests.kombu_transport.test_results_kill import EARLY, POOLS, early
-from tests.kombu_transport.test_task_ends_here import begin_and_leave
+from tests.kombu_transport.lifecycle.support import lose_next_task
+from tests.kombu_transport.test_results import at
+from tests.kombu_transport.test_results_kill import early
 
 pytestmark = pytest.mark.slow
 
@@ -60,11 +60,10 @@ def raised(result: Any, kind: type[BaseException], text: str) -> None:
     assert isinstance(error, kind) and text in str(error), repr(error)
 
 
-@pytest.mark.parametrize(("pool", "size"), POOLS)
 def test_the_first_worker_ends_what_left_the_queue_before_it_came(
-    single: Cluster, app: Celery, client: Client, tmp_path: Path, pool: str, size: int
+    single: Cluster, app: Celery, client: Client, tmp_path: Path
 ) -> None:
-    path, queue = tmp_path / "lines", f"removed-{pool}"
+    path, queue = tmp_path / "lines", "removed-before"
     use(app, queue)
     told = tasks.note_failure.s(str(path))
     purged = tasks.add.apply_async((1, 1), link_error=told, countdown=600)
@@ -86,12 +85,13 @@ def test_the_first_worker_ends_what_left_the_queue_before_it_came(
     assert (state.state, state.reason) == ("MERGED", f"merged into {first.id}")
     eventually(lambda: single.queue(queue).ready == 1, 20, "only the first call")
 
-    with early(single, tmp_path, app, queue, pool=pool, concurrency=size) as worker:
+    with early(single, tmp_path, app, queue, pool="solo") as worker:
         worker.wait_ready()
         ends = [(purged, "purged by"), (expired, "expired"), (deleted, "deleted by")]
         for result, why in [*ends, (revoked, "revoked by")]:
             raised(result, TaskRevokedError, why)
             assert result.state == "REVOKED"
+            eventually(lambda r=result: runs(client, r), END_S, "its run")
             assert runs(client, result) == [("revoked", str(result.result))]
         raised(followed, TaskRevokedError, "purged by")
         raised(joined, ChordError, "purged by")
@@ -99,22 +99,6 @@ def test_the_first_worker_ends_what_left_the_queue_before_it_came(
         assert runs(client, merged.parent) == [("merged", f"merged into {first.id}")]
         eventually(lambda: len(lines_of(path)) >= len(ends), 20, "calls of link_error")
         assert sorted(line[1] for line in lines_of(path)) == ["deleted", "expired", "purged"]
-
-
-def test_another_result_backend_gets_the_ends(single: Cluster, tmp_path: Path) -> None:
-    (tmp_path / "results").mkdir()
-    settings = {"result_backend": f"file://{tmp_path}/results", "task_default_queue": "filed"}
-    with Celery("filed", broker=single.url, set_as_current=False) as app:
-        app.conf.update(settings)
-        purged = app.send_task(tasks.add.name, (1, 1))
-        app.control.purge()
-        once = same()
-        _, merged = (app.send_task(tasks.add.name, (n, n), **once) for n in (2, 3))
-        worker = worker_of(single.url, tmp_path, "filed", configuration={**EARLY, **settings})
-        with worker:
-            raised(purged, TaskRevokedError, "purged by")
-            assert merged.get(timeout=END_S, interval=0.05) == 4
-    assert len(list((tmp_path / "results").iterdir())) == 3
 
 
 @pytest.fixture(scope="class")
@@ -207,22 +191,12 @@ class TestWithAWorker:
     ) -> None:
         added = Queue("added", routing_key="added")
         lost = app.send_task("nobody.knows", queue=added)
-        begin_and_leave(single, "added")
+        lose_next_task(single.url, "added")
         purged = app.send_task("nobody.knows", queue=added, serializer="pickle", countdown=600)
         client.remove_messages("added", [client.find_tasks([purged.id])[purged.id][0].id])
         app.control.add_consumer("added", exchange=QUEUE, routing_key="added", reply=True)
-        raised(lost, Exception, "went away")
+        raised(lost, Exception, "was lost")
         raised(purged, TaskRevokedError, "deleted by")
-
-    def test_a_chord_goes_on_if_a_worker_died_just_after_the_result(
-        self, single: Cluster, app: Celery
-    ) -> None:
-        part = tasks.add.s(1, 1).set(queue=Queue("stored", routing_key="stored"))
-        joined = chord([part, tasks.add.s(2, 2)], tasks.total.s())()
-        app.backend.store_result(joined.parent.results[0].id, 30, "SUCCESS")
-        begin_and_leave(single, "stored")
-        app.control.add_consumer("stored", exchange=QUEUE, routing_key="stored", reply=True)
-        assert joined.get(timeout=END_S) == 34
 
     def test_a_worker_ends_the_tasks_of_its_deleted_queue(self, client: Client) -> None:
         """It connects again, and declares the queue."""

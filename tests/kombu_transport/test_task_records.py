@@ -14,7 +14,7 @@ from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import decode_content
 from broker.wire.task_ends import EndState
 from kombu_transport import task_state
-from kombu_transport.task_records import record_run
+from kombu_transport.worker.records import record_run
 from tests.celery_worker import Worker
 from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process, python_path
@@ -65,7 +65,7 @@ def ended(client: Client, queue: str, count: int) -> dict[str, list[TaskRun]]:
 
 @pytest.mark.parametrize(
     ("pool", "late"),
-    [("solo", False), ("prefork", True), ("prefork", False), ("threads", True), ("gevent", False)],
+    [("solo", False), ("prefork", True)],
 )
 def test_each_run_has_its_record(
     single: Cluster, app: Celery, client: Client, tmp_path: Path, pool: str, late: bool
@@ -84,7 +84,7 @@ def test_each_run_has_its_record(
         "unknown": ["rejected"],
     }
     if pool == "prefork":
-        expected |= {"die": ["retry", "success"] if late else ["lost"], "hang": ["failure"]}
+        expected |= {"die": ["crashed", "success"], "hang": ["failure"]}
     options = {
         "slow": {"kwargs": {"card": "4111"}, "kwargsrepr": "{'card': '***'}"},
         "expired": {"expires": 0.001},

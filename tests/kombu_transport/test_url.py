@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,7 +16,7 @@ from broker.errors import ConfigError
 from kombu_transport import results_link, url
 from kombu_transport.app_client import address_of_app
 from kombu_transport.errors import BrokerUnavailable
-from kombu_transport.worker_setup import _on_worker_setup
+from kombu_transport.worker.startup import is_raftmq_app
 from tests.ports import free_port
 
 ADAPTER = "kombu_transport.results:RaftMQBackend+"
@@ -248,6 +247,6 @@ def test_a_worker_says_that_its_url_lacks_a_slash(caplog: pytest.LogCaptureFixtu
     """For Kombu that is no URL, but the name of a host with RabbitMQ."""
     for broker in "raftmq:/me:s3cret@h1//", "raftmq", "memory://":
         app = Celery(broker=broker, set_as_current=False)
-        _on_worker_setup(SimpleNamespace(app=app, prefetch_multiplier=1))
+        is_raftmq_app(app)
     (line,) = caplog.messages
     assert "two slashes" in line and "s3cret" not in line

@@ -11,15 +11,15 @@ from celery._state import _task_stack
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
 
-from kombu_transport import worker_shutdown
-from kombu_transport.worker_shutdown import end_if_told
+from kombu_transport.worker import shutdown
+from kombu_transport.worker.shutdown import end_if_told
 
 
 @pytest.fixture(autouse=True)
 def told(monkeypatch: pytest.MonkeyPatch) -> None:
     """This process is a worker that has got SIGTERM."""
     monkeypatch.setattr(state, "should_stop", 0)
-    monkeypatch.setattr(worker_shutdown._End, "has_begun", False)
+    monkeypatch.setattr(shutdown._End, "has_begun", False)
 
 
 def test_nobody_before_the_worker_is_told(monkeypatch: pytest.MonkeyPatch) -> None:

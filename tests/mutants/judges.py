@@ -82,7 +82,7 @@ GRACES = Judge("graces", lambda seed: _run_tests("tests/broker/sessions/test_cro
 
 TASK_ENDS = Judge(
     "task ends",
-    lambda seed: _run_tests("tests/kombu_transport/test_task_ends_here.py"),
+    lambda seed: _run_tests("tests/kombu_transport/lifecycle/test_embedded_worker.py"),
     seeds=1,
 )
 """A worker of Celery in this process, at a real node."""

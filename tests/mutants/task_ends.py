@@ -21,8 +21,8 @@ from broker.queues.queue import Queue
 from broker.queues.unended import Unended
 from broker.tasks.history import ShardHistory
 from broker.tasks.numbers import ShardNumbers
-from kombu_transport import removed_tasks, task_ends
 from kombu_transport.message import Message
+from kombu_transport.worker import consumer, finalizer
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import CLUSTER, COUNTS, MACHINES, RULES, TASK_ENDS, UNENDED
 from tests.mutants.mutant import mutant
@@ -71,7 +71,7 @@ def begun_message_keeps_its_place_in_the_window(patch: pytest.MonkeyPatch) -> No
 @mutant(CLUSTER)
 def end_of_a_task_is_not_told(patch: pytest.MonkeyPatch) -> None:
     """A worker does not say that a task has ended, and its message stays for ever."""
-    patch.setattr(Consuming, "end", lambda self, delivery: None)
+    patch.setattr(Consuming, "end", lambda self, delivery, outcome=0: None)
 
 
 @mutant(CLUSTER)
@@ -122,19 +122,19 @@ def worker_does_not_say_what_it_runs(patch: pytest.MonkeyPatch) -> None:
 @mutant(TASK_ENDS)
 def worker_does_not_say_what_has_ended(patch: pytest.MonkeyPatch) -> None:
     """The broker takes tasks that have ended for lost ones when their worker stops."""
-    patch.setattr(Message, "end", lambda self: None)
+    patch.setattr(Message, "end", lambda self, outcome=0: None)
 
 
 @mutant(TASK_ENDS)
 def lost_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> None:
     """A worker gets a lost task to end it, and tells only the broker."""
-    patch.setattr(task_ends, "_fail", lambda request: None)
+    patch.setattr(finalizer, "_store", lambda job, rule: None)
 
 
 @mutant(TASK_ENDS)
 def lost_task_counts_as_revoked(patch: pytest.MonkeyPatch) -> None:
     """Callers hear that somebody revoked a task, though its worker was lost."""
-    patch.setattr(task_ends, "_TEXTS", {})
+    patch.setattr(consumer, "reason_for", lambda ending: finalizer.Reason.REVOKED)
 
 
 # --- tasks that never run -----------------------------------------------------------------
@@ -205,7 +205,8 @@ def body_of_a_removed_task_is_swept_away(patch: pytest.MonkeyPatch) -> None:
 @mutant(TASK_ENDS)
 def removed_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> None:
     """A worker gets a purged task to end it, and tells only the broker."""
-    patch.setattr(removed_tasks, "_end", lambda request: None)
+    store = "_store(job, rule)"
+    edit(patch, finalizer.Finalizer, "_attempt", store, f"message.ending < REMOVED and {store}")
 
 
 # --- counting -----------------------------------------------------------------------------

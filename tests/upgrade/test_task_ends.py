@@ -18,7 +18,7 @@ from broker.wire.tasks import TaskFilter
 from tests.celery_worker import lines_of
 from tests.cluster import READY_S, ROOT, eventually, python_environment
 from tests.entry_points import found_in_this_process
-from tests.kombu_transport.test_task_ends_here import begin_and_leave
+from tests.kombu_transport.lifecycle.support import lose_next_task
 from tests.upgrade.earlier import SECOND, THIRD, NoHistory, Versions, check_out
 from tests.upgrade.test_rolling import replace
 
@@ -105,7 +105,7 @@ def test_no_earlier_worker_runs_what_only_needs_an_end(tmp_path: Path, release: 
                 eventually(counts_a_purge, READY_S, "ends of all tasks")
 
         lost = app.send_task("note", ("lost",))
-        begin_and_leave(cluster, "ends")
+        lose_next_task(cluster.url, "ends")
         purged, _, file = old.run("send", "purged")
         assert Path(file).is_relative_to(code)
         twice = {"headers": {"x-deduplication-id": "twice"}}

@@ -165,9 +165,12 @@ class Channel:
         """
         self._live().submit(self._consuming.settle, (delivery,), int(Outcome.BEGUN))
 
-    def end(self, delivery: Delivery) -> None:
-        """Note that the work on a message is over for which `begin` was called."""
-        self._live().submit(self._consuming.end, delivery)
+    def end(self, delivery: Delivery, outcome: Outcome = Outcome.ENDED) -> None:
+        """Note that the work on a message is over for which `begin` was called.
+
+        outcome: `REQUEUE`, `DROP` and `RELEASE` treat the message as `settle` does.
+        """
+        self._live().submit(self._consuming.end, delivery, int(outcome))
 
     def start(self, delivery: Delivery) -> None:
         """Note that the work on a message begins now, for the rates of its queue and its key.

@@ -152,12 +152,12 @@ class Consuming(Part):
             else:
                 ids.append(id)
 
-    def end(self, delivery: Delivery) -> None:
+    def end(self, delivery: Delivery, outcome: int = _ENDED) -> None:
         """The work is over that had begun on a message."""
         checkouts, id = delivery.checkouts, delivery.message.id
         if not checkouts.lost:
-            checkouts.settling[id] = (_ENDED, delivery.message.count)
-            self._settling.setdefault((None, checkouts, _ENDED), []).append(id)
+            checkouts.settling[id] = (outcome, delivery.message.count)
+            self._settling.setdefault((None, checkouts, outcome), []).append(id)
             if delivery.end:
                 self._ends[checkouts, id] = delivery.end
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from billiard.exceptions import WorkerLostError
+from celery.exceptions import TaskRevokedError
 
 from broker.client import Client
 from broker.testing.celery_worker import using
@@ -27,6 +28,7 @@ from tests.celery_app import URL
 from tests.cluster import eventually
 from tests.kombu_transport.django_project import jobs
 from tests.kombu_transport.django_project.celery_app import app
+from tests.kombu_transport.lifecycle.support import lose_next_task
 
 SOON_S = 30.0
 
@@ -246,6 +248,25 @@ def test_signals(worker: None) -> None:
         ("finished", "SUCCESSFUL"),
         ("started", "RUNNING"),
     ]
+
+
+def test_task_finished_is_sent_for_lost_and_purged_tasks(
+    no_worker: None, raftmq_url: str, raftmq_worker: Callable[..., Any]
+) -> None:
+    seen = {}
+
+    def receive(task_result: Any, **_: Any) -> None:
+        seen[task_result.id] = (task_result.status, task_result.errors[0].exception_class)
+
+    task_finished.connect(receive)
+    purged = jobs.add.enqueue(1, 1)
+    app.control.purge()
+    lost = jobs.add.enqueue(1, 1)
+    lose_next_task(raftmq_url)
+    raftmq_worker(app)
+    eventually(lambda: len(seen) == 2, SOON_S, "both signals")
+    failed = TaskResultStatus.FAILED
+    assert seen == {purged.id: (failed, TaskRevokedError), lost.id: (failed, WorkerLostError)}
 
 
 def test_an_ordinary_worker_runs_them(

@@ -1,12 +1,7 @@
-"""`Hold`, and what a worker tells the broker for the limits of keys.
-
-the pool accepts a task that a rate counts --> the broker begins the window of its start
-the task raises `Hold` ---------------------> its message returns, and its key waits
-"""
+"""`Hold`, with which a task requeues itself and pauses its fairness key."""
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from email.utils import parsedate_to_datetime
@@ -14,18 +9,10 @@ from typing import Any, Final, NoReturn
 
 from celery._state import get_current_worker_task
 from celery.exceptions import Ignore
-from celery.worker.request import Request
-from celery.worker.state import task_ready
 
 from broker.client.queues.keys import hold_ms_of
-from kombu_transport.message import Message
-from kombu_transport.task_records import error_in
-from kombu_transport.task_requests import extend_requests
+from kombu_transport.message import MAY_HOLD_PROPERTY
 
-logger = logging.getLogger(__name__)
-
-_MAY_HOLD: Final = "may_hold"
-"""A property of a running task's request: its worker and the cluster know `Hold`."""
 _OVERRIDE: Final = "override_max_retries"
 """Where `retry` leaves its `max_retries`. `autoretry_for` would use that in all later runs."""
 
@@ -50,7 +37,7 @@ class Hold(Ignore):
         request = None if task is None else task.request
         if request is None or request.called_directly or request.is_eager:
             return
-        if not (request.properties or {}).get(_MAY_HOLD):
+        if not (request.properties or {}).get(MAY_HOLD_PROPERTY):
             _retry(task, self.seconds)
 
 
@@ -78,34 +65,3 @@ def _seconds_in(value: Any) -> float:
     except (TypeError, ValueError):
         seconds = value
     return hold_ms_of(seconds) / 1000
-
-
-def follow_keys(app: Any) -> None:
-    """Let the requests of a worker's application report starts and holds. Call it after all else
-    that extends them, because a task that holds its key has not ended."""
-    extend_requests(app, KeyedRequest)
-
-
-class KeyedRequest(Request):
-    """The part of a request that reports the start of its task, and a `Hold`."""
-
-    def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
-        if isinstance(message, Message) and message.may_hold:
-            message.properties[_MAY_HOLD] = True
-        super().__init__(message, *args, **kwargs)
-
-    def on_accepted(self, *args: Any, **kwargs: Any) -> None:
-        super().on_accepted(*args, **kwargs)
-        if isinstance(self._message, Message):
-            self._message.start()
-
-    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
-        error = error_in(exc_info)
-        if not isinstance(error, Hold) or self._already_revoked or self._already_cancelled:
-            return super().on_failure(exc_info, *args, **kwargs)
-        task_ready(self)
-        logger.info("Task %s[%s] holds its key for %g s", self.name, self.id, error.seconds)
-        self._message.hold(error.seconds)
-        self.acknowledged = True
-        self.send_event("task-rejected", requeue=True)
-        return None

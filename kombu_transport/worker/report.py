@@ -17,6 +17,8 @@ import os
 import sys
 import threading
 import time
+import zlib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -41,6 +43,29 @@ CHILDREN_TOLD = 200
 """Most child processes that are listed."""
 
 FILE_OPTION = "raftmq_ready_file"
+
+
+def add_worker_options(worker: Any) -> None:
+    """Add the options to the command `celery worker`."""
+    from celery.bin.base import CeleryOption
+
+    if any(option.name == FILE_OPTION for option in worker.params):
+        return
+    worker.params += [
+        CeleryOption(
+            ["--raftmq-report"],
+            is_flag=True,
+            default=None,
+            help="Has no effect: each worker reports its slots and running tasks to the broker.",
+            help_group="RaftMQ",
+        ),
+        CeleryOption(
+            ["--raftmq-ready-file"],
+            metavar="PATH",
+            help=("Touch this file while the worker consumes; remove it when the worker stops."),
+            help_group="RaftMQ",
+        ),
+    ]
 
 
 def report_worker(app: Any, *, ready_file: str | None = None, interval: float = INTERVAL_S) -> None:
@@ -153,11 +178,13 @@ def worker_info(consumer: Any) -> dict[str, Any]:
 
     worker, pool, slots (tasks at a time), free, prefetch (messages, 0 means no limit), reserved
     (held and not started), running, tasks ([id, name, start in Unix ms], the oldest first),
-    children (process ids of the pool).
+    children (process ids of the pool), orphans (a hash of each run that began in an earlier
+    session; unlike `tasks`, this list is complete).
     """
     active = list(state.active_requests)
     slots = getattr(consumer.pool, "num_processes", None) or 1
     tasks = sorted((int((r.time_start or 0) * 1000), str(r.id), str(r.name)) for r in active)
+    orphans = [_orphan_key(r.message) for r in active if _is_orphan(r.message)]
     return {
         "worker": str(consumer.hostname),
         "pool": type(consumer.pool).__module__.rpartition(".")[2],
@@ -169,7 +196,25 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "tasks": [[id, name, begun] for begun, id, name in tasks[:TASKS_TOLD]],
         "pid": os.getpid(),
         "children": _children(consumer.pool),
+        "orphans": sorted(orphans),
     }
+
+
+def _is_orphan(message: Any) -> bool:
+    return getattr(message, "has_begun", False) and not message.is_connected
+
+
+def _orphan_key(message: Any) -> int:
+    """Return a short hash. A collision only delays the finalization of a lost task."""
+    return zlib.crc32(repr(tuple(message.run_id)).encode())
+
+
+def reports_run(info: Mapping[str, Any], message: Any) -> bool:
+    """Whether a worker's report says that it still runs a task that the broker believes lost."""
+    if "orphans" in info:
+        return _orphan_key(message) in info["orphans"]
+    # Workers of earlier releases list only their oldest tasks.
+    return any(id == message.headers["id"] for id, *_ in info.get("tasks", ()))
 
 
 def _children(pool: Any) -> list[int]:

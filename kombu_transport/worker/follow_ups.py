@@ -11,12 +11,11 @@ These are the messages that a worker publishes because of a task that it has run
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, TypeVar
 
-from celery.app.task import Task
-from celery.backends.base import Backend
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
@@ -25,38 +24,38 @@ from kombu_transport.stream import BLOCK
 
 T = TypeVar("T")
 
-_wrapped: set[str] = set()
+logger = logging.getLogger(__name__)
 
 
-def retry_follow_ups(app: Any) -> None:
-    """Let the workers of an application repeat follow-up messages.
-
-    Before Celery 5.7 this has no effect on callbacks and on the next task of a chain.
-    """
-    if hasattr(app.amqp, "_retry_publish"):
-        app.amqp._retry_publish = partial(send_follow_up, app)
-    for name in {"retry", "on_replace"} - _wrapped:
-        _wrapped.add(name)
-        setattr(Task, name, _or_requeued(getattr(Task, name)))
-    errbacks = "_call_task_errbacks"
-    if errbacks not in _wrapped and hasattr(Backend, errbacks):
-        _wrapped.add(errbacks)
-        setattr(Backend, errbacks, _with_follow_ups(getattr(Backend, errbacks)))
+def retrying_until_sent(_: object, app: Any) -> Callable[..., Any]:
+    """Return the replacement for Celery's `_retry_publish`."""
+    return partial(send_follow_up, app)
 
 
-def _with_follow_ups(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of a result backend that sends follow-up messages."""
+def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap a result backend's method, so that each errback of a request is called exactly once."""
 
-    @wraps(method)
-    def send(self: Any, *args: Any, **options: Any) -> Any:
-        return send_follow_up(self.app, method, self, *args, **options)
+    @wraps(call_errbacks)
+    def call_each(self: Any, request: Any, *args: Any, **options: Any) -> None:
+        if vars(request).get("errbacks_called"):
+            return
+        errbacks, request.errbacks_called = request.errbacks, True
+        try:
+            for errback in errbacks:
+                request.errbacks = [errback]
+                try:
+                    send_follow_up(self.app, call_errbacks, self, request, *args, **options)
+                except Exception:
+                    logger.exception("An errback of task %s has failed", request.id)
+        finally:
+            request.errbacks = errbacks
 
-    return send
+    return call_each
 
 
-def _or_requeued(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of a task that sends a retry or a replacement. If that fails, the task returns
-    to its queue."""
+def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap a task's method that sends a retry or a replacement. If that fails, the task is
+    requeued."""
 
     @wraps(method)
     def send(self: Any, *args: Any, **options: Any) -> Any:

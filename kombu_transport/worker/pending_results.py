@@ -10,8 +10,6 @@ memory that the processes of a pool share: a process id in the place that a task
 
 from __future__ import annotations
 
-import logging
-import mmap
 import os
 import threading
 import time
@@ -20,10 +18,9 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-logger = logging.getLogger(__name__)
+from kombu_transport.worker import shared_memory
+from kombu_transport.worker.shared_memory import RESULT_SLOTS
 
-PLACES: Final = 1 << 18
-"""Two tasks whose results are on their way at once rarely share a place. Then one may end early."""
 LOOK_S: Final = 0.01
 ASK_AFTER_S: Final = 1.0
 """A dead process may have sent the result. After this time its node has stored it."""
@@ -32,37 +29,32 @@ STOP_S: Final = 2.0
 
 
 class _Waiting(NamedTuple):
-    """A task that has succeeded, and whose result is on its way."""
+    """A task that has succeeded, and whose result is in flight."""
 
     place: int
     since: float
-    end: Callable[[], None]
-    end_unstored: Callable[[], None]
+    on_stored: Callable[[], None]
+    on_process_died: Callable[[], None]
 
 
 class _Marks:
-    """The marks of this worker, and in its main process the tasks that wait."""
+    """The marks of this process, and in the main process the tasks that wait."""
 
-    pids: memoryview | None = None
     own: Counter[int] = Counter()  # noqa: RUF012  operations of this process, by place
     waiting: deque[_Waiting] = deque()  # noqa: RUF012
-    wanted: threading.Event | None = None  #: wakes the thread that looks at them
-
-
-def share_marks(**_: object) -> None:
-    """Make room for the marks. This is a receiver of `worker_init`: the pool forks later."""
-    _Marks.pids = memoryview(mmap.mmap(-1, 4 * PLACES)).cast("I")
+    wanted: threading.Event | None = None  #: wakes the thread that checks them
 
 
 def place_of(task_id: object) -> int:
-    return zlib.crc32(str(task_id).encode(errors="replace")) % PLACES
+    """Two results in flight rarely share a place. If they do, one task may be settled early."""
+    return zlib.crc32(str(task_id).encode(errors="replace")) % RESULT_SLOTS
 
 
 def mark(place: int, by: int) -> None:
     """Count an operation that was sent for a task (1), or that is done (-1). Hold a lock."""
-    pids, own = _Marks.pids, _Marks.own
-    if pids is None:
+    if shared_memory.current is None:
         return
+    pids, own = shared_memory.current.result_pids, _Marks.own
     own[place] += by
     if own[place] > 0:
         pids[place] = os.getpid()
@@ -72,18 +64,15 @@ def mark(place: int, by: int) -> None:
         pids[place] = 0
 
 
-def end_when_stored(
-    task_id: str, end: Callable[[], None], end_unstored: Callable[[], None]
+def when_stored(
+    task_id: str, on_stored: Callable[[], None], on_process_died: Callable[[], None]
 ) -> None:
-    """Call `end` as soon as nothing of this task is on its way, perhaps in another thread.
-
-    end_unstored: is called before, if the process died that was to store the result.
-    """
-    place = place_of(task_id)
-    if _Marks.pids is None or not _Marks.pids[place]:
-        end()
+    """Call one of the functions when a task's result is no longer in flight, in any thread."""
+    place, memory = place_of(task_id), shared_memory.current
+    if memory is None or not memory.result_pids[place]:
+        on_stored()
         return
-    _Marks.waiting.append(_Waiting(place, time.monotonic(), end, end_unstored))
+    _Marks.waiting.append(_Waiting(place, time.monotonic(), on_stored, on_process_died))
     if _Marks.wanted is None:
         _Marks.wanted = threading.Event()
         threading.Thread(
@@ -93,7 +82,7 @@ def end_when_stored(
         _Marks.wanted.set()
 
 
-def wait_for_ends() -> None:
+def wait_for_pending() -> None:
     """Give the tasks that wait a moment to end, because the worker is about to disconnect."""
     until = time.monotonic() + STOP_S
     while _Marks.waiting and time.monotonic() < until:
@@ -115,20 +104,17 @@ def _look(wanted: threading.Event) -> None:
 
 def _try_to_end(task: _Waiting) -> _Waiting | None:
     """End a task if it can be ended. Otherwise return it, to be looked at again."""
-    pids, now = _Marks.pids, time.monotonic()
-    assert pids is not None
-    if pid := pids[task.place]:
-        if now - task.since < ASK_AFTER_S:
-            return task
-        if _is_alive(pid):
-            return task._replace(since=now)
-        try:
-            task.end_unstored()
-        except Exception:  # of the result backend
-            logger.exception("Cannot end a task whose process died with its result yet")
-            return task._replace(since=time.monotonic())
+    assert shared_memory.current is not None
+    pids, now = shared_memory.current.result_pids, time.monotonic()
+    if not (pid := pids[task.place]):
+        task.on_stored()
+    elif now - task.since < ASK_AFTER_S:
+        return task
+    elif _is_alive(pid):
+        return task._replace(since=now)
+    else:
         pids[task.place] = 0
-    task.end()
+        task.on_process_died()
     return None
 
 

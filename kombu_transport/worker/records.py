@@ -9,19 +9,11 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
 from typing import Any
 
 from billiard.einfo import ExceptionWithTraceback
 from billiard.exceptions import Terminated, WorkerLostError
-from celery.exceptions import (
-    Ignore,
-    InvalidTaskError,
-    NotRegistered,
-    Reject,
-    Retry,
-    TaskRevokedError,
-)
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.utils.serialization import UnpickleableExceptionWrapper, get_pickled_exception
 from kombu.utils.encoding import safe_str
 
@@ -63,9 +55,15 @@ def error_in(info: Any) -> BaseException:
     return found
 
 
-def state_after(error: BaseException) -> EndState:
-    """Return how a run has ended that raised this."""
-    return next((state for kind, state in _STATES if isinstance(error, kind)), EndState.FAILURE)
+def record_failure(request: Any, info: Any) -> EndState:
+    """Record a run from Celery's `ExceptionInfo`, and return its outcome."""
+    error = error_in(info)
+    state = next((state for kind, state in _STATES if isinstance(error, kind)), EndState.FAILURE)
+    # Celery replaces an exception that cannot be pickled with an instance of a base class.
+    raised = info.type if isinstance(info.type, type) else type(error)
+    name = raised.__name__ if state is EndState.FAILURE and issubclass(raised, type(error)) else ""
+    record_run(request, state, error=error, traceback=str(info.traceback or ""), error_name=name)
+    return state
 
 
 def record_run(
@@ -75,18 +73,21 @@ def record_run(
     ran_s: float | None = None,
     error: BaseException | str = "",
     traceback: str = "",
+    error_name: str = "",
 ) -> None:
     """Let the settlement of a request's message say how its task ended. The last call counts.
 
-    ran_s: None: since the pool accepted the task, if it did. error: or why it ended, as a text.
+    ran_s: None: since the pool accepted the task, if it did. error: or why it ended, as a string.
+    error_name: replaces the name of the error's class.
     """
-    delivery = getattr(request._message, "delivery", None)
+    delivery = getattr(request.message, "delivery", None)
     if delivery is None or not delivery.message.sent_ms:
         return
     try:
         end = _run_of(request, delivery.message.sent_ms, state, ran_s)
         if isinstance(error, BaseException) or error:  # an exception may count as false
             end = _explained(end, delivery, error, traceback)
+            end.error = name_of(error_name) or end.error
         delivery.end = encode_end(end)
     except Exception:  # of the application's objects; Celery must still settle the message
         logger.exception("Cannot make the record of task %s", request.id)
@@ -103,23 +104,11 @@ def _run_of(request: Any, sent_ms: int, state: EndState, ran_s: float | None) ->
         if ran_s is None:
             ran_s = time.time() - begun
     ran_us = UNKNOWN if ran_s is None else max(0, int(ran_s * 1_000_000))
-    worker = request.hostname if begun else ""
+    worker = request.hostname if begun or state is EndState.REJECTED else ""
     end = end_of(request.request_dict, state, sent_ms, worker, ran_us, waited_ms)
     _, _, links = request._payload
     end.followers = followers_in(links, end.group_id)
     return end
-
-
-def record_refusal(delivery: Delivery, headers: Mapping[str, Any], consumer: Any) -> None:
-    """Let the settlement say that a worker's consumer cannot run the task of a message."""
-    name = headers.get("task")
-    if not delivery.message.sent_ms or not isinstance(name, str):
-        return
-    error: BaseException = InvalidTaskError("the worker cannot read the message: see its log")
-    if name not in consumer.strategies:
-        error = NotRegistered(name)
-    end = end_of(headers, EndState.REJECTED, delivery.message.sent_ms, consumer.hostname)
-    delivery.end = encode_end(_explained(end, delivery, error, ""))
 
 
 def _explained(

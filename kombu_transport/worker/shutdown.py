@@ -14,35 +14,24 @@ handler interrupts a task. A message that is handled there would run as a task w
 
 from __future__ import annotations
 
-import mmap
 import sys
 import threading
 
 from amqp.exceptions import IrrecoverableConnectionError
 
-
-class _Told:
-    """Whether the worker has received a signal to stop."""
-
-    flag: mmap.mmap | bytearray = bytearray(1)
+from kombu_transport.worker import shared_memory
 
 
-def note_start(**_: object) -> None:
-    """Create a flag that the processes of the pool can read, because they do not get the signal.
-
-    This is a receiver of `worker_init`. So if a process forks several workers, each has its own
-    flag."""
-    _Told.flag = mmap.mmap(-1, 1)
-
-
-def note_told(**_: object) -> None:
-    """Note that this worker has to stop. This is a receiver of `worker_shutting_down`."""
-    _Told.flag[0] = 1
+def note_stop_signal(**_: object) -> None:
+    """Set a flag for the processes of the pool, which do not get the signal. This is a receiver of
+    `worker_shutting_down`."""
+    if shared_memory.current is not None:
+        shared_memory.current.stop_flag[0] = 1
 
 
 def is_told() -> bool:
     """Whether the worker to which this process belongs has to stop."""
-    return _Told.flag[0] == 1
+    return shared_memory.current is not None and shared_memory.current.stop_flag[0] == 1
 
 
 class _End:

@@ -7,46 +7,33 @@ A worker with the pool solo reads no control message while it runs a task, and `
 sends none.
 
 Celery itself can only end the process of a task (`terminate=True`), and only with the pool prefork.
-The processes of that pool share the memory with the one from which they were forked.
 """
 
 from __future__ import annotations
 
 import functools
 import itertools
-import mmap
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from kombu_transport.name_collision import collision_message
+from kombu_transport.worker import shared_memory
+from kombu_transport.worker.shared_memory import REVOKED_BYTES
 
-REMEMBERED: Final = 4_096
+_SIZE: Final = 8  #: bytes of a task's key
+REMEMBERED: Final = REVOKED_BYTES // _SIZE
 """Tasks revoked last of which a worker knows."""
 HELD_MAX: Final = REMEMBERED // 2
 """So many tasks that the worker holds are not forgotten, however many others are revoked."""
-_SIZE: Final = 8  #: bytes of a task's key
 
 
-class _Revoked:
-    """The keys of the tasks that were revoked last: a ring in shared memory."""
-
-    keys: mmap.mmap | None = None
-    places = itertools.count()
+_places = itertools.count()
+"""The keys of the last revoked tasks are a ring in shared memory. This counts its writes."""
 
 
-def follow_revocations(**_: object) -> None:
-    """Note which tasks this worker is told to revoke. This is a receiver of `worker_init`, because
-    the pool forks later."""
-    from celery.worker.control import Panel
+def noting_revocations(revoke: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap the worker's handler of the control command `revoke`."""
 
-    _Revoked.keys = mmap.mmap(-1, REMEMBERED * _SIZE)
-    offer_to_tasks()
-    revoke = Panel.data["revoke"]
-    if not hasattr(revoke, "__wrapped__"):
-        Panel.data["revoke"] = _noting(revoke)
-
-
-def _noting(revoke: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(revoke)
     def note_and_revoke(state: Any, task_id: Any, *args: Any, **kwargs: Any) -> Any:
         ids = (task_id,) if isinstance(task_id, str) else task_id or ()
@@ -64,13 +51,12 @@ def note_revoked(task_id: str) -> None:
 
 def note_keys(keys: Iterable[int]) -> None:
     """Do the same for the tasks with these keys. Any thread may call this."""
-    ring = _Revoked.keys
-    if ring is None:
+    if shared_memory.current is None:
         return
-    held = _held()
+    ring, held = shared_memory.current.revoked, _held()
     for key in keys:
         if not _is_revoked(key):
-            places = (place % REMEMBERED * _SIZE for place in _Revoked.places)
+            places = (place % REMEMBERED * _SIZE for place in _places)
             at = next(at for at in places if ring[at : at + _SIZE] not in held)
             ring[at : at + _SIZE] = key.to_bytes(_SIZE, "little")
 
@@ -91,8 +77,8 @@ def _held() -> set[bytes]:
 
 
 def _is_revoked(key: int) -> bool:
-    ring, sought, at = _Revoked.keys, key.to_bytes(_SIZE, "little"), -1
-    while ring is not None and (at := ring.find(sought, at + 1)) >= 0:
+    memory, sought, at = shared_memory.current, key.to_bytes(_SIZE, "little"), -1
+    while memory is not None and (at := memory.revoked.find(sought, at + 1, REVOKED_BYTES)) >= 0:
         if at % _SIZE == 0:
             return True
     return False

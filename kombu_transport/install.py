@@ -1,0 +1,289 @@
+"""Every change that RaftMQ makes to Celery: what it replaces, why, in which versions, and when.
+
+Public extension points need no row here: signals, bootsteps, entry points and `Task.Request`.
+
+Every Celery application loads this module, so it must not import `broker`. Wrappers are named as
+strings, and imported only when they are installed.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Sequence
+from enum import Enum, auto
+from functools import cache, reduce
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any, Final, NamedTuple
+
+logger = logging.getLogger(__name__)
+
+
+class Moment(Enum):
+    """When a patch is installed. Only the first three also concern applications on other brokers,
+    and for those the wrappers call Celery's method unchanged."""
+
+    FIRST_APP = auto()
+    """When the first application is created. The call can be the first use of the broker, so the
+    transport would be created too late."""
+    COMMAND_LINE = auto()  #: when the `celery` command starts
+    CANCELLATION = auto()
+    """When `celery worker` or a RaftMQ worker starts. Tasks that call `self.is_cancelled()` must
+    keep working if their application moves to another broker."""
+    TRANSPORT = auto()  #: when a connection to RaftMQ is created
+    WORKER = auto()  #: when a RaftMQ worker, or a spawned process of its pool, starts
+    CONSUMER = auto()  #: each time that a RaftMQ worker has connected
+
+
+class Patch(NamedTuple):
+    moment: Moment
+    target: str
+    """`module:attribute`, or `app:attribute` and `consumer:attribute` for one worker's objects."""
+    wrapper: str
+    """A function in this package. It gets the original and its root object (the module, `app` or
+    `consumer`), and returns the replacement."""
+    reason: str
+    versions: str = "all"  #: a target that only some versions have may be missing
+    only_if_imported: bool = False
+
+
+_QUORUM_QUEUE_USERS: Final = (
+    "celery.utils.quorum_queues",
+    "celery.app.base",
+    "celery.worker.consumer.delayed_delivery",
+    "celery.worker.consumer.tasks",
+)
+
+PATCHES: Final = (
+    Patch(
+        Moment.FIRST_APP,
+        "celery.canvas:group._apply_tasks",
+        "celery_wrappers:publishing_in_batch",
+        "Publish a group in one batch, instead of waiting for one commit for each task.",
+    ),
+    Patch(
+        Moment.FIRST_APP,
+        "celery.app.task:Task.signature_from_request",
+        "celery_wrappers:keeping_arguments_hidden",
+        "A retry would reveal arguments that `argsrepr` hides.",
+    ),
+    Patch(
+        Moment.COMMAND_LINE,
+        "celery.app.utils:maybe_sanitize_url",
+        "masked_urls:masking_all_nodes",
+        "`celery report` cannot parse a URL with several nodes.",
+        versions="before 5.7",
+    ),
+    Patch(
+        Moment.CANCELLATION,
+        "celery.worker.control:Panel.data.revoke",
+        "worker.cancellation:noting_revocations",
+        "A running task must see that it was revoked.",
+    ),
+    *(
+        Patch(
+            Moment.TRANSPORT,
+            f"{module}:detect_quorum_queues",
+            "delays:without_quorum_queues",
+            "Celery would delay an ETA task in a quorum queue a second time.",
+            versions="those with this function",
+            only_if_imported=module != _QUORUM_QUEUE_USERS[0],
+        )
+        for module in _QUORUM_QUEUE_USERS
+    ),
+    Patch(
+        Moment.TRANSPORT,
+        "flower.utils.broker:Broker.__new__",
+        "flower_broker:choosing_raftmq",
+        "Flower has a fixed list of URL schemes.",
+        versions="Flower 2",
+        only_if_imported=True,
+    ),
+    *(
+        Patch(
+            Moment.WORKER,
+            f"celery.app.task:Task.{method}",
+            "worker.follow_ups:requeuing_if_unsent",
+            "A task must not fail because the broker cannot accept its next message for a while.",
+        )
+        for method in ("retry", "on_replace")
+    ),
+    Patch(
+        Moment.WORKER,
+        "app:amqp._retry_publish",
+        "worker.follow_ups:retrying_until_sent",
+        "The same for callbacks and the next task of a chain.",
+        versions="since 5.7",
+    ),
+    Patch(
+        Moment.WORKER,
+        "celery.backends.base:Backend._call_task_errbacks",
+        "worker.follow_ups:calling_errbacks_once",
+        "Celery can call errbacks twice. Before 5.7, one that raises also stops the others.",
+    ),
+    Patch(
+        Moment.CONSUMER,
+        "app:amqp.Consumer",
+        "worker.consumer:with_task_consumer",
+        "A message that only needs a final state must not reach a strategy, which would run it.",
+    ),
+    Patch(
+        Moment.CONSUMER,
+        "consumer:update_strategies",
+        "worker.lifecycle:preparing_tasks",
+        "Tasks that are registered late need the request class too.",
+    ),
+    Patch(
+        Moment.CONSUMER,
+        "consumer:pool.apply_async",
+        "worker.request:observing_runs",
+        "Thread and green pools report a killed task as a success, and some errors not at all.",
+    ),
+    *(
+        Patch(
+            Moment.CONSUMER,
+            f"consumer:{method}",
+            "worker.consumer:finalizing_first",
+            "Celery discards such a task without calling errbacks or failing its chain and chord.",
+        )
+        for method in ("on_unknown_task", "on_invalid_task", "on_decode_error")
+    ),
+)
+
+PRIVATE_NAMES: Final = (
+    "celery.worker.request:Request._already_cancelled",
+    "celery.worker.request:Request._already_revoked",
+    "celery.worker.request:Request._announce_revoked",
+    "celery.worker.request:Request._context",
+    "celery.worker.request:Request._payload",
+    "celery._state:_task_stack",
+    "kombu.messaging:Consumer._receive_callback",
+)
+"""What the worker's subclasses override or read, besides the targets of the patches."""
+
+_MARK: Final = "patched_by_raftmq"
+_LOADED_BY_FIRST_APP: Final = "celery.fixups.django"
+
+_installed: set[str] = set()
+"""The targets in modules. A worker's objects are recognized by `_MARK` instead."""
+
+
+def install(moment: Moment, **roots: Any) -> None:
+    """Install the patches of one moment, unless they are installed. roots: `app` and `consumer`."""
+    for patch in PATCHES:
+        if patch.moment is not moment or patch.target in _installed:
+            continue
+        if patch.only_if_imported and patch.target.partition(":")[0] not in sys.modules:
+            continue
+        try:
+            root, owner, name = _resolve(patch.target, roots)
+            original = _child(owner, name)
+        except (ImportError, AttributeError, KeyError):  # Kombu alone, or another version
+            continue
+        if not getattr(original, _MARK, False):
+            module, _, function = patch.wrapper.partition(":")
+            wrapper = getattr(import_module(f"kombu_transport.{module}"), function)
+            replacement = wrapper(original, root)
+            setattr(replacement, _MARK, True)
+            if isinstance(owner, dict):
+                owner[name] = replacement
+            else:
+                setattr(owner, name, replacement)
+        if isinstance(root, ModuleType):
+            _installed.add(patch.target)
+
+
+def missing_names(**roots: Any) -> list[str]:
+    """Return the names that a worker needs and that this version of Celery does not have."""
+    moments = (Moment.WORKER, Moment.CONSUMER)
+    targets = [each.target for each in PATCHES if each.moment in moments and each.versions == "all"]
+    missing = []
+    for target in (*targets, *PRIVATE_NAMES):
+        try:
+            _child(*_resolve(target, roots)[1:])
+        except (ImportError, AttributeError, KeyError):
+            missing.append(target)
+    return missing
+
+
+def _resolve(target: str, roots: dict[str, Any]) -> tuple[Any, Any, str]:
+    """Return a target's root object, the object that has the attribute, and its name."""
+    root_name, _, path = target.partition(":")
+    root = roots[root_name] if root_name in roots else import_module(root_name)
+    *parents, name = path.split(".")
+    return root, reduce(_child, parents, root), name
+
+
+def _child(owner: Any, name: str) -> Any:
+    return owner[name] if isinstance(owner, dict) else getattr(owner, name)
+
+
+# --- the first application ----------------------------------------------------------------
+
+
+@cache
+def install_for_apps() -> None:
+    """Install the first patches, and extend the workers that this process starts later."""
+    try:
+        from celery import signals
+    except ImportError:  # Kombu alone
+        return
+    install(Moment.FIRST_APP)
+    signals.import_modules.connect(_on_import_modules, weak=False)
+    signals.worker_init.connect(_on_worker_init, weak=False)
+    signals.worker_process_init.connect(_on_pool_process_init, weak=False)
+
+
+def _on_import_modules(**_: Any) -> None:
+    """Register the Celery task that runs the tasks of `django.tasks`, if the project uses it."""
+    if "django.conf" not in sys.modules or "DJANGO_SETTINGS_MODULE" not in os.environ:
+        return
+    from django.conf import settings
+
+    module = "kombu_transport.django_tasks"
+    backends = getattr(settings, "TASKS", None) or {}
+    if any(str(each.get("BACKEND")).startswith(module) for each in backends.values()):
+        import_module(module)
+
+
+def _on_worker_init(sender: Any, **_: Any) -> None:
+    import_module("kombu_transport.worker.startup").add_bootsteps(sender)
+
+
+def _on_pool_process_init(**_: Any) -> None:
+    import_module("kombu_transport.worker.startup").prepare_spawned_process()
+
+
+def install_with_first_app() -> None:
+    """Call `install_for_apps` when the first application is created, or now if one exists.
+
+    Kombu loads the entry point in the middle of Celery's own import, which is too early. An import
+    hook therefore waits for a module that Celery loads for its first application.
+    """
+    if _LOADED_BY_FIRST_APP in sys.modules:
+        install_for_apps()
+    elif not any(isinstance(finder, _FirstAppFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _FirstAppFinder())
+
+
+class _FirstAppFinder:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == _LOADED_BY_FIRST_APP else None
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return None  # in a frozen application, the transport calls `install_for_apps`
+        spec.loader = _InstallingLoader(name, spec.loader.path)
+        return spec
+
+
+class _InstallingLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        try:
+            install_for_apps()
+        except Exception:  # must not stop an application that uses another broker
+            logger.exception("cannot extend Celery for RaftMQ")

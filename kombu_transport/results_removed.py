@@ -1,0 +1,100 @@
+"""Lets `get()` raise for a task that expired or was removed, even if its queue has no worker.
+
+A waiting caller asks the broker about its tasks every few seconds, and stores `REVOKED` itself.
+Errbacks, signals and chords still wait for a worker.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final
+
+from celery import states
+from celery.exceptions import BackendStoreError, TaskRevokedError
+
+from broker.client import Client
+from broker.client.queues.messages import Found, Removed
+from broker.client.tasks import status
+from broker.client.tasks.status import Evidence, Status
+from broker.errors import RaftMQError
+from broker.wire.queues import why_ended
+from kombu_transport.errors import ResultsUnavailable
+
+logger = logging.getLogger(__name__)
+
+CHECK_S: Final = 3.0
+CHECKED_MAX: Final = 256
+"""Tasks in one check. The tasks of a larger group take turns."""
+TIMEOUT_S: Final = 1.0
+
+
+class RemovedTaskCheck:
+    """Called about once a second while a caller waits for a result."""
+
+    def __init__(self, backend: Any, result: Any) -> None:
+        self._backend, self._result = backend, result
+        self._due = time.monotonic() + CHECK_S
+        self._unchecked: deque[str] = deque()
+        self._suspects: dict[str, str] = {}
+        """Tasks that the last check found removed. They are stored only if the next one agrees,
+        because a message may be on its way to another queue, and a worker may finalize it first."""
+
+    def __call__(self) -> None:
+        if time.monotonic() < self._due:
+            return
+        if not self._unchecked:
+            self._unchecked.extend(dict.fromkeys(_unfinished_ids(self._result)))
+        count = min(CHECKED_MAX, len(self._unchecked))
+        ids = [*self._suspects, *(self._unchecked.popleft() for _ in range(count))]
+        try:
+            removed = removed_among(self._backend.client, ids)
+            for id in removed.keys() & self._suspects.keys():
+                self._backend.store_result(id, TaskRevokedError(removed[id]), states.REVOKED)
+        except (RaftMQError, ResultsUnavailable, BackendStoreError) as error:
+            logger.debug("cannot check whether awaited tasks were removed: %s", error)
+        else:
+            new = (item for item in removed.items() if item[0] not in self._suspects)
+            self._suspects = dict(islice(new, CHECKED_MAX))
+        self._due = time.monotonic() + CHECK_S
+
+
+def _unfinished_ids(result: Any) -> Iterator[str]:
+    """Yield the ids of a result's tasks and of their parents, whose errors `get()` raises too."""
+    left, seen = [result], set()
+    while left:
+        each = left.pop()
+        if each is None or id(each) in seen:
+            continue
+        seen.add(id(each))
+        left.append(getattr(each, "parent", None))
+        if not hasattr(each, "_cache"):
+            left += reversed(each.results)
+        elif each._cache is None:
+            yield str(each.id)
+
+
+def removed_among(client: Client, task_ids: list[str]) -> dict[str, str]:
+    """Return the tasks that will never run, each with the reason."""
+    traced = client.trace_tasks(task_ids, timeout=TIMEOUT_S)
+    waiting: dict[str, list[int]] = {}
+    for place in (place for places in traced.values() for place in places):
+        if isinstance(place, Found):
+            waiting.setdefault(place.queue, []).append(place.id)
+    evidence: dict[str, list[Evidence]] = {id: [] for id in traced}
+    reasons: dict[str, str] = {}
+    for queue, ids in waiting.items():
+        page = client.browse(queue, ids=ids, limit=len(ids), preview=0, timeout=TIMEOUT_S)
+        for message in page.messages:
+            if message.task_id in evidence:
+                evidence[message.task_id].append(status.of_message(message, has_consumers=False))
+                reasons[message.task_id] = "revoked" if message.revoked else "expired"
+    for id, places in traced.items():
+        for removed in (place for place in places if isinstance(place, Removed)):
+            evidence[id].append(status.of_removal(removed.ending))
+            reasons[id] = why_ended(removed.ending, removed.detail)
+    decided = ((id, status.decide(found).status) for id, found in evidence.items())
+    return {id: reasons[id] for id, found in decided if found is Status.REVOKED}

@@ -1,0 +1,96 @@
+"""Receives a worker's tasks, and passes those that must not run to the finalizer.
+
+Only this consumer tells the broker that it can finalize tasks. It does so for each of its queues,
+including those that `add_consumer` adds. Other consumers in the process get no such messages.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery.exceptions import InvalidTaskError, NotRegistered
+from kombu import Consumer
+
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
+from kombu_transport.message import Message
+from kombu_transport.worker.finalizer import Reason, reason_for
+from kombu_transport.worker.report import report_running
+from kombu_transport.worker.request import request_to_finalize
+
+if TYPE_CHECKING:
+    from kombu_transport.worker.lifecycle import Lifecycle
+
+logger = logging.getLogger(__name__)
+
+
+def with_task_consumer(base: type, _: object) -> type:
+    """Return the class for `app.amqp.Consumer`. base: Kombu's, or one of the application."""
+    return type(base.__name__, (TaskConsumer, base), {})
+
+
+class TaskConsumer(Consumer):
+    """Behaves like Kombu's consumer, unless it is the one that receives a worker's tasks."""
+
+    on_decode_error: Any
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        # Celery passes this callback to the consumer of tasks only.
+        self._lifecycle: Lifecycle | None = getattr(self.on_decode_error, "lifecycle", None)
+        if self._lifecycle is not None:
+            report_running(self._lifecycle.consumer)
+
+    def consume(self, no_ack: bool | None = None) -> None:
+        if self._lifecycle is not None:
+            name = self._lifecycle.consumer.hostname
+            arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
+            for queue in self.queues:  # these are copies
+                queue.consumer_arguments = {**(queue.consumer_arguments or {}), **arguments}
+            self.channel.connection.finalizes_tasks = True
+        super().consume(no_ack)
+
+    def _receive_callback(self, message: Message) -> Any:
+        lifecycle = self._lifecycle
+        if lifecycle is None:
+            return super()._receive_callback(message)
+        message.assign_to(lifecycle)
+        if message.ending:
+            reason = reason_for(message.ending)
+        elif message.delivery.message.count > 1 and lifecycle.crashes.is_at_limit(message):
+            reason = Reason.CRASH_LIMIT
+        else:
+            return super()._receive_callback(message)
+        if self.accept is not None:
+            message.accept = self.accept
+        try:
+            request = request_to_finalize(message)
+        except Exception:  # of the application's request class; it would stop every worker in turn
+            logger.exception("Cannot finalize task %s, so it is discarded", message.headers["id"])
+            return message.finish()
+        return lifecycle.finalizer.finalize(request, reason)
+
+
+def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
+    """Wrap a method with which Celery discards a message. Its last arguments are the message and
+    the error."""
+
+    def finalize_and_discard(*args: Any) -> Any:
+        message, cause = args[-2:]
+        if not (isinstance(message, Message) and message.lifecycle and message.is_task):
+            return discard(*args)
+        try:
+            request = request_to_finalize(message)
+        except Exception:  # of the application's request class
+            logger.exception("Cannot finalize task %s", message.headers["id"])
+            return discard(*args)
+        if (name := message.headers["task"]) in consumer.strategies:
+            reason, error = Reason.UNREADABLE, InvalidTaskError(f"cannot read it: {cause}")
+        else:
+            reason, error = Reason.UNKNOWN, NotRegistered(name)
+        return consumer.raftmq.finalizer.finalize(request, reason, error, partial(discard, *args))
+
+    vars(finalize_and_discard)["lifecycle"] = consumer.raftmq
+    return finalize_and_discard

@@ -1,0 +1,51 @@
+"""Calls functions after a delay, one at a time, in a thread that exists only while any are due."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+logger = logging.getLogger(__name__)
+
+
+class DelayedCalls:
+    """Celery's timer will not do: with most pools it runs in the thread that receives tasks."""
+
+    def __init__(self, thread_name: str) -> None:
+        self._thread_name = thread_name
+        self._calls: list[tuple[float, int, Callable[[], object]]] = []
+        self._numbers = itertools.count()
+        self._changed = threading.Condition()
+        self._is_running = False
+
+    def __bool__(self) -> bool:
+        """Whether a call waits or runs."""
+        return self._is_running
+
+    def add(self, delay_s: float, call: Callable[[], object]) -> None:
+        with self._changed:
+            heapq.heappush(self._calls, (time.monotonic() + delay_s, next(self._numbers), call))
+            self._changed.notify()
+            if not self._is_running:
+                self._is_running = True
+                threading.Thread(target=self._run, name=self._thread_name, daemon=True).start()
+
+    def _run(self) -> None:
+        while (call := self._next()) is not None:
+            try:
+                call()
+            except Exception:  # the other calls must still run
+                logger.exception("A delayed call has failed")
+
+    def _next(self) -> Callable[[], object] | None:
+        with self._changed:
+            while self._calls:
+                if (delay := self._calls[0][0] - time.monotonic()) <= 0:
+                    return heapq.heappop(self._calls)[2]
+                self._changed.wait(delay)
+            self._is_running = False
+            return None

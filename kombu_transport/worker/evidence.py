@@ -1,0 +1,189 @@
+"""Finds out what became of a run, before the finalizer declares its task lost or revoked.
+
+A task id can be used again, so only evidence about the same message counts: see `RunId`.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+from celery import states
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
+from celery.worker import state as worker_state
+
+from broker.client import Client
+from broker.client.tasks.status import RUN_FIELD, result_time_ms
+from broker.wire.queues import DEAD_LETTER, DEATHS, FAILED_TASKS, MessageState
+from broker.wire.task_ends import EndState
+from kombu_transport.message import Message
+from kombu_transport.results_chord import Chords
+from kombu_transport.worker.finalization import Action, Finalization, exception_info
+from kombu_transport.worker.records import record_run
+from kombu_transport.worker.report import reports_run
+
+logger = logging.getLogger(__name__)
+
+_SEE_RESULT: Final = "Its worker was lost before it reported the error: see the result."
+
+
+def check_removed(job: Finalization) -> Action:
+    """A removed task keeps a success, and a dead letter that was sent back runs after all."""
+    request, message = job.request, job.request.message
+    if not message.ending:  # Celery has discarded it in this worker
+        return Action.STORE
+    if stored_result(request, request.id)["status"] == states.SUCCESS and _is_alone(request):
+        record_run(request, EndState.REVOKED, error=str(job.result))
+        return Action.SETTLE
+    if message.delivery.message.detail == DEAD_LETTER:
+        queue = message.delivery.queue
+        if any(each.queue == queue for each in _live_messages(message.client, request.id)):
+            return Action.SETTLE
+    return Action.STORE
+
+
+def _is_alone(request: Any) -> bool:
+    """Whether nothing waits for this call of a task, or it is the call that has succeeded."""
+    context = request._context
+    return not (context.chord or context.chain or context.errbacks) or bool(own_result(request))
+
+
+def check_own_result(job: Finalization) -> Action:
+    """A task is not lost if its run has stored a final state, or has sent a retry."""
+    request, message = job.request, job.request.message
+    meta = own_result(request)
+    state = states.PENDING if meta is None else meta["status"]
+    if state == states.RETRY or _retries_if_lost(request):
+        # A cold shutdown stores RETRY too, without sending anything.
+        if _has_other_message(request):
+            record_run(request, EndState.RETRY, error=_SEE_RESULT)
+            return Action.SETTLE
+        meta = own_result(request)  # the retry may have finished meanwhile
+    if meta is not None and meta["status"] in states.READY_STATES:
+        logger.info("Task %s[%s] had finished as %s", request.name, request.id, meta["status"])
+        outcome = EndState[meta["status"]]
+        if not message.delivery.end:
+            record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
+        count_in_chord(request, meta)
+        return Action.SETTLE
+    if (later := _later_run(request)) is not None:  # its result must not be replaced
+        is_retry = later[2] > (request._context.retries or 0)
+        outcome = EndState.RETRY if is_retry else EndState.LOST
+        record_run(request, outcome, error=_SEE_RESULT if is_retry else job.result)
+        return Action.SETTLE
+    return Action.STORE
+
+
+def check_worker_lost(job: Finalization) -> Action:
+    """The worker may only have been disconnected. Since Celery 5.7, the task may also retry."""
+    request, message = job.request, job.request.message
+    for running in tuple(worker_state.active_requests):
+        if isinstance(running.message, Message) and running.message.came_again_as(message):
+            logger.info("Task %s[%s] still runs in this worker", request.name, request.id)
+            running.message.continue_as(message)
+            return Action.NOTHING
+    for run_id, outcome in tuple(message.lifecycle.recent_runs):
+        if run_id == message.run_id:
+            record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
+            return Action.SETTLE
+    if (action := check_own_result(job)) is not Action.STORE:
+        return action
+    sessions = message.client.inspect("sessions")
+    if any(reports_run(each["info"], message) for each in sessions if each["connected"]):
+        logger.info("Task %s[%s] still runs in another worker", request.name, request.id)
+        return Action.PASS_ON
+    if _retries_if_lost(request) and request._retry_worker_lost(
+        job.result, exception_info(job.result)
+    ):
+        return Action.SETTLE
+    return Action.STORE
+
+
+def _retries_if_lost(request: Any) -> bool:
+    task = request.task
+    if not (getattr(task, "retry_on_worker_lost", False) and request.is_readable):
+        return False
+    return task.max_retries is None or (request._context.retries or 0) < task.max_retries
+
+
+# --- the result backend -------------------------------------------------------------------
+
+
+def stored_result(request: Any, task_id: str) -> dict[str, Any]:
+    """Return a task's entry in the result backend; PENDING if a worker cannot read any."""
+    backend = request.task.backend
+    if not isinstance(backend, RPCBackend):  # with `rpc://`, only the caller can read a result
+        try:
+            return dict(backend.get_task_meta(task_id, cache=False))
+        except (NotImplementedError, AttributeError):  # there is no backend
+            pass
+    return {"status": states.PENDING}
+
+
+def can_read_result(request: Any) -> bool:
+    """Whether a failure of the task is stored where a worker can read it."""
+    return bool(request.store_errors) and not isinstance(
+        request.task.backend, DisabledBackend | RPCBackend
+    )
+
+
+def own_result(request: Any) -> dict[str, Any] | None:
+    """Return what a run of the request's message has stored; None if there is nothing."""
+    if not can_read_result(request):
+        return None
+    meta = stored_result(request, request.id)
+    return (
+        meta if meta["status"] != states.PENDING and is_result_of(meta, request.message) else None
+    )
+
+
+def is_result_of(meta: dict[str, Any], message: Message) -> bool:
+    """Whether a run of this message has stored a result.
+
+    RaftMQ's backend names the run. With other backends, a result belongs to the message unless it
+    is older.
+    """
+    if run := meta.get(RUN_FIELD):
+        return tuple(run[:2]) == message.run_id
+    if (stored_ms := result_time_ms(meta)) is not None and message.run_id.sent_ms:
+        return stored_ms >= message.run_id.sent_ms
+    # Without times, only a dead letter that was sent back is known to have an earlier failure.
+    return meta["status"] not in states.PROPAGATE_STATES or DEATHS not in message.headers
+
+
+def _later_run(request: Any) -> list[int] | None:
+    """Return the run of a later message of the task, if that has stored a final state."""
+    meta = stored_result(request, request.id) if request.store_errors else {}
+    run: list[int] | None = meta.get(RUN_FIELD)
+    is_later = run is not None and run[0] > request.message.run_id.sent_ms
+    return run if is_later and meta["status"] in states.READY_STATES else None
+
+
+def count_in_chord(request: Any, meta: dict[str, Any]) -> None:
+    """Count a finished task in its chord, because its process may have died just before it did.
+
+    Only RaftMQ's backend counts a part once, however often it is reported.
+    """
+    backend, context = request.task.backend, request._context
+    if context.chord and isinstance(backend, Chords):
+        backend.on_chord_part_return(context, meta["status"], meta["result"])
+
+
+# --- the broker ---------------------------------------------------------------------------
+
+
+def _live_messages(client: Client, task_id: str) -> list[Any]:
+    return [each for each in client.find_tasks([task_id])[task_id] if is_live(each)]
+
+
+def is_live(place: Any) -> bool:
+    """Whether a task's message at this place is not a dead letter."""
+    return bool(place.state != MessageState.PARKED and place.queue != FAILED_TASKS)
+
+
+def _has_other_message(request: Any) -> bool:
+    delivery = request.message.delivery
+    own = delivery.queue, delivery.message.id
+    found = _live_messages(request.message.client, request.id)
+    return any((each.queue, each.id) != own for each in found)

@@ -1,0 +1,294 @@
+"""Gives a final state to a task that cannot store its own: lost, removed, revoked or unknown.
+
+    check the evidence --> store the state --> call errbacks and signals --> settle the message
+           '------------------'                 (once; errors are logged)
+           repeated in the background while the result backend fails, without a prefetch slot
+
+`Reason` has one row for each cause.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from enum import Enum
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from billiard.exceptions import WorkerLostError
+from celery import signals, states
+from celery.exceptions import TaskRevokedError
+
+from broker.wire.queues import REMOVED, Ending, why_ended
+from broker.wire.task_ends import EndState
+from kombu_transport.worker import evidence, merged_calls
+from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
+from kombu_transport.worker.delayed_calls import DelayedCalls
+from kombu_transport.worker.finalization import (
+    Action,
+    Finalization,
+    Signal,
+    exception_info,
+    task_context,
+)
+from kombu_transport.worker.records import record_run
+
+logger = logging.getLogger(__name__)
+
+RETRY_DELAYS_S: Final = (0.1, 1.0, 5.0)
+"""The delays after failed attempts. The last one repeats."""
+GIVE_UP_S: Final = 600
+"""How long a removed task is retried. Workers have at most 100 of a queue's at a time, so some
+that can never be stored would block the others."""
+PASS_ON_S: Final = 5.0
+
+
+class DeadLetter(Enum):
+    """Whether the task's message is kept in `celery.failed`."""
+
+    NEVER = "never"
+    WITH_KEEP_FAILED = "with keep_failed"
+    ALWAYS = "always"
+
+
+class Rule(NamedTuple):
+    text: str  #: of the exception; the broker has a more specific one for a removed task
+    state: str  #: in the result backend, also for the rest of the task's chain
+    error: type[Exception]  #: unless the caller of `finalize` passes an exception
+    outcome: EndState | None  #: in the history; None: the request has recorded the run
+    signal: Signal
+    calls_errbacks: bool = True
+    ending: Ending | None = None  #: with which the broker delivers such a task
+    check: Callable[[Finalization], Action] | None = None
+    dead_letter: DeadLetter = DeadLetter.NEVER
+
+
+_lost = partial(
+    Rule, state=states.FAILURE, error=WorkerLostError, outcome=EndState.LOST, signal=Signal.FAILURE
+)
+_failed = partial(Rule, state=states.FAILURE, error=RuntimeError, outcome=EndState.REJECTED)
+_revoked = partial(
+    Rule,
+    state=states.REVOKED,
+    error=TaskRevokedError,
+    outcome=EndState.REVOKED,
+    signal=Signal.REVOKED,
+    check=evidence.check_removed,
+)
+
+
+class Reason(Enum):
+    """Why a task is finalized, and with which result."""
+
+    value: Rule
+
+    WORKER_LOST = _lost(
+        "The worker was lost while it ran the task.",
+        ending=Ending.LOST,
+        check=evidence.check_worker_lost,
+        dead_letter=DeadLetter.WITH_KEEP_FAILED,
+    )
+    DELIVERY_LIMIT = _lost(  # the broker keeps the dead letter
+        "The task was requeued more often than the queue's delivery limit allows.",
+        ending=Ending.UNDELIVERABLE,
+        check=evidence.check_own_result,
+    )
+    CRASH_LIMIT = _lost(
+        "The task crashed its process or worker as often as crash_limit allows.",
+        check=evidence.check_own_result,
+        dead_letter=DeadLetter.ALWAYS,
+    )
+    RESULT_LOST = _lost(
+        "The task has run, but its process died before the result was stored.",
+        check=evidence.check_own_result,
+    )
+    # Celery has tried to store a failure: in the main process, or in its tracer, which may have
+    # succeeded with a second exception.
+    FAILURE_UNSTORED = _failed("failed", outcome=None, signal=Signal.NONE)
+    TRACER_ERROR = _failed(
+        "failed", outcome=None, signal=Signal.NONE, check=evidence.check_own_result
+    )
+    REJECTED = _failed("rejected", signal=Signal.FAILURE)
+    # For these two, Celery sends its own signals when it discards the message.
+    UNKNOWN = _failed("unknown", signal=Signal.NONE)
+    UNREADABLE = _failed("unreadable", signal=Signal.NONE)
+    EXPIRED = _revoked("expired", ending=Ending.EXPIRED)
+    DROPPED = _revoked("dropped", ending=Ending.DROPPED)
+    PURGED = _revoked("purged", ending=Ending.PURGED)
+    DELETED = _revoked("deleted", ending=Ending.DELETED)
+    QUEUE_DELETED = _revoked("deleted with its queue", ending=Ending.QUEUE_DELETED)
+    MERGED = _revoked("merged", ending=Ending.MERGED, check=merged_calls.check_first_call)
+    # As in Celery, a revocation calls no errbacks.
+    REVOKED = _revoked("revoked", ending=Ending.REVOKED, calls_errbacks=False)
+    REVOKED_IN_QUEUE = _revoked("revoked", ending=Ending.WITHDRAWN, calls_errbacks=False)
+    TERMINATED = _revoked("terminated", calls_errbacks=False, check=None)
+
+
+_BY_ENDING: Final = {reason.value.ending: reason for reason in Reason}
+
+
+def reason_for(ending: int) -> Reason:
+    """Return the reason for a message that the broker has marked. Newer nodes may have others."""
+    return _BY_ENDING.get(ending, Reason.DELETED)  # type: ignore[call-overload,no-any-return]
+
+
+class Finalizer:
+    """Finalizes the tasks of one worker. Any thread may call it."""
+
+    def __init__(self) -> None:
+        self._retries = DelayedCalls("raftmq-finalizer")
+        self._releases = DelayedCalls("raftmq-releases")
+
+    def finalize(
+        self,
+        request: Any,
+        reason: Reason,
+        error: BaseException | None = None,
+        discard: Callable[[], object] | None = None,
+    ) -> None:
+        """Finalize a task and settle its message, now or in the background. This never raises.
+
+        error: replaces the reason's exception. discard: settles the message instead of an ack.
+        """
+        rule, message = reason.value, request.message
+        if error is None:
+            is_removed, detail = message.ending >= REMOVED, message.delivery.message.detail
+            error = rule.error(why_ended(message.ending, detail) if is_removed else rule.text)
+        request.is_finalized = True
+        job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
+        attempt = partial(self._attempt, job, reason, 0, time.monotonic() + GIVE_UP_S)
+        if self._retries:  # a backend that is down may block each call for many seconds
+            message.begin()
+            self._retries.add(0, attempt)
+        else:
+            attempt()
+
+    def _attempt(self, job: Finalization, reason: Reason, failures: int, deadline: float) -> None:
+        request, message, rule = job.request, job.request.message, reason.value
+        if message.ending and not message.is_connected:
+            return  # the broker delivers it again
+        with task_context(request):
+            try:
+                action = Action.STORE if rule.check is None else rule.check(job)
+                if action is Action.STORE:
+                    _store(job, rule)
+            except Exception:  # of any result backend; it would stop every worker in turn
+                if message.ending < REMOVED or time.monotonic() < deadline:
+                    logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
+                    message.begin()  # frees its prefetch slot, and the broker still keeps it
+                    delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
+                    self._retries.add(
+                        delay, partial(self._attempt, job, reason, failures + 1, deadline)
+                    )
+                    return
+                logger.exception("Giving up on the result of task %s[%s]", request.name, request.id)
+                action = Action.STORE
+            if action is Action.STORE:
+                _announce(job, reason)
+        self._settle(job, action)
+
+    def _settle(self, job: Finalization, action: Action) -> None:
+        request, message = job.request, job.request.message
+        was_settled, request.acknowledged = request.acknowledged, True
+        if action is Action.PASS_ON:
+            message.begin()
+            self._releases.add(PASS_ON_S, message.release)
+        elif action is Action.REQUEUE:
+            message.reject_log_error(logger, (Exception,), requeue=True)
+        elif action is not Action.NOTHING:
+            message.lifecycle.crashes.forget(message)
+            if job.discard is not None:
+                with _logging_errors(request):
+                    job.discard()
+            if was_settled:  # Celery's ack or reject may still wait in its event loop
+                message.end()
+            else:
+                message.finish()
+
+
+def _store(job: Finalization, rule: Rule) -> None:
+    """Store the state of a task and of its chain, and count it in its chord. This is idempotent."""
+    request = job.request
+    backend, context = request.task.backend, request._context
+    if rule.dead_letter is DeadLetter.ALWAYS:
+        publish_dead_letter(request.app, request.message)
+    if job.state == states.SUCCESS:
+        stores = not request.ignore_result
+        backend.mark_as_done(request.id, job.result, request=context, store_result=stores)
+        return
+    backend.mark_as_failure(
+        request.id,
+        job.result,
+        job.traceback,
+        request=context,
+        store_result=request.store_errors,
+        call_errbacks=False,
+        state=job.state,
+    )
+    if context.group and not request.is_readable:
+        # It may be part of a chord, whose body only the other parts can send.
+        with suppress(Exception):
+            backend.on_chord_part_return(context, job.state, job.result)
+
+
+def _announce(job: Finalization, reason: Reason) -> None:
+    """Record the run, and call the user's code. Each step runs once, even if another one raises."""
+    request, rule = job.request, reason.value
+    level = logging.ERROR if rule.outcome is EndState.LOST else logging.INFO
+    logger.log(level, "Task %s[%s] is %s: %s", request.name, request.id, job.state, _why(job))
+    if rule.outcome is not None and request.message.ending < REMOVED:  # the broker records those
+        is_revoked = rule.outcome is EndState.REVOKED
+        record_run(request, rule.outcome, error=rule.text if is_revoked else job.result)
+    if rule.dead_letter is DeadLetter.WITH_KEEP_FAILED and keeps_failed(request.app):
+        keep(request.app, request.message)
+    with _logging_errors(request):
+        if job.state == states.SUCCESS:
+            merged_calls.send_callbacks(request, job.result)
+        elif job.calls_errbacks and request._context.errbacks:
+            request.task.backend._call_task_errbacks(request._context, job.result, job.traceback)
+    if rule.outcome is EndState.LOST:
+        with _logging_errors(request):  # for the application's subclass, as after a lost process
+            request.on_failure(exception_info(job.result))
+    with _logging_errors(request):
+        if job.signal is Signal.FAILURE:
+            _send_failure(request, job.result)
+        elif job.signal is Signal.REVOKED:
+            _send_revoked(request, reason)
+
+
+def _why(job: Finalization) -> str:
+    return "it has the result of another call" if job.state == states.SUCCESS else repr(job.result)
+
+
+def _send_failure(request: Any, error: BaseException) -> None:
+    info = exception_info(error)
+    signals.task_failure.send(
+        sender=request.task,
+        task_id=request.id,
+        exception=error,
+        args=request.args,
+        kwargs=request.kwargs,
+        traceback=info.traceback,
+        einfo=info,
+    )
+    request.send_event("task-failed", exception=repr(error), traceback=str(info.traceback))
+
+
+def _send_revoked(request: Any, reason: Reason) -> None:
+    details = {
+        "terminated": reason is Reason.TERMINATED,
+        "signum": request.signum,
+        "expired": reason is Reason.EXPIRED,
+    }
+    signals.task_revoked.send(sender=request.task, request=request._context, **details)
+    request.send_event("task-revoked", **details)
+
+
+@contextmanager
+def _logging_errors(request: Any) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        logger.exception("Error while finalizing task %s[%s]", request.name, request.id)

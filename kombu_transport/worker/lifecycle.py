@@ -1,0 +1,51 @@
+"""The objects that one worker uses to follow its tasks. Each of its messages refers to them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from celery.concurrency import solo, thread
+
+from broker.wire.task_ends import EndState
+from kombu_transport.declaring import declare_for_worker
+from kombu_transport.install import Moment, install
+from kombu_transport.message import RunId
+from kombu_transport.options import parse
+from kombu_transport.worker.crash_limit import CrashCounter
+from kombu_transport.worker.finalizer import Finalizer
+from kombu_transport.worker.request import extend_requests
+
+RECENT_RUNS_MAX: Final = 10_000
+
+
+class Lifecycle:
+    def __init__(self, consumer: Any) -> None:
+        """consumer: Celery's, which keeps this object as `raftmq`."""
+        self.consumer, pool = consumer, consumer.pool
+        self.finalizer = Finalizer()
+        self.crashes = CrashCounter(parse(consumer.app.conf.broker_transport_options).crash_limit)
+        self.runs_in_process = isinstance(pool, solo.TaskPool | thread.TaskPool) or pool.is_green
+        """Whether the pool calls `on_accepted` and then the task, in the same thread."""
+        self.recent_runs: deque[tuple[RunId, EndState]] = deque(maxlen=RECENT_RUNS_MAX)
+        """How the last early-acknowledged runs finished. If this worker was disconnected then, the
+        broker believes that they were lost."""
+        self._has_connected = False
+
+    def prepare_tasks(self) -> None:
+        """Prepare for tasks. Celery is about to create their strategies, and then its consumer."""
+        consumer = self.consumer
+        extend_requests(consumer.app)
+        install(Moment.CONSUMER, app=consumer.app, consumer=consumer)  # a bootstep may replace some
+        if not self._has_connected:
+            self._has_connected = True
+            declare_for_worker(consumer)
+
+
+def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Callable[[], None]:
+    def prepare_and_update() -> None:
+        consumer.raftmq.prepare_tasks()
+        update_strategies()
+
+    return prepare_and_update

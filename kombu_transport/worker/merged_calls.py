@@ -1,0 +1,77 @@
+"""Gives a call that deduplication has merged the result of the first call."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from celery import signature, states
+from celery.exceptions import TaskRevokedError
+from celery.worker import state as worker_state
+
+from broker.client import Client, TaskFilter
+from kombu_transport.worker.evidence import is_live, stored_result
+from kombu_transport.worker.finalization import Action, Finalization, Signal
+from kombu_transport.worker.follow_ups import send_follow_up
+
+CHECKS_MIN: Final = 3
+"""A merged call checks for a result at least this often, because the result may be in flight."""
+CHECKS_MAX: Final = 10_000
+"""After this many checks, which take about a day, a merged call stops waiting."""
+
+
+def check_first_call(job: Finalization) -> Action:
+    """Copy the first call's final state, wait for it, or explain why there is none."""
+    request, message = job.request, job.request.message
+    first, checks = message.delivery.message.detail, message.delivery.count
+    if request.id in worker_state.revoked:
+        job.result, job.calls_errbacks = TaskRevokedError("revoked"), False
+        return Action.STORE
+    meta = stored_result(request, first)
+    if meta["status"] in states.READY_STATES:
+        job.state, job.result, job.signal = meta["status"], meta["result"], Signal.NONE
+        job.traceback = meta.get("traceback")
+        return Action.STORE
+    may_wait = checks < CHECKS_MAX
+    if checks < CHECKS_MIN or (may_wait and _is_unfinished(message.client, first)):
+        return Action.REQUEUE
+    runs = message.client.tasks.history(TaskFilter(task_id=first), limit=1).runs
+    outcome = runs[0].state if runs else ""
+    if outcome == "ignored" and may_wait and not request.ignore_result:
+        return Action.REQUEUE  # it has replaced itself, and its successor stores the result
+    if outcome == "success" and request.ignore_result and not _needs_value(request._context):
+        job.state, job.result, job.signal = states.SUCCESS, None, Signal.NONE
+    else:
+        finished = f"ended as {outcome} but " if outcome else ""
+        job.result = TaskRevokedError(f"merged into {first}, which {finished}has no stored result")
+    return Action.STORE
+
+
+def _is_unfinished(client: Client, task_id: str) -> bool:
+    """Whether a task waits, runs, or is still to be finalized."""
+    # The broker does not keep the message of a task that a worker of release 0.1.0 runs.
+    return any(map(is_live, client.trace_task(task_id))) or any(
+        running == task_id
+        for session in client.inspect("sessions")
+        if session["connected"]
+        for running, *_ in session["info"].get("tasks", ())
+    )
+
+
+def _needs_value(context: Any) -> bool:
+    """Whether a task that follows this one gets its return value."""
+    followers = [*(context.callbacks or ()), *(context.chain or ())[-1:], context.chord]
+    return any(each and not each.get("immutable") for each in followers)
+
+
+def send_callbacks(request: Any, value: Any) -> None:
+    """Send the callbacks and the next task of the chain. Celery does that only in its tracer."""
+    app, context = request.app, request._context
+    options = {"parent_id": request.id, "root_id": request.root_id or request.id}
+    if app.conf.task_inherit_parent_priority:
+        options["priority"] = request.delivery_info.get("priority")
+    for callback in context.callbacks or ():
+        send_follow_up(app, signature(callback, app=app).apply_async, (value,), **options)
+    if context.chain:
+        *rest, following = context.chain
+        send = signature(following, app=app).apply_async
+        send_follow_up(app, send, (value,), chain=rest, **options)

@@ -1,0 +1,368 @@
+"""The request class, which reports to the broker when a run starts and how it finishes.
+
+    the pool accepts an early-acknowledged task --begin--> the broker remembers the worker
+    the run finishes ---------------------------record---> the broker adds it to the history
+
+If the worker is lost in between, another one finalizes the task. A late-acknowledged task runs
+again instead. Celery calls a request's methods in the worker's main process, with any pool.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
+
+from billiard.einfo import ExceptionInfo
+from billiard.exceptions import WorkerLostError
+from celery import states
+from celery._state import get_current_worker_task
+from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, WorkerTerminate
+from celery.worker import state as worker_state
+from celery.worker.request import Request
+from kombu.utils.imports import symbol_by_name
+
+from broker.wire.task_ends import EndState
+from kombu_transport.worker.dead_letters import has_failed_permanently, keep, keeps_failed
+from kombu_transport.worker.evidence import (
+    can_read_result,
+    count_in_chord,
+    is_result_of,
+    own_result,
+)
+from kombu_transport.worker.finalization import exception_info, task_context
+from kombu_transport.worker.finalizer import Reason
+from kombu_transport.worker.hold import Hold
+from kombu_transport.worker.pending_results import when_stored
+from kombu_transport.worker.records import error_in, record_failure, record_run
+
+if TYPE_CHECKING:
+    from kombu_transport.worker.lifecycle import Lifecycle
+
+logger = logging.getLogger(__name__)
+
+_REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
+"""By the word that Celery passes to `_announce_revoked`."""
+_NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
+
+
+class TrackedRequest(Request):
+    """Sits between Celery's `Request` and an application's subclass of it.
+
+    With a message from another broker it behaves like Celery's, apart from `keep_failed`.
+    """
+
+    lifecycle: Lifecycle | None = None
+    is_finalized = False  #: the finalizer has taken over, so Celery must not report anything else
+    is_readable = True  #: false: the worker cannot decode the arguments and the callbacks
+    _is_dispatched = False  #: false under a strategy that runs tasks in its own way
+    _is_interrupted = False  #: Celery has told the pool to kill the run
+    _failure: BaseException | None = None
+    signum: Any = None  #: of the signal with which the run was terminated
+
+    def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
+        self.lifecycle = getattr(message, "lifecycle", None)
+        super().__init__(message, *args, **kwargs)
+
+    # --- the run starts -------------------------------------------------------------------
+
+    def on_accepted(self, *args: Any, **kwargs: Any) -> None:
+        lifecycle, message = self.lifecycle, self.message
+        if lifecycle is not None:
+            if self.task.acks_late:
+                message.start()
+            elif not lifecycle.runs_in_process:
+                message.begin()
+            elif not message.begin_before_running():
+                worker_state.task_ready(self)
+                logger.info("Task %s[%s] was requeued with the lost connection", self.name, self.id)
+                raise TaskRevokedError(self.id)  # the only way to keep the pool from running it
+            if lifecycle.runs_in_process and message.delivery.message.count > 1:
+                lifecycle.crashes.count_run(message)
+        super().on_accepted(*args, **kwargs)
+
+    # --- the run finishes -----------------------------------------------------------------
+
+    def on_pool_result(self, result: Any, **kwargs: Any) -> None:
+        """Replaces `on_success` as the pool's callback. Celery derives a class for each task, whose
+        `on_success` calls no other."""
+        if isinstance(result, ExceptionInfo):  # an exception has escaped from Celery's tracer
+            self.on_failure(result)
+            return
+        failed, _, runtime = result
+        if failed is False and runtime is None:  # a green pool's result for a killed greenlet
+            if not self._is_interrupted:
+                self.on_failure(exception_info(WorkerLostError("The task's greenlet was killed.")))
+            return
+        if failed or self.is_finalized:  # Celery continues with `on_failure`
+            self.on_success(result, **kwargs)
+            return
+        record_run(self, EndState.SUCCESS, ran_s=runtime)
+        try:
+            self.on_success(result, **kwargs)
+        finally:
+            if not self.task.acks_late:
+                when_stored(self.id, self._end_success, self._on_result_lost)
+            elif self.message.is_counted_as_crash:
+                self._end(EndState.SUCCESS)
+
+    def _end_success(self) -> None:
+        self._end(EndState.SUCCESS)
+
+    def _on_result_lost(self) -> None:
+        """The task has returned, but its process died before the cluster confirmed the result."""
+        self._finalize(Reason.RESULT_LOST)
+
+    def on_failure(
+        self, exc_info: Any, send_failed_event: Any = True, return_ok: Any = False
+    ) -> Any:
+        """return_ok: the task itself has raised the error, so the tracer has stored it."""
+        if self.is_finalized:
+            return None
+        error, handle = error_in(exc_info), super().on_failure
+        if keeps_failed(self.app) and has_failed_permanently(self.task, self.message, error):
+            keep(self.app, self.message)
+        if self.lifecycle is None:
+            return handle(exc_info, send_failed_event, return_ok)
+        if self._already_cancelled and not return_ok:
+            return None  # the broker gets the message back when the worker disconnects
+        if isinstance(error, Hold):
+            return self._hold(error.seconds)
+        if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
+            worker_state.task_ready(self)
+            return self._finalize(Reason.REJECTED, error, self._drop)
+        state, self._failure = record_failure(self, exc_info), error
+        if isinstance(error, MemoryError) and self.lifecycle.runs_in_process and return_ok:
+            self.acknowledge()  # Celery raises the error again instead, which most pools ignore
+        try:
+            if not return_ok:
+                return self._fail_in_main_process(error, handle, exc_info, send_failed_event)
+            handle(exc_info, send_failed_event, return_ok)
+            if exc_info.internal and state is EndState.FAILURE and can_read_result(self):
+                self._finalize(Reason.TRACER_ERROR, error)
+            return None
+        finally:
+            self._end(state)
+
+    def on_timeout(self, soft: bool, timeout: float) -> None:
+        # During a cold shutdown Celery only kills the task, and the next worker finalizes it.
+        if soft or self.lifecycle is None or worker_state.should_terminate or self.is_finalized:
+            super().on_timeout(soft, timeout)
+            return
+        error = TimeLimitExceeded(timeout)
+        if self._failure is None:
+            self._failure = error
+            record_run(self, EndState.FAILURE, error=error)
+            if keeps_failed(self.app):
+                keep(self.app, self.message)
+        else:  # the prefork pool has called `on_failure` too, and a chord counts each part once
+            self._context.update(chord=None, chain=None)
+        try:
+            self._fail_in_main_process(error, super().on_timeout, soft, timeout)
+        finally:
+            self._end(EndState.FAILURE)
+
+    def _fail_in_main_process(self, error: BaseException, handle: Any, *args: Any) -> None:
+        """Let Celery store a failure. If the result backend raises, the finalizer tries again."""
+        try:
+            with task_context(self):
+                handle(*args)
+        except MemoryError:
+            raise
+        except Exception:
+            logger.exception("Cannot handle the failure of task %s[%s]", self.name, self.id)
+            self._finalize(Reason.FAILURE_UNSTORED, error)
+
+    def _hold(self, seconds: float) -> None:
+        assert self.lifecycle is not None
+        worker_state.task_ready(self)
+        logger.info("Task %s[%s] holds its key for %g s", self.name, self.id, seconds)
+        self.lifecycle.crashes.uncount_run(self.message)
+        self.message.hold(seconds)
+        self.acknowledged = True
+        self.send_event("task-rejected", requeue=True)
+
+    def _end(self, state: EndState) -> None:
+        """Tell the broker that the run is over, unless the finalizer does that."""
+        lifecycle, message = self.lifecycle, self.message
+        assert lifecycle is not None
+        if self.is_finalized:
+            return
+        if message.is_counted_as_crash:
+            lifecycle.crashes.forget(message)
+        if message.has_begun:
+            lifecycle.recent_runs.append((message.run_id, state))
+            message.end()
+
+    # --- settling -------------------------------------------------------------------------
+
+    def acknowledge(self) -> None:
+        if self.lifecycle is not None and not self._is_dispatched and self.task.acks_late:
+            self._record_from_result()
+        super().acknowledge()
+
+    def _record_from_result(self) -> None:
+        """Record a run under a custom strategy, such as a batch, if its result has the outcome."""
+        try:
+            meta = own_result(self)
+        except Exception:  # of the result backend; the message must still be acknowledged
+            logger.exception("Cannot read the result of task %s[%s]", self.name, self.id)
+            return
+        if meta is not None and meta["status"] in states.READY_STATES:
+            error = "" if meta["status"] == states.SUCCESS else meta["result"]
+            record_run(self, EndState[meta["status"]], error=error)
+
+    def reject(self, requeue: bool = False) -> None:
+        lifecycle, message = self.lifecycle, self.message
+        if lifecycle is not None and not self.acknowledged:
+            if not requeue:
+                if not message.delivery.end:
+                    record_run(self, EndState.REJECTED)
+            elif isinstance(self._failure, WorkerLostError):
+                record_run(self, EndState.RETRY, error=self._failure)
+                lifecycle.crashes.confirm_crash(message)
+            else:
+                if self._failure is not None:
+                    record_run(self, EndState.RETRY, error=self._failure)
+                lifecycle.crashes.uncount_run(message)
+        super().reject(requeue=requeue)
+
+    def _drop(self) -> None:
+        """Reject the message immediately, so that it reaches the queue's dead-letter exchange."""
+        if self.task.acks_late:
+            self.message.reject_log_error(logger, (Exception,))
+            self.send_event("task-rejected", requeue=False)
+
+    # --- Celery interrupts or discards the run --------------------------------------------
+
+    def terminate(self, *args: Any, **kwargs: Any) -> None:
+        self._is_interrupted = True
+        super().terminate(*args, **kwargs)
+
+    def cancel(self, *args: Any, **kwargs: Any) -> None:
+        self._is_interrupted = True
+        try:
+            super().cancel(*args, **kwargs)
+        except NotImplementedError:
+            if self.lifecycle is None or not _is_inside_task(self.id):
+                raise
+            # A cold shutdown has interrupted the task in the solo pool. The error would fail it.
+            raise WorkerTerminate from None
+        if self.lifecycle is not None:
+            self.lifecycle.crashes.uncount_run(self.message)
+
+    def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
+        if self.lifecycle is None:
+            super()._announce_revoked(reason, terminated, signum, expired)
+        elif not self.is_finalized:
+            worker_state.task_ready(self)
+            self._already_revoked, self.signum = True, signum
+            self._finalize(_REVOCATIONS.get(reason, Reason.REVOKED))
+
+    def _finalize(self, reason: Reason, *args: Any) -> None:
+        assert self.lifecycle is not None
+        self.lifecycle.finalizer.finalize(self, reason, *args)
+
+    # --- since Celery 5.7, after a process of the pool has died ---------------------------
+
+    def _success_was_stored(self) -> Any:
+        meta = super()._success_was_stored()
+        if not meta or self.lifecycle is None:
+            return meta
+        if not is_result_of(meta, self.message):
+            return False
+        record_run(self, EndState.SUCCESS)
+        try:
+            count_in_chord(self, meta)
+        except Exception:  # of the result backend; the task must not fail
+            logger.exception("Cannot count task %s[%s] in its chord", self.name, self.id)
+        return meta
+
+    def _retry_worker_lost(self, error: BaseException, exc_info: Any) -> Any:
+        record_run(self, EndState.RETRY, error=error)
+        if not (is_retried := super()._retry_worker_lost(error, exc_info)):
+            record_run(self, EndState.LOST, error=error)
+        return is_retried
+
+
+def _is_inside_task(task_id: str) -> bool:
+    task = get_current_worker_task()
+    return task is not None and task.request.id == task_id
+
+
+def extend_requests(app: Any) -> None:
+    """Give all tasks of an application the request class."""
+    for task in app.tasks.values():
+        task.Request = _tracked(symbol_by_name(task.Request))
+
+
+@cache
+def _tracked(base: type) -> Any:
+    if base is Request:
+        return TrackedRequest
+    return (
+        base
+        if issubclass(base, TrackedRequest)
+        else type(base.__name__, (base, TrackedRequest), {})
+    )
+
+
+def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
+    """Wrap a pool's `apply_async`, so that a request learns every outcome of its run."""
+    lifecycle: Lifecycle = consumer.raftmq
+
+    def apply_observed(target: Any, *args: Any, **options: Any) -> Any:
+        request = getattr(options.get("callback"), "__self__", None)
+        if isinstance(request, TrackedRequest) and request.lifecycle is not None:
+            request._is_dispatched, options["callback"] = True, request.on_pool_result
+            if lifecycle.runs_in_process:
+                target = partial(_catching_errors, target)
+            elif request.message.delivery.message.count > 1:
+                # The process may crash the whole worker before `on_accepted` is called.
+                lifecycle.crashes.count_run(request.message)
+        return apply_async(target, *args, **options)
+
+    return apply_observed
+
+
+def _catching_errors(trace: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    try:
+        return trace(*args, **kwargs)
+    except Exception:  # noqa: BLE001  the request handles it, as it does with the prefork pool
+        return ExceptionInfo()
+
+
+def request_to_finalize(message: Any) -> Any:
+    """Return a request for a task that will not run, even if it is unknown or unreadable."""
+    consumer, name = message.lifecycle.consumer, message.headers["task"]
+    task = consumer.app.tasks.get(name) or _placeholder_task(consumer.app, name)
+    body = _body_of(message)
+    request = _tracked(symbol_by_name(task.Request))(
+        message,
+        app=consumer.app,
+        hostname=consumer.hostname,
+        eventer=consumer.event_dispatcher,
+        task=task,
+        connection_errors=consumer.connection_errors,
+        body=body,
+        headers={**message.headers, "eta": None, "expires": None},
+        decoded=True,
+    )
+    request.is_readable = body is not _NO_BODY
+    return request
+
+
+def _body_of(message: Any) -> Any:
+    try:
+        args, kwargs, callbacks = message.decode()
+    except Exception:  # noqa: BLE001  of any serializer
+        return _NO_BODY
+    return (args, kwargs, callbacks) if isinstance(callbacks or {}, dict) else _NO_BODY
+
+
+def _placeholder_task(app: Any, name: str) -> Any:
+    """Return a task with the application's defaults. It is not registered, and cannot run."""
+    kind: Any = type("UnknownTask", (app.Task,), {"name": name})
+    kind.bind(app)
+    return kind()

@@ -1,0 +1,139 @@
+"""Adds RaftMQ's bootsteps to a worker, however it was started.
+
+Workers of other brokers load this module too, so it imports `broker` only for a RaftMQ worker.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from typing import Any, Final
+
+import billiard
+import celery
+from celery import bootsteps, signals
+
+from kombu_transport.celery_settings import assign_setting
+from kombu_transport.install import Moment, install, missing_names
+from kombu_transport.worker import shared_memory
+from kombu_transport.worker.cancellation import note_keys, offer_to_tasks
+from kombu_transport.worker.pending_results import wait_for_pending
+from kombu_transport.worker.report import Report, connection_of, uses_raftmq
+from kombu_transport.worker.shutdown import note_stop_signal
+
+logger = logging.getLogger(__name__)
+
+_COMMAND_LINE: Final = "kombu_transport.plugin"
+"""The `celery` command has loaded this module."""
+
+
+def add_bootsteps(worker: Any) -> None:
+    """Extend a worker whose bootsteps are about to be created."""
+    app, steps = worker.app, worker.app.steps["consumer"]
+    is_raftmq = is_raftmq_app(app)
+    if is_raftmq:
+        steps.add(ExtendWorker)
+    elif _COMMAND_LINE not in sys.modules and "kombu_transport.results" not in sys.modules:
+        return
+    if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
+        steps.add(Report)  # it also keeps the readiness file of a worker with another broker
+    shared_memory.create(for_spawned=_spawns_processes(worker))
+    signals.worker_shutting_down.connect(note_stop_signal, weak=False)
+    offer_to_tasks()
+    install(Moment.CANCELLATION)
+
+
+def _spawns_processes(worker: Any) -> bool:
+    pool = worker.pool_cls
+    is_prefork = pool in ("prefork", "processes") or "prefork" in getattr(pool, "__module__", "")
+    methods = {getattr(worker, "pool_start_method", "fork"), billiard.get_start_method()}
+    # Windows has no way to check that a process is alive with `os.kill`.
+    return is_prefork and methods != {"fork"} and sys.platform != "win32"
+
+
+def prepare_spawned_process() -> None:
+    """Repeat in a spawned pool process what a forked one inherits."""
+    if shared_memory.attach():
+        offer_to_tasks()
+        app = celery.current_app._get_current_object()
+        if is_raftmq_app(app):
+            install(Moment.WORKER, app=app)
+
+
+def is_raftmq_app(app: Any) -> bool:
+    """Return whether an application consumes from RaftMQ. This does not connect."""
+    connection = app.connection_for_read()
+    transport = connection.get_transport_cls()
+    module = sys.modules.get("kombu_transport.transport")  # loaded by now if the URL is RaftMQ's
+    if module is not None and issubclass(transport, module.Transport):
+        return True
+    if re.match(r"raftmqs?:/(?!/)", str(connection.hostname)):
+        # Kombu uses the whole string as the host name of a RabbitMQ server.
+        logger.error("the broker's URL needs two slashes after the colon: raftmq://HOST//")
+    return False
+
+
+def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
+    """Turn on `read_ahead`, unless the worker must not fetch tasks in advance."""
+    if prefetch_multiplier > 1:
+        options = app.conf.broker_transport_options
+        assign_setting(app.conf, "broker_transport_options", {"read_ahead": True, **options})
+
+
+class ExtendWorker(bootsteps.StartStopStep):
+    """Installs the task lifecycle, and marks the transport's connection as a worker's.
+
+    When a worker stops, Celery cancels its consumers. Normally, a cancel first handles the messages
+    that have arrived. A stopping worker requeues them instead, because with the solo pool it would
+    otherwise run them all first.
+    """
+
+    requires = (  # those with consumers, so that this step stops before them
+        "celery.worker.consumer.tasks:Tasks",
+        "celery.worker.consumer.control:Control",
+        "celery.worker.consumer.gossip:Gossip",
+    )
+
+    def __init__(self, consumer: Any, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        app = consumer.app
+        if not is_raftmq_app(app):  # a test has changed the URL since an earlier worker
+            return
+        enable_read_ahead(app, consumer.prefetch_multiplier)
+        if missing := missing_names(app=app, consumer=consumer):
+            logger.warning(
+                "Celery %s lacks %s. Tasks run, but this worker records no history and does not "
+                "finalize lost or removed tasks. Upgrade RaftMQ, or use a supported Celery.",
+                celery.__version__,
+                ", ".join(missing),
+            )
+            return
+        from kombu_transport.worker.lifecycle import Lifecycle
+
+        consumer.raftmq = Lifecycle(consumer)
+        install(Moment.WORKER, app=app)
+        install(Moment.CONSUMER, app=app, consumer=consumer)
+
+    def start(self, consumer: Any) -> None:
+        if not uses_raftmq(consumer):
+            return
+        from broker.client.tasks.revocations import Revocations
+        from broker.errors import RaftMQError
+
+        connection = connection_of(consumer)
+        connection.is_worker = True
+        try:
+            connection.broker.io_thread().part(Revocations).on_revoked = note_keys
+        except RaftMQError as error:  # the consumer gets the same error, and connects again
+            logger.debug("cannot subscribe to revocations: %s", error)
+
+    def stop(self, consumer: Any) -> None:
+        """The worker stops, or its connection is lost."""
+        if uses_raftmq(consumer):
+            connection_of(consumer).is_stopping = True
+
+    def shutdown(self, consumer: Any) -> None:
+        """The worker is about to close its connection."""
+        self.stop(consumer)
+        wait_for_pending()

@@ -1,0 +1,105 @@
+"""The Celery application of the matrix, for its workers and its caller.
+
+The environment variable has the settings as JSON. Tasks append to a journal, one word for each
+event, so that the caller can count runs and callbacks without a result backend.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import time
+from datetime import datetime, timezone
+from pathlib import Path
+
+from celery import Celery, signals
+from celery.exceptions import Ignore, Reject
+from celery.worker import state as worker_state
+
+VARIABLE = "LIFECYCLE_SETTINGS"
+SETTINGS = json.loads(os.environ[VARIABLE])
+VALUE = 21
+
+if database := SETTINGS.pop("database", None):
+    import django
+    from django.conf import settings
+
+    settings.configure(
+        INSTALLED_APPS=["django_celery_results"], DATABASES={"default": database}, USE_TZ=True
+    )
+    django.setup()
+
+app = Celery("lifecycle", include=["tests.kombu_transport.lifecycle.app"])
+app.conf.update(
+    broker_transport_options={"session_grace": 2},
+    worker_lost_wait=0.5,
+    worker_proc_alive_timeout=60,
+    **SETTINGS,
+)
+
+
+def note(journal: str, event: str) -> None:
+    with open(journal, "a") as file:
+        file.write(f"{event}\n")
+
+
+def events_in(journal: str) -> list[str]:
+    return Path(journal).read_text().split()
+
+
+def act(self, journal: str, outcome: str) -> int:
+    """Finish in this way in the first run, and succeed in any later one."""
+    note(journal, "run")
+    if events_in(journal).count("run") > 1:
+        return VALUE
+    match outcome:
+        case "exception":
+            raise KeyError("currency")
+        case "base_exception":
+            raise asyncio.CancelledError
+        case "retry":
+            raise self.retry(countdown=0)
+        case "ignore":
+            raise Ignore
+        case "reject":
+            raise Reject("invalid order", requeue=False)
+        case "replace":
+            queue = self.request.delivery_info["routing_key"]
+            raise self.replace(self.si(journal, outcome).set(queue=queue))
+        case "process_killed":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "success" | "merged":
+            pass
+        case _:
+            while "continue" not in events_in(journal):
+                time.sleep(0.05)
+    return VALUE
+
+
+TASKS = {
+    "early": app.task(act, bind=True, name="early"),
+    "late": app.task(act, bind=True, name="late", acks_late=True, reject_on_worker_lost=True),
+}
+
+
+@app.task(name="step")
+def step(value: object, journal: str, event: str) -> object:
+    note(journal, event)
+    return value
+
+
+@app.task(name="errback")
+def errback(request, error, traceback, journal: str) -> None:
+    note(journal, "errback")
+
+
+@signals.task_received.connect
+def intervene_while_prefetched(request, **_: object) -> None:
+    """The worker has the task and has not started it, however busy the machine is."""
+    if request.args[-1:] == ["expired_prefetched"]:
+        time.sleep(max(0, (request.expires - datetime.now(timezone.utc)).total_seconds()) + 0.01)
+    elif request.args[-1:] == ["revoked_prefetched"]:
+        app.control.revoke(request.id)
+        worker_state.revoked.add(request.id)  # as the control message would, but without a race

@@ -1,0 +1,31 @@
+"""Tasks that crash their process or worker, or requeue themselves."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+from celery.exceptions import Reject
+
+from tests.results_app import app, append
+
+
+@app.task(name="crash")
+def crash(path: str, times: int = 1000) -> str:
+    append(path, "run")
+    if len(_lines(path)) <= times:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return "survived"
+
+
+@app.task(name="requeue")
+def requeue(path: str, times: int) -> str:
+    append(path, "run")
+    if len(_lines(path)) <= times:
+        raise Reject("later", requeue=True)
+    return "done"
+
+
+def _lines(path: str) -> list[str]:
+    with open(path) as file:
+        return file.readlines()

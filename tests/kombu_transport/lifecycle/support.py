@@ -1,0 +1,32 @@
+"""Helpers for the tests of single lifecycle features."""
+
+from __future__ import annotations
+
+from broker.client import Client, TaskFilter
+from tests.cluster import eventually
+
+WAIT_S = 30.0
+
+
+def lose_next_task(url: str, queue: str = "celery") -> tuple[int, int]:
+    """Act as a worker that starts a task and is lost. Return the run's id."""
+    deliveries = []
+    with Client(url) as client:
+        channel = client.channel()
+        channel.set_prefetch(1)
+        consumer = channel.consume(queue, on_delivery=deliveries.append)
+        assert client.dispatch(timeout=WAIT_S)
+        channel.cancel(consumer)
+        channel.begin(deliveries[0])
+    return deliveries[0].message.sent_ms, deliveries[0].message.id
+
+
+def history_of(client: Client, task_id: str, count: int) -> list[str]:
+    """Wait for this many runs of a task, and return the outcomes of all, the oldest first."""
+
+    def outcomes() -> list[str]:
+        runs = client.tasks.runs(TaskFilter(task_id=task_id))
+        return [run.state for run in sorted(runs, key=lambda run: (run.sent_ms, run.ended_ms))]
+
+    eventually(lambda: len(outcomes()) >= count, WAIT_S, f"{count} runs")
+    return outcomes()

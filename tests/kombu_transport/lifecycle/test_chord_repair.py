@@ -1,0 +1,93 @@
+"""Retrying the failed parts of a failed chord completes it, once."""
+
+from __future__ import annotations
+
+import pytest
+from celery import chord
+from celery.exceptions import ChordError
+
+from broker.client import TaskFilter
+from broker.client.tasks.again import run_again
+from broker.wire.queues import FAILED_TASKS
+from kombu_transport import safe_defaults
+from tests.cluster import eventually
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+
+pytestmark = pytest.mark.slow
+
+
+class Shop:
+    """A chord whose parts fail while their number is in `broken`."""
+
+    def __init__(self, app):
+        self.app, self.broken, self.bodies = app, {2, 4}, []
+
+        def price(number):
+            if number in self.broken:
+                raise KeyError(number)
+            return number
+
+        def total(values):
+            self.bodies.append(values)
+            return sum(values)
+
+        def double(value):
+            return 2 * value
+
+        self.price = app.task(price, name="price", shared=False)
+        self.total = app.task(total, name="total", shared=False)
+        self.double = app.task(double, name="double", shared=False)
+
+    def fail(self, client):
+        header = [
+            self.price.s(1),
+            self.price.s(2),
+            self.price.s(3),
+            self.price.s(4) | self.double.s(),
+        ]
+        result = chord(header, self.total.s())()
+        error = result.get(timeout=WAIT_S, propagate=False)
+        assert isinstance(error, ChordError) and "KeyError" in str(error)
+        eventually(lambda: len(failures(client)) == 2, WAIT_S, "both failures in the history")
+        return result
+
+    def settle(self):
+        """Wait until the worker has run everything that was sent before, and what that sends."""
+        for _ in range(3):
+            self.double.delay(0).get(timeout=WAIT_S)
+
+
+def failures(client):
+    return [run for run in client.tasks.runs(TaskFilter()) if run.state == "failure"]
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker, acks_late):
+    app.conf.task_acks_late = acks_late
+    shop = Shop(app)
+    start_worker()
+    result = shop.fail(client)
+    shop.broken = {4}
+    assert run_again(client, TaskFilter())["sent"] == 2
+    eventually(lambda: len(failures(client)) == 3, WAIT_S, "the second failure of one part")
+    shop.settle()
+    assert shop.bodies == []
+    shop.broken = set()
+    assert run_again(client, TaskFilter())["sent"] == 1
+    assert history_of(client, result.id, 1) == ["success"]
+    assert app.AsyncResult(result.id).get(timeout=WAIT_S) == 14
+    assert shop.bodies == [[1, 2, 3, 8]]
+
+
+def test_dead_letters_complete_the_chord_once(app, client, start_worker):
+    safe_defaults(app, keep_failed=True)
+    shop = Shop(app)
+    start_worker()
+    result = shop.fail(client)
+    shop.broken = set()
+    letters = client.browse(FAILED_TASKS).messages
+    client.move_messages(FAILED_TASKS, [each.id for each in letters], "", "celery")
+    assert history_of(client, result.id, 1) == ["success"]
+    app.backend.repair_chord(result.parent.results[1].id, 2)  # a duplicate of a retried part
+    shop.settle()
+    assert shop.bodies == [[1, 2, 3, 8]]

@@ -1,0 +1,14 @@
+"""The cells that CI runs are a pairwise cover, and the manual lists the impossible ones."""
+
+from tests.cluster import ROOT
+from tests.kombu_transport.lifecycle.matrix import IMPOSSIBLE, all_cells, pairs_in, pairwise_cover
+
+
+def test_cover_has_every_possible_pair():
+    possible = set().union(*map(pairs_in, all_cells()))
+    assert set().union(*map(pairs_in, pairwise_cover())) == possible
+
+
+def test_compatibility_page_lists_every_impossible_cell():
+    page = (ROOT / "docs" / "compatibility.md").read_text()
+    assert [reason for reason in IMPOSSIBLE if reason not in page] == []

@@ -1,0 +1,98 @@
+"""Poison tasks stop by default, and an early-acknowledged task runs at most once."""
+
+from __future__ import annotations
+
+import pytest
+from billiard.exceptions import WorkerLostError
+from celery.exceptions import TaskRevokedError
+
+from broker.wire.queues import FAILED_TASKS
+from kombu_transport.options import Options
+from tests.celery_worker import Worker, lines_of
+from tests.cluster import eventually
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+
+pytestmark = pytest.mark.slow
+
+LIMIT = 2
+
+
+def worker_for(url, folder, pool, crash_limit=LIMIT, **settings):
+    options = {"crash_limit": crash_limit, "session_grace": 1}
+    return Worker(
+        url,
+        folder,
+        pool=pool,
+        application="tests.kombu_transport.lifecycle.crashing_app",
+        configuration={"broker_transport_options": options, "worker_lost_wait": 0.1, **settings},
+        arguments=("--without-mingle", "--without-gossip"),
+    )
+
+
+def restart_until_ready(worker, results):
+    """Act as a supervisor, until all results are ready."""
+
+    def are_ready():
+        if worker.process.poll() is not None:
+            worker.start()
+        return all(each.ready() for each in results)
+
+    eventually(are_ready, 120, "final states")
+
+
+def test_default_limit_is_twenty_crashes():
+    assert Options().crash_limit == 20
+
+
+def test_task_that_crashes_its_process_becomes_a_dead_letter(app, url, client, tmp_path):
+    poison = app.send_task("crash", (str(tmp_path / "poison"),))
+    patient = app.send_task("requeue", (str(tmp_path / "patient"), 3 * LIMIT))
+    with worker_for(url, tmp_path, "prefork"):
+        with pytest.raises(WorkerLostError, match="crash_limit"):
+            poison.get(timeout=120)
+        assert patient.get(timeout=WAIT_S) == "done"
+        assert history_of(client, poison.id, LIMIT + 1) == ["crashed"] * LIMIT + ["lost"]
+    assert len(lines_of(tmp_path / "poison")) == LIMIT
+    assert [each.task_id for each in client.browse(FAILED_TASKS).messages] == [poison.id]
+
+
+def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(app, url, tmp_path):
+    poison = app.send_task("crash", (str(tmp_path / "poison"),))
+    innocent = app.send_task("requeue", (str(tmp_path / "innocent"), 0))
+    with worker_for(url, tmp_path, "solo", worker_prefetch_multiplier=4) as worker:
+        restart_until_ready(worker, [poison, innocent])
+    assert isinstance(poison.result, WorkerLostError)
+    assert len(lines_of(tmp_path / "poison")) == 1 + LIMIT  # the first delivery is not counted
+    assert innocent.result == "done"
+
+
+@pytest.mark.parametrize("override", ["delivery limit", "disabled"])
+def test_limit_can_be_overridden(app, url, client, tmp_path, override):
+    if override == "delivery limit":
+        client.set_policy("patient", "", {"delivery-limit": 10})
+    result = app.send_task("crash", (str(tmp_path / "runs"), 2))
+    with worker_for(url, tmp_path, "solo", int(override != "disabled")) as worker:
+        restart_until_ready(worker, [result])
+    assert result.result == "survived"
+
+
+@pytest.mark.parametrize("pool", ["solo", "threads"])
+def test_early_acknowledged_task_that_crashes_immediately_runs_once(app, url, tmp_path, pool):
+    result = app.send_task("crash", (str(tmp_path / "runs"),))
+    with worker_for(url, tmp_path, pool, task_acks_late=False) as worker:
+        restart_until_ready(worker, [result])
+    assert isinstance(result.result, WorkerLostError)
+    assert len(lines_of(tmp_path / "runs")) == 1
+
+
+def test_spawned_process_sees_a_revocation(app, url, tmp_path):
+    if not app.conf.get("worker_pool_start_method"):
+        pytest.skip("needs Celery 5.7")
+    path = tmp_path / "lines"
+    result = app.send_task("tests.results_app.run_until_cancelled", (str(path),))
+    settings = {"worker_pool_start_method": "spawn", "worker_proc_alive_timeout": 60}
+    with worker_for(url, tmp_path, "prefork", **settings):
+        eventually(lambda: lines_of(path), 60, "the task to start")
+        result.revoke()
+        with pytest.raises(TaskRevokedError):
+            result.get(timeout=WAIT_S)

@@ -1,0 +1,202 @@
+"""The finalizer trusts only evidence about the run, calls user code once, and never blocks."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+import pytest
+from billiard.exceptions import WorkerLostError
+from celery import Task, chord, current_task, signals
+from celery.exceptions import TaskRevokedError
+from celery.worker.request import Request
+
+from broker.client import TaskFilter
+from kombu_transport import install, task_state
+from tests.cluster import eventually
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
+
+pytestmark = pytest.mark.slow
+
+
+def echo(value=None):
+    return value
+
+
+def add_up(values):
+    return sum(values)
+
+
+def define(app, function=echo, name="work", **options):
+    return app.task(function, name=name, shared=False, lazy=False, **options)
+
+
+@pytest.fixture
+def alerts():
+    return []
+
+
+@pytest.fixture
+def alert(app, alerts):
+    def alert(request, error, traceback):
+        alerts.append((request.id, type(error).__name__))
+
+    return define(app, alert, "alert").s()
+
+
+@pytest.mark.parametrize("backend", ["raftmq", "file"])
+def test_lost_run_is_not_credited_with_an_earlier_result(
+    app, url, client, start_worker, alert, alerts, backend, tmp_path
+):
+    if backend == "file":
+        app.conf.result_backend = f"file://{tmp_path}"
+    work = define(app)
+    app.backend.store_result("nightly", 1, "SUCCESS")
+    time.sleep(0.01)  # results of other backends are told apart by their millisecond
+    work.apply_async(task_id="nightly", link_error=alert)
+    lose_next_task(url)
+    start_worker()
+    assert history_of(client, "nightly", 1) == ["lost"]
+    assert alerts == [("nightly", "WorkerLostError")]
+    assert task_state(app, "nightly").state == "LOST"
+
+
+def test_run_that_stored_its_result_completes_its_chord(app, url, client, start_worker):
+    work, total = define(app), define(app, add_up, "total")
+    result = chord([work.s(1), work.s(2)], total.s())()
+    first = result.parent.results[0]
+    run = type("Run", (), {"properties": {"raftmq_run": lose_next_task(url)}})
+    app.backend.store_result(first.id, 30, "SUCCESS", request=run)
+    start_worker()
+    assert result.get(timeout=WAIT_S) == 32
+    assert history_of(client, first.id, 1) == ["success"]
+
+
+def test_lost_worker_is_handled_like_a_lost_process(app, url, start_worker):
+    calls = []
+
+    class OwnRequest(Request):
+        def on_failure(self, exc_info, *args, **kwargs):
+            calls.append(("on_failure", exc_info.type))
+            super().on_failure(exc_info, *args, **kwargs)
+
+    def errback(request, error, traceback):
+        calls.append(("errback", request.args))
+
+    @signals.task_failure.connect
+    def on_signal(sender, **_):
+        calls.append(("signal", sender.request.id, current_task.name))
+
+    work = define(app, Request=OwnRequest)
+    result = work.apply_async((7,), link_error=define(app, errback, "errback").s())
+    lose_next_task(url)
+    start_worker()
+    with pytest.raises(WorkerLostError):
+        result.get(timeout=WAIT_S)
+    assert work.delay(1).get(timeout=WAIT_S) == 1
+    assert calls == [
+        ("errback", [7]),
+        ("on_failure", WorkerLostError),
+        ("signal", result.id, "work"),
+    ]
+
+
+@pytest.mark.skipif(not hasattr(Task, "retry_on_worker_lost"), reason="needs Celery 5.7")
+def test_retry_on_worker_lost_applies_to_a_lost_worker(app, url, client, start_worker):
+    result = define(app, retry_on_worker_lost=True, default_retry_delay=0).delay("again")
+    lose_next_task(url)
+    start_worker()
+    assert result.get(timeout=WAIT_S) == "again"
+    assert history_of(client, result.id, 2) == ["crashed", "success"]
+
+
+def test_errback_that_raises_repeats_nothing(app, start_worker, alert, alerts):
+    def broken(request, error, traceback):
+        alerts.append("broken")
+        raise LookupError
+
+    work = define(app)
+    purged = work.apply_async(link_error=[define(app, broken, "broken").s(), alert])
+    app.control.purge()
+    start_worker()
+    eventually(lambda: len(alerts) >= 2, WAIT_S, "both errbacks")
+    assert work.delay(1).get(timeout=WAIT_S) == 1
+    assert alerts == ["broken", (purged.id, "TaskRevokedError")]
+
+
+def test_failing_backend_does_not_block_other_tasks(
+    app, url, start_worker, alert, alerts, tmp_path
+):
+    (store := tmp_path / "results").mkdir()
+    app.conf.update(result_backend=f"file://{store}", result_backend_thread_safe=True)
+    ran = threading.Event()
+
+    def note_run():
+        ran.set()
+
+    work, other = define(app), define(app, note_run, "other", ignore_result=True)
+    purged = work.apply_async(link_error=alert)
+    app.control.purge()
+    lost = work.apply_async(link_error=alert)
+    lose_next_task(url)
+    store.rmdir()
+    other.delay()
+    start_worker(concurrency=1)
+    assert ran.wait(WAIT_S)
+    assert alerts == []
+    store.mkdir()
+    eventually(lambda: len(alerts) >= 2, WAIT_S, "both errbacks")
+    assert set(alerts) == {(purged.id, "TaskRevokedError"), (lost.id, "WorkerLostError")}
+    assert isinstance(purged.result, TaskRevokedError)
+    assert isinstance(lost.result, WorkerLostError)
+
+
+class CardDeclined(ValueError):
+    def __init__(self, *, code):
+        super().__init__(f"declined: {code}")
+
+
+def test_unpicklable_exception_is_recorded_under_its_own_class(app, client, start_worker):
+    def pay():
+        raise CardDeclined(code="stolen")
+
+    result = define(app, pay).delay()
+    start_worker()
+    history_of(client, result.id, 1)
+    (run,) = client.tasks.runs(TaskFilter(task_id=result.id))
+    assert (run.error, run.message) == ("CardDeclined", "declined: stolen")
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_exception_too_large_to_store_still_fails_the_task(app, client, start_worker):
+    def fail():
+        raise KeyError("x" * (17 << 20))
+
+    result = define(app, fail).delay()
+    start_worker(pool="threads", loglevel="CRITICAL")
+    result.get(timeout=60, propagate=False)
+    assert result.state == "FAILURE"
+    assert history_of(client, result.id, 1) == ["failure"]
+
+
+def test_task_registered_after_the_start_is_tracked(app, client, start_worker):
+    worker = start_worker()
+    work = define(app)
+    worker.consumer.update_strategies()
+    result = work.delay(3)
+    assert result.get(timeout=WAIT_S) == 3
+    assert history_of(client, result.id, 1) == ["success"]
+
+
+def test_unknown_celery_gets_a_plain_broker_and_one_warning(app, client, start_worker, monkeypatch):
+    name = "celery.worker.request:Request._renamed"
+    monkeypatch.setattr(install, "PRIVATE_NAMES", (*install.PRIVATE_NAMES, name))
+    warnings = []
+    monkeypatch.setattr(
+        "kombu_transport.worker.startup.logger.warning", lambda *args: warnings.append(args)
+    )
+    work = define(app)
+    start_worker()
+    assert work.delay(3).get(timeout=WAIT_S) == 3
+    assert [name in each for each in warnings] == [True]
+    assert list(client.tasks.runs(TaskFilter())) == []

@@ -1,0 +1,112 @@
+"""Every cell of the conformance matrix holds the same invariants.
+
+`make test` runs a pairwise cover. `make matrix` runs all cells, or those with the values in CELLS.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.kombu_transport.lifecycle.backends import backend_settings
+from tests.kombu_transport.lifecycle.expected import expected_for
+from tests.kombu_transport.lifecycle.matrix import DIMENSIONS, all_cells, pairwise_cover
+from tests.kombu_transport.lifecycle.workers import python_path_for
+
+pytestmark = pytest.mark.slow
+
+VALUE = 21
+STORED_AS = {"lost": "FAILURE", "rejected": "FAILURE", "merged": "SUCCESS"}
+"""Celery has no such states. Where an interface can read the result, it shows the stored state."""
+
+
+def selected_cells():
+    if "MATRIX_CELLS" not in os.environ:
+        return pairwise_cover()
+    wanted = set(os.environ["MATRIX_CELLS"].split())
+    unknown = wanted.difference(*DIMENSIONS.values())
+    assert not unknown, f"CELLS has unknown values {unknown}; the dimensions are {DIMENSIONS}"
+    allowed = [wanted.intersection(values) or values for values in DIMENSIONS.values()]
+    return [cell for cell in all_cells() if all(map(lambda a, b: a in b, cell, allowed))]
+
+
+def serve_cells(connection, settings, *arguments):
+    os.environ["LIFECYCLE_SETTINGS"] = json.dumps(settings)
+    from tests.kombu_transport.lifecycle.caller import serve
+
+    serve(connection, settings, *arguments)
+
+
+@contextmanager
+def running_caller(backend, cluster, folder):
+    context = multiprocessing.get_context("spawn")
+    with backend_settings(backend, cluster.url, folder) as settings:
+        near, far = context.Pipe()
+        arguments = (far, settings, cluster.nodes[0].http_url, folder)
+        process = context.Process(target=serve_cells, args=arguments)
+        process.start()
+        far.close()
+        try:
+            yield near
+        finally:
+            near.close()
+            process.join()
+
+
+@pytest.fixture(scope="module")
+def observe(single, tmp_path_factory):
+    """A function that runs a cell. Adjacent cells share their backend, caller and worker."""
+    callers = {}
+    with ExitStack() as stack:
+
+        def run(cell):
+            if cell.backend not in callers:
+                stack.close()
+                callers.clear()
+                caller = running_caller(cell.backend, single, tmp_path_factory.mktemp("cells"))
+                callers[cell.backend] = stack.enter_context(caller)
+            connection = callers.pop(cell.backend)  # after an error, the next cell starts again
+            connection.send(cell)
+            observed = connection.recv()
+            callers[cell.backend] = connection
+            return observed
+
+        yield run
+
+
+@pytest.mark.parametrize("cell", selected_cells(), ids=str)
+def test_cell_holds_the_invariants(observe, cell):
+    if python_path_for(cell.celery) is None:
+        pytest.skip(f"needs Celery {cell.celery}, which `make venv` installs")
+    expected, observed = expected_for(cell.outcome, cell.ack, cell.pool), observe(cell)
+    print(observed.pop("log"), observed, sep="\n")
+    assert observed["problems"] == []
+
+    continues = int(expected.state == "SUCCESS")
+    events = {"run": expected.runs, "errback": expected.errbacks}
+    value = expected.error or (VALUE if continues else None)
+    results = {"task": (expected.state, value)}
+    if "chain" in cell.position:
+        events["next"], results["next"] = continues, results["task"]
+    if "chord" in cell.position:
+        events["body"] = continues
+        by_state = {"SUCCESS": ("SUCCESS", [1, VALUE]), "PENDING": ("PENDING", None)}
+        results["body"] = by_state.get(expected.state, ("FAILURE", "ChordError"))
+    assert observed["events"] == events
+    assert observed.get("results") == (None if cell.backend == "none" else results)
+    assert observed["history"] == expected.history
+    if cell.outcome == "worker_killed":
+        assert any("lost" in text for text in observed["timeline"])
+
+    status = expected.status
+    stored = STORED_AS.get(status, status.upper())
+    assert observed["interfaces"] == {
+        "task_state": status.upper() if cell.backend == "none" else stored,
+        "task show": stored if cell.backend == "raftmq" else status.upper(),
+        "http": stored if cell.backend == "raftmq" else status.upper(),
+        "task story": status,
+    }

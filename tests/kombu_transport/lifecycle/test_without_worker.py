@@ -1,0 +1,57 @@
+"""With RaftMQ's result backend, `get()` raises for a removed task even if no worker runs."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from celery import chord
+from celery.exceptions import TaskRevokedError
+
+from kombu_transport import task_state
+from kombu_transport.results_removed import removed_among
+from tests.cluster import eventually
+from tests.kombu_transport.lifecycle.support import WAIT_S
+
+pytestmark = pytest.mark.slow
+
+
+def test_get_raises_for_removed_tasks(app):
+    work = app.signature("work")
+    chained, joined = (
+        (work.clone() | work.clone()).delay(),
+        chord([work.clone(), work.clone()], work.clone())(),
+    )
+    purged = work.clone().delay()
+    app.control.purge()
+    reasons = {
+        purged: "purged by",
+        chained: "purged by",
+        joined: "purged by",
+        app.send_task("work", expires=0.01): "expired",
+        app.send_task("work", expiration=0.01): "expired",
+    }
+
+    def error_of(result):
+        with pytest.raises(TaskRevokedError) as raised:
+            result.get(timeout=WAIT_S)
+        return str(raised.value)
+
+    with ThreadPoolExecutor(len(reasons)) as pool:
+        for reason, error in zip(reasons.values(), pool.map(error_of, reasons), strict=True):
+            assert error.startswith(reason)
+    assert purged.state == "REVOKED"
+
+
+def test_tasks_that_can_still_run_are_not_reported(app, client):
+    same = {"headers": {"x-deduplication-id": "once"}}
+    waiting = [
+        app.send_task("work"),
+        app.send_task("work", countdown=600, expires=900),
+        app.send_task("work", **same),
+        app.send_task("work", **same),
+    ]
+    expired = app.send_task("work", expires=0.01)
+    eventually(lambda: task_state(app, expired.id).reason == "expired", WAIT_S, "the expiry")
+    ids = [each.id for each in (*waiting, expired)]
+    assert removed_among(client, [*ids, "never sent"]) == {expired.id: "expired"}
