@@ -21,10 +21,10 @@ from kombu_transport.old_paths import install_old_paths
 from kombu_transport.register import register
 
 if TYPE_CHECKING:
-    from kombu_transport.app_caches import app_cache
-    from kombu_transport.celery_settings import safe_defaults
-    from kombu_transport.singleton_task import SingletonTask, singleton
-    from kombu_transport.task_states import TaskState, task_state
+    from kombu_transport.app.cache import app_cache
+    from kombu_transport.app.settings import safe_defaults
+    from kombu_transport.app.singleton import SingletonTask, singleton
+    from kombu_transport.app.task_state import TaskState, task_state
     from kombu_transport.together import publish_together
     from kombu_transport.worker.cancellation import is_cancelled
     from kombu_transport.worker.hold import Hold
@@ -48,14 +48,14 @@ install_old_paths(sys.modules[__name__])
 
 _LATE = {
     "Hold": "kombu_transport.worker.hold",
-    "app_cache": "kombu_transport.app_caches",
+    "app_cache": "kombu_transport.app.cache",
     "is_cancelled": "kombu_transport.worker.cancellation",
-    "safe_defaults": "kombu_transport.celery_settings",
+    "safe_defaults": "kombu_transport.app.settings",
     "report_worker": "kombu_transport.worker.report",
-    "SingletonTask": "kombu_transport.singleton_task",
-    "singleton": "kombu_transport.singleton_task",
-    "TaskState": "kombu_transport.task_states",
-    "task_state": "kombu_transport.task_states",
+    "SingletonTask": "kombu_transport.app.singleton",
+    "singleton": "kombu_transport.app.singleton",
+    "TaskState": "kombu_transport.app.task_state",
+    "task_state": "kombu_transport.app.task_state",
     "publish_together": "kombu_transport.together",
 }
 """These names are imported on first use. Kombu imports this package during its own import, and

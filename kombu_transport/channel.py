@@ -30,13 +30,13 @@ from broker.client import Client, Consumer, Delivery, Outcome
 from broker.errors import Code, NoRoute, RaftMQError
 from broker.protocol import Content
 from broker.wire.plain_values import plain
-from kombu_transport.batch import PublishBatch
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translated
 from kombu_transport.message import Message, encode_message, to_content
-from kombu_transport.missing_queues import MissingQueues, needs_queue
 from kombu_transport.options import BEYOND_GRACE_S, Options
-from kombu_transport.revocation import is_control, revoked_tasks
-from kombu_transport.stream import BLOCK, Sent, Stream
+from kombu_transport.publishing.batch import PublishBatch
+from kombu_transport.publishing.missing_queues import MissingQueues, needs_queue
+from kombu_transport.publishing.revocation import is_control, revoked_tasks
+from kombu_transport.publishing.stream import BLOCK, Sent, Stream
 
 logger = logging.getLogger(__name__)
 

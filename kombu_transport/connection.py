@@ -27,10 +27,10 @@ from broker.at_exit import at_exit
 from broker.client import Client, Delivery, Pending
 from broker.errors import RaftMQError
 from kombu_transport.channel import Channel
+from kombu_transport.contrib.tracing import channel_class
 from kombu_transport.errors import BrokerUnavailable, PublishFailed, translated
 from kombu_transport.options import Options
-from kombu_transport.results_link import DAY_S, ends_with_program
-from kombu_transport.tracing import channel_class
+from kombu_transport.results.link import DAY_S, ends_with_program
 from kombu_transport.worker.shutdown import is_handling_signal, is_told
 
 logger = logging.getLogger(__name__)

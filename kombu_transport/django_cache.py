@@ -25,9 +25,9 @@ from broker.client import Cache
 from broker.client.cache.calls import UNKNOWN
 from broker.client.session.checks import KEY_BYTES_MAX, SECONDS_MAX, bounded
 from broker.errors import ConfigError, InvalidArgument, NotFound, PreconditionFailed
-from kombu_transport.caches import CacheLink, CacheOptions, cache_from
-from kombu_transport.django_lock import CacheLock
-from kombu_transport.results_link import address_of
+from kombu_transport.app.shared_caches import CacheLink, CacheOptions, cache_from
+from kombu_transport.contrib.django_lock import CacheLock
+from kombu_transport.results.link import address_of
 
 OPTIONS: Final = frozenset(
     {field.name for kind in (CacheLink, CacheOptions) for field in fields(kind)}

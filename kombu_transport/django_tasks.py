@@ -35,8 +35,8 @@ from django.utils.module_loading import import_string
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, InvalidArgument
 from broker.wire.task_ends import DJANGO_RUNNER
-from kombu_transport.app_client import address_of_app
-from kombu_transport.django_task_records import (
+from kombu_transport.app.client import address_of_app
+from kombu_transport.contrib.django_task_records import (
     KEY,
     TaskRecord,
     decode_record,
@@ -44,7 +44,7 @@ from kombu_transport.django_task_records import (
     store_finished,
     to_aware,
 )
-from kombu_transport.results import RaftMQBackend as ResultBackend
+from kombu_transport.results.backend import RaftMQBackend as ResultBackend
 
 try:
     from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus

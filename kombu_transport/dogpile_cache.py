@@ -25,9 +25,9 @@ from broker.client import Cache, Lock
 from broker.client.cache.calls import lock_of
 from broker.client.session.checks import KEY_BYTES_MAX, bounded
 from broker.errors import ConfigError, LockError, LockTimeout, Unavailable
-from kombu_transport.caches import cache_from
+from kombu_transport.app.shared_caches import cache_from
 from kombu_transport.options import parsed
-from kombu_transport.results_link import address_of
+from kombu_transport.results.link import address_of
 
 OWNERS: Final = 1 << 31
 """A client accepts owner numbers of locks below this."""

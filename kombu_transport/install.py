@@ -61,19 +61,19 @@ PATCHES: Final = (
     Patch(
         Moment.FIRST_APP,
         "celery.canvas:group._apply_tasks",
-        "celery_wrappers:publishing_in_batch",
+        "publishing.celery_wrappers:publishing_in_batch",
         "Publish a group in one batch, instead of waiting for one commit for each task.",
     ),
     Patch(
         Moment.FIRST_APP,
         "celery.app.task:Task.signature_from_request",
-        "celery_wrappers:keeping_arguments_hidden",
+        "publishing.celery_wrappers:keeping_arguments_hidden",
         "A retry would reveal arguments that `argsrepr` hides.",
     ),
     Patch(
         Moment.COMMAND_LINE,
         "celery.app.utils:maybe_sanitize_url",
-        "masked_urls:masking_all_nodes",
+        "app.masked_urls:masking_all_nodes",
         "`celery report` cannot parse a URL with several nodes.",
         versions="before 5.7",
     ),
@@ -87,7 +87,7 @@ PATCHES: Final = (
         Patch(
             Moment.TRANSPORT,
             f"{module}:detect_quorum_queues",
-            "delays:without_quorum_queues",
+            "publishing.quorum_queues:without_quorum_queues",
             "Celery would delay an ETA task in a quorum queue a second time.",
             versions="those with this function",
             only_if_imported=module != _QUORUM_QUEUE_USERS[0],
@@ -97,7 +97,7 @@ PATCHES: Final = (
     Patch(
         Moment.TRANSPORT,
         "flower.utils.broker:Broker.__new__",
-        "flower_broker:choosing_raftmq",
+        "contrib.flower:choosing_raftmq",
         "Flower has a fixed list of URL schemes.",
         versions="Flower 2",
         only_if_imported=True,
@@ -133,7 +133,7 @@ PATCHES: Final = (
     Patch(
         Moment.CONSUMER,
         "consumer:update_strategies",
-        "worker.lifecycle:preparing_tasks",
+        "worker.consumer:preparing_tasks",
         "Tasks that are registered late need the request class too.",
     ),
     Patch(

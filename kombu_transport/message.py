@@ -24,10 +24,10 @@ from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
 from broker.wire.queues import Ending
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
-from kombu_transport.header_values import ESCAPED, encodable_headers, restore_headers
-from kombu_transport.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
-from kombu_transport.key_header import with_key
-from kombu_transport.revocation import tell_worker
+from kombu_transport.publishing.fairness_key import with_key
+from kombu_transport.publishing.header_values import ESCAPED, encodable_headers, restore_headers
+from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
+from kombu_transport.publishing.revocation import tell_worker
 
 _AMQP = (
     *("content_type", "content_encoding", "delivery_mode", "priority", "correlation_id"),

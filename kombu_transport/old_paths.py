@@ -10,10 +10,14 @@ from types import ModuleType
 from typing import Any, Final
 
 OLD_PATHS: Final = {
+    "app_caches": ("app_cache",),
     "cancellation": ("is_cancelled",),
+    "celery_settings": ("safe_defaults",),
     "holds": ("Hold",),
     "plugin_defaults": ("safe_defaults",),
     "plugin_worker": ("report_worker",),
+    "singleton_task": ("SingletonTask", "singleton"),
+    "task_states": ("TaskState", "task_state"),
     "worker_report": ("report_worker",),
 }
 """Former modules of this package, each with the public names that it had."""

@@ -119,7 +119,7 @@ def _command(**settings: Any) -> Callable[[F], click.Command]:
         @wraps(run)  # copies the options too
         def guarded(ctx: click.Context, **options: Any) -> None:
             from broker.errors import RaftMQError
-            from kombu_transport.app_client import client_of
+            from kombu_transport.app.client import client_of
 
             try:
                 with client_of(ctx.obj.app) as client:

@@ -25,8 +25,8 @@ from celery import current_app
 from kombu.exceptions import OperationalError
 
 import kombu_transport.require_broker  # noqa: F401
-from kombu_transport.groups import WINDOW, publish_again, recoverable
-from kombu_transport.stream import BLOCK, Block
+from kombu_transport.publishing.groups import WINDOW, publish_again, recoverable
+from kombu_transport.publishing.stream import BLOCK, Block
 
 logger = logging.getLogger(__name__)
 

@@ -19,11 +19,12 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError
-from kombu_transport import delays, options, url
+from kombu_transport import options, url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
 from kombu_transport.connection import Connection
 from kombu_transport.errors import translated
 from kombu_transport.install import Moment, install, install_for_apps
+from kombu_transport.publishing import quorum_queues
 from kombu_transport.worker.shutdown import end_if_told
 
 if "celery.app.backends" in sys.modules:
@@ -83,7 +84,7 @@ class Transport(base.Transport):
     )
     recoverable_channel_errors = (amqp.RecoverableChannelError,)
 
-    driver_type = delays.DriverType("amqp")
+    driver_type = quorum_queues.DriverType("amqp")
     driver_name = "raftmq"
 
     implements = base.Transport.implements.extend(

@@ -26,7 +26,8 @@ LOG_LINES_SHOWN = 80
 WORKERS = Starter(
     *("celery.bin.celery", "celery.apps.worker", "celery.concurrency.prefork"),
     *("celery.worker.request", "celery.events.state", "kombu.matcher"),
-    *("kombu_transport.channel", "kombu_transport.results", "kombu_transport.plugin"),
+    *("kombu_transport.channel", "kombu_transport.results.backend", "kombu_transport.plugin"),
+    *("kombu_transport.worker.consumer", "kombu_transport.worker.startup"),
 )
 COLD = Starter()
 

@@ -13,7 +13,7 @@ from celery.contrib.testing.worker import start_worker
 from celery.utils.nodenames import anon_nodename
 from celery.worker import state
 
-from kombu_transport.celery_settings import assign_setting
+from kombu_transport.app.settings import assign_setting
 
 VARIABLES = (
     "CELERY_BROKER_URL",

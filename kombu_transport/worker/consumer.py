@@ -9,21 +9,36 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.exceptions import InvalidTaskError, NotRegistered
 from kombu import Consumer
 
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
+from kombu_transport.declaring import declare_for_worker
+from kombu_transport.install import Moment, install
 from kombu_transport.message import Message
 from kombu_transport.worker.finalizer import Reason, reason_for
+from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.report import report_running
-from kombu_transport.worker.request import request_to_finalize
-
-if TYPE_CHECKING:
-    from kombu_transport.worker.lifecycle import Lifecycle
+from kombu_transport.worker.request import extend_requests, request_to_finalize
 
 logger = logging.getLogger(__name__)
+
+
+def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Callable[[], None]:
+    """Wrap the method that Celery calls after it has connected, before it creates its consumer."""
+    lifecycle: Lifecycle = consumer.raftmq
+
+    def prepare_and_update() -> None:
+        extend_requests(consumer.app)
+        install(Moment.CONSUMER, app=consumer.app, consumer=consumer)  # a bootstep may replace some
+        if not lifecycle.has_connected:
+            lifecycle.has_connected = True
+            declare_for_worker(consumer)
+        update_strategies()
+
+    return prepare_and_update
 
 
 def with_task_consumer(base: type, _: object) -> type:

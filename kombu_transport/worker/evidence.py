@@ -18,7 +18,7 @@ from broker.client.tasks.status import RUN_FIELD, result_time_ms
 from broker.wire.queues import DEAD_LETTER, DEATHS, FAILED_TASKS, MessageState
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
-from kombu_transport.results_chord import Chords
+from kombu_transport.results.chords import Chords
 from kombu_transport.worker.finalization import Action, Finalization, exception_info
 from kombu_transport.worker.records import record_run
 from kombu_transport.worker.report import reports_run

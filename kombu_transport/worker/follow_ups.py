@@ -6,7 +6,7 @@ These are the messages that a worker publishes because of a task that it has run
     the next task of a chain, a callback,  --cannot be sent--> the whole chain or chord fails
     the body of a chord, an errback
 
-`publish_retries` repeats each message.
+`publishing.retries` repeats each message.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Any, TypeVar
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
-from kombu_transport.publish_retries import IS_FOLLOW_UP, publish_with_retries, temporary_errors
-from kombu_transport.stream import BLOCK
+from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries, temporary_errors
+from kombu_transport.publishing.stream import BLOCK
 
 T = TypeVar("T")
 

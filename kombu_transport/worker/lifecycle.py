@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from typing import Any, Final
 
 from celery.concurrency import solo, thread
 
 from broker.wire.task_ends import EndState
-from kombu_transport.declaring import declare_for_worker
-from kombu_transport.install import Moment, install
 from kombu_transport.message import RunId
 from kombu_transport.options import parse
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalizer import Finalizer
-from kombu_transport.worker.request import extend_requests
 
 RECENT_RUNS_MAX: Final = 10_000
 
@@ -31,21 +27,4 @@ class Lifecycle:
         self.recent_runs: deque[tuple[RunId, EndState]] = deque(maxlen=RECENT_RUNS_MAX)
         """How the last early-acknowledged runs finished. If this worker was disconnected then, the
         broker believes that they were lost."""
-        self._has_connected = False
-
-    def prepare_tasks(self) -> None:
-        """Prepare for tasks. Celery is about to create their strategies, and then its consumer."""
-        consumer = self.consumer
-        extend_requests(consumer.app)
-        install(Moment.CONSUMER, app=consumer.app, consumer=consumer)  # a bootstep may replace some
-        if not self._has_connected:
-            self._has_connected = True
-            declare_for_worker(consumer)
-
-
-def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Callable[[], None]:
-    def prepare_and_update() -> None:
-        consumer.raftmq.prepare_tasks()
-        update_strategies()
-
-    return prepare_and_update
+        self.has_connected = False

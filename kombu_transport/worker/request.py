@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
@@ -34,11 +34,9 @@ from kombu_transport.worker.evidence import (
 from kombu_transport.worker.finalization import exception_info, task_context
 from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
+from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.pending_results import when_stored
 from kombu_transport.worker.records import error_in, record_failure, record_run
-
-if TYPE_CHECKING:
-    from kombu_transport.worker.lifecycle import Lifecycle
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import billiard
 import celery
 from celery import bootsteps, signals
 
-from kombu_transport.celery_settings import assign_setting
+from kombu_transport.app.settings import assign_setting
 from kombu_transport.install import Moment, install, missing_names
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.cancellation import note_keys, offer_to_tasks
@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 _COMMAND_LINE: Final = "kombu_transport.plugin"
 """The `celery` command has loaded this module."""
+_BACKEND: Final = "kombu_transport.results.backend"
 
 
 def add_bootsteps(worker: Any) -> None:
@@ -34,7 +35,7 @@ def add_bootsteps(worker: Any) -> None:
     is_raftmq = is_raftmq_app(app)
     if is_raftmq:
         steps.add(ExtendWorker)
-    elif _COMMAND_LINE not in sys.modules and "kombu_transport.results" not in sys.modules:
+    elif _COMMAND_LINE not in sys.modules and _BACKEND not in sys.modules:
         return
     if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
         steps.add(Report)  # it also keeps the readiness file of a worker with another broker

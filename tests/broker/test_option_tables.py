@@ -21,8 +21,8 @@ from broker.shard.limits import values_of
 from broker.shard.opening import founding_limits
 from broker.wire.settings import OVERFLOWS, RULES, QueueSettings, settings_of
 from kombu_transport.options import Options
-from kombu_transport.results import RaftMQBackend
-from kombu_transport.results_link import LinkOptions
+from kombu_transport.results.backend import RaftMQBackend
+from kombu_transport.results.link import LinkOptions
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 UNITS = {

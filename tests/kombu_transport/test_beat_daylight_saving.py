@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from celery.schedules import crontab, schedule
 
-from kombu_transport import beat as beat_module
+from kombu_transport.beat import scheduler as beat_module
 from tests.cluster import Cluster
 from tests.kombu_transport.simulated_beat import SimulatedBeat
 

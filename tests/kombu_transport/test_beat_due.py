@@ -12,7 +12,7 @@ from celery.schedules import crontab, schedule
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kombu_transport.beat_due import due_after, from_us, next_due, to_us
+from kombu_transport.beat.due import due_after, from_us, next_due, to_us
 
 UTC = timezone.utc
 START = datetime(2027, 3, 1, 12, 0, 7, 123456, tzinfo=UTC)

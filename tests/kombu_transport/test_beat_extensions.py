@@ -16,9 +16,9 @@ from kombu.exceptions import OperationalError
 
 from broker.actions.schedules import ListSchedule
 from broker.client import Client
-from kombu_transport import beat as beat_module
 from kombu_transport.beat import RaftMQScheduler
-from kombu_transport.beat_queue import DueQueue
+from kombu_transport.beat import scheduler as beat_module
+from kombu_transport.beat.queue import DueQueue
 from tests.cluster import Cluster, python_environment
 from tests.kombu_transport.simulated_beat import SimulatedBeat
 

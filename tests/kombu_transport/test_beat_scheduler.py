@@ -18,9 +18,9 @@ from kombu import Queue
 from broker.client import Client
 from broker.client.session.checks import bounded
 from broker.errors import ConfigError, DeadlineExceeded
-from kombu_transport import beat as beat_module
 from kombu_transport.beat import RaftMQScheduler
-from kombu_transport.beat_records import Record, Records
+from kombu_transport.beat import scheduler as beat_module
+from kombu_transport.beat.records import Record, Records
 from tests.cluster import Cluster, eventually
 
 SOON_S = 20.0

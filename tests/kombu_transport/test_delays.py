@@ -12,7 +12,7 @@ from celery.utils import quorum_queues
 from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from kombu import Exchange, Queue
 
-from kombu_transport import delays
+from kombu_transport.publishing import quorum_queues as delays
 from tests.cluster import Cluster
 
 COUNTDOWN_S = 3.0

@@ -18,7 +18,7 @@ from broker.client import Client
 from broker.errors import InvalidArgument
 from broker.protocol import task_key
 from kombu_transport import Hold, publish_together
-from kombu_transport.celery_settings import SAFE
+from kombu_transport.app.settings import SAFE
 from tests.celery_worker import Worker, lines_of
 from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process, python_path

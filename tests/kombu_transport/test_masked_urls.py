@@ -6,7 +6,7 @@ import celery.bin.celery  # noqa: F401  (loads the plugin)
 import pytest
 from celery import Celery
 
-from kombu_transport.masked_urls import masking_all_nodes
+from kombu_transport.app.masked_urls import masking_all_nodes
 
 URLS = {
     "raftmq://me:s3cret@h1:1,h2:2/shop": "raftmq://me:{}@h1:1,h2:2/shop",

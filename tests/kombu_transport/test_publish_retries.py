@@ -16,7 +16,7 @@ from kombu.transport.memory import Channel
 from broker.client import Client
 from broker.errors import DeadlineExceeded
 from kombu_transport import follow_ups
-from kombu_transport.stream import Stream
+from kombu_transport.publishing.stream import Stream
 from tests.cluster import Cluster
 
 

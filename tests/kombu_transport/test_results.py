@@ -20,7 +20,7 @@ from celery.result import AsyncResult, GroupResult
 from kombu.pools import reset
 
 from broker.errors import ConfigError, InvalidArgument
-from kombu_transport.results import RaftMQBackend
+from kombu_transport.results.backend import RaftMQBackend
 from tests import results_app as tasks
 from tests.celery_worker import Worker, lines_of
 from tests.cluster import Cluster, eventually
@@ -543,7 +543,9 @@ def test_who_waits_for_a_task_that_expires_hears_of_it(
 def test_the_states_of_a_group_are_read_together(
     app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kombu_transport.results.GLANCE_S", 60.0)  # a slow read is not repeated
+    monkeypatch.setattr(
+        "kombu_transport.results.backend.GLANCE_S", 60.0
+    )  # a slow read is not repeated
     backend, asked = app.backend, []
     gc.collect()  # other tests' results
     results = [app.AsyncResult(uuid.uuid4().hex) for _ in range(30)]

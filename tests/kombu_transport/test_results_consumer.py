@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from kombu_transport.results_consumer import _Ready
+from kombu_transport.results.consumer import _Ready
 from tests.broker.client.loopback import Loopback
 
 

@@ -12,10 +12,10 @@ import pytest
 
 from broker.client.result_watches import KEYS_PER_OPERATION
 from kombu_transport.connection import EVENTS_PER_TURN
-from kombu_transport.groups import WINDOW
-from kombu_transport.results import GLANCE_MAX
-from kombu_transport.results_consumer import EVENTS_PER_READ
-from kombu_transport.results_unconfirmed import UNCONFIRMED_MAX
+from kombu_transport.publishing.groups import WINDOW
+from kombu_transport.results.backend import GLANCE_MAX
+from kombu_transport.results.consumer import EVENTS_PER_READ
+from kombu_transport.results.unconfirmed import UNCONFIRMED_MAX
 from tests import results_app as tasks
 from tests.cluster import ROOT, Cluster, python_environment
 from tests.entry_points import found_in_this_process

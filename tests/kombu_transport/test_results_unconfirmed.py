@@ -15,7 +15,7 @@ from celery.app.trace import build_tracer
 from celery.signals import task_success, worker_process_shutdown
 
 from broker.errors import SessionExpired
-from kombu_transport import results_unconfirmed
+from kombu_transport.results import unconfirmed as results_unconfirmed
 from tests.broker.client.loopback import Loopback
 from tests.cluster import eventually
 

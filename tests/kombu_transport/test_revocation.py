@@ -10,7 +10,7 @@ from kombu.transport import memory
 
 from broker.protocol import Content
 from kombu_transport.message import to_content
-from kombu_transport.revocation import is_control, revoked_tasks
+from kombu_transport.publishing.revocation import is_control, revoked_tasks
 
 
 class Recorder(memory.Transport):  # type: ignore[misc]

@@ -10,7 +10,7 @@ from celery import Celery
 
 from broker.testing.celery_worker import using
 from kombu_transport import safe_defaults
-from kombu_transport.celery_settings import SAFE
+from kombu_transport.app.settings import SAFE
 
 DEFAULTS = {**SAFE, "result_extended": True, "broker_transport_options": {"confirm_publish": True}}
 EXPLICIT = {

@@ -23,7 +23,7 @@ from broker.cli import cli
 from broker.client import Client
 from broker.client.schedules import DOMAIN, record_key
 from kombu_transport.beat import RaftMQScheduler
-from kombu_transport.beat_words import schedule_text
+from kombu_transport.beat.descriptions import schedule_text
 from tests.celery_worker import Worker
 from tests.cluster import Cluster, eventually
 from tests.entry_points import python_path

@@ -18,7 +18,7 @@ from kombu.pools import reset
 from broker.client import Client
 from broker.errors import ConfigError, LockLost
 from kombu_transport import SingletonTask, singleton
-from kombu_transport.app_locks import locks_of
+from kombu_transport.app.locks import locks_of
 from tests.celery_worker import Worker, lines_of
 from tests.cluster import Cluster, eventually
 from tests.entry_points import found_in_this_process, python_path

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import InvalidArgument
-from kombu_transport.singleton_task import BYTES_MAX, key_of
+from kombu_transport.app.singleton import BYTES_MAX, key_of
 
 
 def run(user: Any, force: Any = False, *more: Any, **named: Any) -> None:

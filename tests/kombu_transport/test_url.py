@@ -13,9 +13,10 @@ from kombu.exceptions import OperationalError
 import kombu_transport  # noqa: F401  (registers the scheme)
 from broker.client.session.url import parse_url
 from broker.errors import ConfigError
-from kombu_transport import results_link, url
-from kombu_transport.app_client import address_of_app
+from kombu_transport import url
+from kombu_transport.app.client import address_of_app
 from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.results import link as results_link
 from kombu_transport.worker.startup import is_raftmq_app
 from tests.ports import free_port
 

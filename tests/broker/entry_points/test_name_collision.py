@@ -38,7 +38,12 @@ def stop_after_the_revocation(logger, **_):
 """
 CELERY = "import sys; sys.path.remove(''); from celery.__main__ import main; main()"
 """Like the `celery` script, which loads plugins before the working directory is on the path."""
-WITHOUT_BROKER = {"kombu_transport", "kombu_transport.plugin", "kombu_transport.register"}
+WITHOUT_BROKER = {
+    "kombu_transport",
+    "kombu_transport.plugin",
+    "kombu_transport.register",
+    "kombu_transport.results",
+}
 
 
 class Project:

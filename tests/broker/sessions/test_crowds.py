@@ -20,7 +20,7 @@ from broker.sessions.logins import ClientAuth
 from broker.wire.locks import LockOutcome
 from kombu_transport.channel import LOCKED_S
 from kombu_transport.options import Options
-from kombu_transport.results_chord import CLAIM_BEYOND_S
+from kombu_transport.results.chords import CLAIM_BEYOND_S
 from tests.broker.parties import Locking
 from tests.broker.three_nodes import NODES
 from tests.traced import events_of

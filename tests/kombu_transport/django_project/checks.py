@@ -15,7 +15,7 @@ from celery.exceptions import TaskRevokedError
 
 from broker.client import Client
 from broker.testing.celery_worker import using
-from kombu_transport import django_task_records
+from kombu_transport.contrib import django_task_records
 from kombu_transport.django_tasks import (
     TaskResultDoesNotExist,
     TaskResultStatus,

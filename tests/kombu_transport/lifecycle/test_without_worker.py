@@ -9,7 +9,7 @@ from celery import chord
 from celery.exceptions import TaskRevokedError
 
 from kombu_transport import task_state
-from kombu_transport.results_removed import removed_among
+from kombu_transport.results.removed_tasks import removed_among
 from tests.cluster import eventually
 from tests.kombu_transport.lifecycle.support import WAIT_S
 

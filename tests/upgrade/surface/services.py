@@ -32,7 +32,7 @@ import broker
 from broker.client import parse_url
 from kombu_transport.options import Options
 from kombu_transport.results import RaftMQBackend
-from kombu_transport.results_link import LinkOptions
+from kombu_transport.results.link import LinkOptions
 
 URLS = (
     "raftmq://h",

@@ -18,7 +18,7 @@ from broker.client import Pending
 from broker.errors import NoRoute, RaftMQError, ResourceExhausted, Unavailable
 from broker.protocol import Content
 from kombu_transport.errors import translated
-from kombu_transport.missing_queues import needs_queue
+from kombu_transport.publishing.missing_queues import needs_queue
 
 if TYPE_CHECKING:
     from broker.client import Client

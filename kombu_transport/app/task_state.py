@@ -15,7 +15,7 @@ from celery import states
 from broker.client.tasks.lookup import TaskLookup
 from broker.client.tasks.status import Status
 from broker.wire.queues import why_ended
-from kombu_transport.app_client import client_of
+from kombu_transport.app.client import client_of
 
 QUEUED: Final = "QUEUED"
 SCHEDULED: Final = "SCHEDULED"

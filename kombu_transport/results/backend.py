@@ -6,7 +6,7 @@ clients.
     chord-unlock-<id>          a chord: its size, its finished parts, and who sends its body
 
 All threads of a process can use one backend, and all backends of a process share one session
-(`kombu_transport.results_link`). Storing a result takes one round trip.
+(`kombu_transport.results.link`). Storing a result takes one round trip.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from broker.client.tasks.status import RUN_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, Unavailable
 from kombu_transport import url as urls
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.hidden_arguments import REPR_HEADERS
 from kombu_transport.install import install_for_apps
 from kombu_transport.message import RUN_PROPERTY
 from kombu_transport.options import encrypted, parsed
-from kombu_transport.results_chord import Chords
-from kombu_transport.results_consumer import ResultConsumer, consumer_of
-from kombu_transport.results_link import (
+from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
+from kombu_transport.results.chords import Chords
+from kombu_transport.results.consumer import ResultConsumer, consumer_of
+from kombu_transport.results.link import (
     Link,
     LinkOptions,
     address_of,
@@ -49,9 +49,9 @@ from kombu_transport.results_link import (
     masked,
     ssl_of_broker,
 )
-from kombu_transport.results_states import refused
-from kombu_transport.results_unconfirmed import Unconfirmed, may_go_ahead
-from kombu_transport.retries import pause_s
+from kombu_transport.results.retry_policy import pause_s
+from kombu_transport.results.states import refused
+from kombu_transport.results.unconfirmed import Unconfirmed, may_go_ahead
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from celery.utils.log import get_logger
 from broker.client import Client, Election, Leadership, LockState
 from broker.client.schedules import DOMAIN
 from broker.errors import LockTimeout, RaftMQError, Unavailable
-from kombu_transport.app_locks import link_of
-from kombu_transport.beat_options import BeatOptions
+from kombu_transport.app.locks import link_of
+from kombu_transport.beat.options import BeatOptions
 
 logger = get_logger(__name__)
 

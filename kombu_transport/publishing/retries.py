@@ -3,7 +3,7 @@
     the broker cannot be reached     repeat for as long as a task waits for its result to be stored
     its disk is full                 repeat until there is free space
 
-`follow_ups` has the definition of follow-up messages. This module repeats single messages. So if
+`worker.follow_ups` defines follow-up messages. This module repeats single messages. So if
 the first tasks of a group are confirmed, they are not sent again.
 """
 
@@ -19,7 +19,7 @@ from kombu.exceptions import OperationalError
 
 from broker.errors import NO_ROOM
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.retries import pause_s
+from kombu_transport.results.retry_policy import pause_s
 
 logger = logging.getLogger(__name__)
 

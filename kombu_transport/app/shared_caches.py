@@ -18,7 +18,7 @@ from broker.client import Cache, Client
 from broker.client.session.url import Address
 from kombu_transport import url as urls
 from kombu_transport.options import encrypted, parsed
-from kombu_transport.results_link import LinkOptions
+from kombu_transport.results.link import LinkOptions
 
 
 class CacheLink(LinkOptions, frozen=True, kw_only=True):

@@ -19,8 +19,8 @@ from msgspec.structs import asdict
 
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
-from kombu_transport.app_client import address_of_app
-from kombu_transport.caches import CacheLink, CacheOptions, cache_at
+from kombu_transport.app.client import address_of_app
+from kombu_transport.app.shared_caches import CacheLink, CacheOptions, cache_at
 from kombu_transport.options import parsed
 
 _caches: dict[tuple[Any, CacheOptions], Cache] = {}

@@ -33,8 +33,8 @@ from broker.client.session.waiting import Platform
 from broker.errors import Refused, Unavailable
 from broker.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results_link import Link
-from kombu_transport.results_states import refused
+from kombu_transport.results.link import Link
+from kombu_transport.results.states import refused
 from kombu_transport.worker.pending_results import mark, place_of
 
 logger = logging.getLogger(__name__)

@@ -27,8 +27,8 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
 from kombu_transport.options import BEYOND_GRACE_S
-from kombu_transport.results_chord_repair import ChordRepair
-from kombu_transport.results_unconfirmed import Unconfirmed
+from kombu_transport.results.chord_repair import ChordRepair
+from kombu_transport.results.unconfirmed import Unconfirmed
 from kombu_transport.worker.follow_ups import send_follow_up
 
 logger = logging.getLogger(__name__)

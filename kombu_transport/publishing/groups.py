@@ -18,8 +18,8 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from kombu_transport.options import parse
-from kombu_transport.publish_retries import publish_with_retries
-from kombu_transport.stream import Sent, Stream
+from kombu_transport.publishing.retries import publish_with_retries
+from kombu_transport.publishing.stream import Sent, Stream
 
 WINDOW = 256
 """Most unconfirmed tasks of a group at a time."""

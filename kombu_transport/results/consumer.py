@@ -35,9 +35,9 @@ from broker.client import Client
 from broker.errors import AccessRefused, RaftMQError, Refused
 from broker.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results_link import DAY_S, Link, ends_with_program, is_over
-from kombu_transport.results_removed import RemovedTaskCheck
-from kombu_transport.results_states import Listener, StoredState, refused
+from kombu_transport.results.link import DAY_S, Link, ends_with_program, is_over
+from kombu_transport.results.removed_tasks import RemovedTaskCheck
+from kombu_transport.results.states import Listener, StoredState, refused
 
 # --- The results that the threads of a process wait for, by task id ---
 #

@@ -32,7 +32,7 @@ from broker.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from kombu_transport.app_locks import locks_of
+from kombu_transport.app.locks import locks_of
 from kombu_transport.envelope import DEDUPLICATION_ID
 
 # --- The name of a task's lock ---

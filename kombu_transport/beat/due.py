@@ -19,7 +19,7 @@ from typing import Any
 from celery.schedules import crontab
 from celery.schedules import schedule as interval
 
-from kombu_transport.beat_calendar import DAY, next_crontab_time, next_relative_time
+from kombu_transport.beat.calendar import DAY, next_crontab_time, next_relative_time
 
 EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 MICROSECOND = timedelta(microseconds=1)

@@ -1,7 +1,7 @@
 """The client session for the locks of a Celery application. All threads of a process share it.
 
 A pooled connection would not do: Kombu may replace it after any error, and a lock ends with its
-session. A forked child gets a session of its own (`kombu_transport.results_link`).
+session. A forked child gets a session of its own (`kombu_transport.results.link`).
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from broker.client import Client
-from kombu_transport.app_client import address_of_app
+from kombu_transport.app.client import address_of_app
 from kombu_transport.options import parsed
-from kombu_transport.results_link import Link, LinkOptions, link_to
+from kombu_transport.results.link import Link, LinkOptions, link_to
 
 _links: WeakKeyDictionary[Any, dict[str, Link]] = WeakKeyDictionary()
 

@@ -23,7 +23,7 @@ def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., An
         # Imported here, because every command of Celery loads this module, see `plugin`.
         import kombu_transport.require_broker  # noqa: F401
         from broker.errors import ConfigError
-        from kombu_transport.results_link import address_of, masked
+        from kombu_transport.results.link import address_of, masked
 
         try:
             return masked(address_of(f"{scheme}://{rest}"), mask)

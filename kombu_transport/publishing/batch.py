@@ -14,7 +14,7 @@ from broker.errors import NoRoute, RaftMQError, Unavailable
 from broker.protocol import Content
 from kombu_transport.errors import BrokerUnavailable, translated
 from kombu_transport.message import encode_message
-from kombu_transport.missing_queues import needs_queue
+from kombu_transport.publishing.missing_queues import needs_queue
 
 BATCH_BYTES_MAX = 16 << 20
 """A batch with more payload than this is sent at once, whatever its number of messages."""

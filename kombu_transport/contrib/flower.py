@@ -13,7 +13,7 @@ from typing import Any
 from kombu import Connection
 
 from broker.client import Client
-from kombu_transport.masked_urls import SCHEMES
+from kombu_transport.app.masked_urls import SCHEMES
 
 
 class FlowerBroker:

@@ -22,7 +22,7 @@ def publishing_in_batch(apply_tasks: Callable[..., Iterator[Any]], _: object) ->
             results = apply_tasks(self, tasks, used, app, *args, **options)
             transport = getattr(used.connection, "transport", None)
             if getattr(transport, "driver_name", "") == DRIVER:
-                from kombu_transport.groups import publish_in_batch
+                from kombu_transport.publishing.groups import publish_in_batch
 
                 results = publish_in_batch(results, used, app, options)
             yield from results
@@ -38,7 +38,7 @@ def keeping_arguments_hidden(
         signature = signature_from_request(self, request, *args, **options)
         request = self.request if request is None else request
         if "fencing_token" in vars(request):  # only RaftMQ delivers tasks with this header
-            from kombu_transport.hidden_arguments import keep_hidden
+            from kombu_transport.publishing.hidden_arguments import keep_hidden
 
             keep_hidden(self.app, request, signature)
         return signature

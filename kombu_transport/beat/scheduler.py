@@ -34,13 +34,13 @@ from broker.client.session.checks import bounded
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
 from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, cut, name_of
-from kombu_transport.beat_due import due_after, from_us, next_due, to_schedule_time, to_us, to_utc
-from kombu_transport.beat_election import DOMAIN, BeatElection, BeatState
-from kombu_transport.beat_extensions import has_django_celery_beat, overrides_is_due
-from kombu_transport.beat_options import beat_options
-from kombu_transport.beat_queue import DueQueue
-from kombu_transport.beat_records import Record, Records
-from kombu_transport.beat_words import description_of
+from kombu_transport.beat.descriptions import description_of
+from kombu_transport.beat.due import due_after, from_us, next_due, to_schedule_time, to_us, to_utc
+from kombu_transport.beat.election import DOMAIN, BeatElection, BeatState
+from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is_due
+from kombu_transport.beat.options import beat_options
+from kombu_transport.beat.queue import DueQueue
+from kombu_transport.beat.records import Record, Records
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 
 logger = get_logger(__name__)
@@ -68,7 +68,7 @@ class Firing(NamedTuple):
 
 
 class RaftMQScheduler(Scheduler):
-    """The scheduler. See docs/tasks.md, and `kombu_transport.beat_options` for the setting
+    """The scheduler. See docs/tasks.md, and `kombu_transport.beat.options` for the setting
     `raftmq_beat`."""
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:

@@ -1,0 +1,1 @@
+"""Publishing: batches, retries, and the headers of a task's message."""

@@ -1,0 +1,20 @@
+"""The Celery result backend `raftmq://`.
+
+The backend is imported on first use, because the transport uses this package without Celery.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from kombu_transport.results.backend import RaftMQBackend
+
+__all__ = ["RaftMQBackend"]
+
+
+def __getattr__(name: str) -> Any:
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.backend"), name)
