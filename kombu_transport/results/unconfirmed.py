@@ -48,6 +48,9 @@ UNCONFIRMED_BYTES_MAX = 16 << 20
 EXIT_S = 5.0
 """Longest wait at the end of a program that is not a worker, or of a worker that stops at once."""
 
+LEFT_CHECK_S = 1.0
+"""How often a waiting thread checks for work for which no thread could be started."""
+
 Act = Callable[[Any], Any]
 OnRefusal = Callable[[BackendStoreError], None]
 GoOn = Callable[[Any], "Callable[[], None] | None"]
@@ -211,14 +214,18 @@ class Unconfirmed:
     def _wait_for(self, some: list[Sent], timeout: float | None = None) -> None:
         ends = None if timeout is None else time.monotonic() + timeout
         for sent in some:
-            while ends is None and self._left:
-                with suppress(IndexError):  # another thread has taken it
-                    self._left.popleft()()
             assert self._platform is not None
             waiter = self._platform.waiter()
             sent.waiters.append(waiter)
-            if not sent.is_done():
-                waiter.wait(None if ends is None else max(0.0, ends - time.monotonic()))
+            if ends is not None and not sent.is_done():
+                waiter.wait(max(0.0, ends - time.monotonic()))
+            while ends is None and not sent.is_done():
+                try:
+                    work = self._left.popleft()
+                except IndexError:
+                    waiter.wait(LEFT_CHECK_S)
+                else:
+                    work()
 
     def _is_full(self, size: int) -> bool:
         under_way = self._under_way

@@ -164,16 +164,22 @@ def test_without_a_thread_who_waits_sends_again(
     app: Celery, node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start(_: threading.Thread) -> None:
+        attempts.append("refused")
         raise RuntimeError("can't start new thread")
 
     node.still = True
     id = run(app, "double", 4)
+    unconfirmed, attempts = app.backend.unconfirmed, []
+    waiting = threading.Thread(target=unconfirmed.settle, daemon=True)
+    waiting.start()
+    eventually(lambda: any(sent.waiters for sent in list(unconfirmed._under_way)), 10, "the wait")
     with monkeypatch.context() as limited:
         limited.setattr(threading.Thread, "start", start)
         app.backend.client.collect()
-        eventually(lambda: app.backend.unconfirmed._left, 10, "the work to be left to a waiter")
+        eventually(lambda: attempts, 10, "an attempt to start a thread")
     node.still = False
-    app.backend.unconfirmed.settle()
+    waiting.join(30)
+    assert not waiting.is_alive()
     assert meta(node, id)["result"] == 8
 
 
