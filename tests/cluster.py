@@ -126,7 +126,7 @@ class ClusterNode:
     def metric(self, name: str, **labels: str) -> float:
         """The value of one series of /metrics; 0 when there is none."""
         wanted = {f'{key}="{value}"' for key, value in labels.items()}
-        for line in self.http("/metrics")[1].decode().splitlines():
+        for line in self.http("/metrics", 20.0)[1].decode().splitlines():
             series, _, value = line.rpartition(" ")
             bare, _, inside = series.partition("{")
             if bare == name and wanted <= set(inside.rstrip("}").split(",")):
