@@ -288,6 +288,7 @@ def run(self: Any, data: dict[str, Any]) -> Any:
         finished_at=django_time.now(),
         _return_value=value,
     )
+    request.is_announced = True
     task_finished.send(sender, task_result=result)
     return value
 

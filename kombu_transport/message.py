@@ -37,8 +37,8 @@ _AMQP = (
 FENCING_TOKEN = "fencing_token"
 RUN_PROPERTY = "raftmq_run"
 MAY_HOLD_PROPERTY = "may_hold"
-"""Properties that a worker adds, because a running task can read them: its `RunId`, and whether
-the worker and the cluster support `Hold`."""
+"""Properties that a worker adds, because a running task can read them: the publish time and id of
+its message, and whether the worker and the cluster support `Hold`."""
 
 _TEXTS = frozenset({str})
 _TEXT = frozenset({"utf-8", "UTF-8", "utf8", "us-ascii", "ascii"})
@@ -51,7 +51,7 @@ class RunId(NamedTuple):
     The fencing token will not do: a lost task is finalized in a new delivery, with a new token.
     """
 
-    sent_ms: int  #: the cluster's time of the publish; 0 with nodes of release 0.1.0
+    shard: int
     message_id: int
 
 
@@ -129,7 +129,7 @@ class Message(KombuMessage):
 
     @property
     def run_id(self) -> RunId:
-        return RunId(self.delivery.message.sent_ms, self.delivery.message.id)
+        return RunId(self.delivery.message.shard, self.delivery.message.id)
 
     @property
     def is_connected(self) -> bool:

@@ -103,7 +103,8 @@ def view_of(found: TaskLookup) -> TaskView:
     message, last, gone = found.message, found.past.last, found.lost_with
     result = None if found.result is None else TaskResult(**found.result)
     state = found.state
-    if result is not None and found.status is Status.RUNNING and is_custom(result.status):
+    is_in_flight = found.status in (Status.RUNNING, Status.RESERVED)
+    if result is not None and is_in_flight and is_custom(result.status):
         state = result.status  # set by the task, such as PROGRESS
     lost = None
     if gone is not None and found.status is not Status.SUCCEEDED:

@@ -115,7 +115,7 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
         return {}
     ended = {}
     for number, (id, result) in enumerate(zip(ids, map(result_of, values), strict=True)):
-        if number >= SEARCHED_MAX:
+        if number >= SEARCHED_MAX or (result is not None and result.status == "SUCCESS"):
             if result is not None:
                 ended[id] = result.status, f"its result is {result.status}"
             continue

@@ -30,7 +30,6 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
-from broker.client.tasks.new_message import REPAIRS_PART
 from broker.client.tasks.status import RUN_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, Unavailable
 from kombu_transport import url as urls
@@ -310,7 +309,8 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             result=result, state=state, traceback=traceback, request=request
         )
         meta["task_id"] = bytes_to_str(task_id)
-        if run := (getattr(request, "properties", None) or {}).get(RUN_PROPERTY):
+        run = (getattr(request, "properties", None) or {}).get(RUN_PROPERTY)
+        if run and request.id == task_id:  # `update_state` can store the state of another task
             meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
         if "queue" in meta:  # with result_extended; this is the routing key, not a queue
             info = getattr(request, "delivery_info", None) or {}
@@ -367,8 +367,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         else:
             with self._begun:
                 super().mark_as_done(task_id, result, request, store_result, state)
-        if isinstance(part_id := getattr(request, REPAIRS_PART, None), str):
-            self.repair_chord(part_id, result)
+        self.repair_if_retried(request, result)
 
     def settle(self) -> None:
         """Wait until all results that this thread has sent are stored."""

@@ -1,80 +1,112 @@
-"""Lets a failed chord complete after all, when its failed parts are retried and succeed.
+"""Lets a failed chord complete after all, when an operator retries its failed parts.
 
-    the chord fails --> a repair chord gets the successful parts, and each failed part gets a note
-    a part with a note succeeds --> it is added to the repair chord --all there--> the body is sent
+    a retry succeeds --> it offers its result --the chord has a gap for it--> it fills the gap
+    the chord fails  --> it takes the offers  --parts are still missing----> a repair chord gets
+                                                the other parts, and each missing one gets a gap
 
-The repair chord is an ordinary chord in the cluster, so only one worker sends the body. A retry
-has either the id of the part (a dead letter that was sent back), or that id in a header.
+The repair chord is an ordinary chord in the cluster, so only one worker sends the body. Both sides
+write before they read, so one of them always sees the other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from contextlib import suppress
+from typing import Any, Final
 
 from celery import states
 from kombu.utils.encoding import str_to_bytes
+
+from broker.errors import PreconditionFailed
 
 KEEP_S: Final = 86_400.0
 """How long a failed chord can be repaired if results never expire. Otherwise, as long as they."""
 
 
-class Gap(NamedTuple):
-    """The places of a failed part in its chord."""
-
-    group_id: str
-    positions: list[int]  #: a task id can be in a header twice
-
-
 class ChordRepair:
-    """Reads and writes the repair chords of a result backend."""
+    """Reads and writes what the repair of one chord needs."""
 
-    def __init__(self, backend: Any) -> None:
+    def __init__(self, backend: Any, group_id: str) -> None:
         self._backend = backend
+        self.key = f"{backend.get_key_for_chord(group_id)}-repair"
 
-    def key_of(self, group_id: str) -> str:
-        return f"{self._backend.get_key_for_chord(group_id)}-repair"
+    def prepare(
+        self, body: Any, parts: Sequence[bytes], ttl: float
+    ) -> tuple[list[bytes], list[str]]:
+        """Replace the failed parts that have an offer, and start the repair chord if others remain.
 
-    def prepare(self, group_id: str, body: Any, parts: Sequence[bytes], ttl: float) -> None:
-        """Keep what a repair needs. parts: the encoded parts of the failed chord, in order."""
-        backend, key, ttl = self._backend, self.key_of(group_id), ttl or KEEP_S
+        parts: encoded, in order. Return them with the replacements, and the ids of the others.
+        """
         gaps: dict[str, list[int]] = {}
         for position, part in enumerate(parts):
-            _, task_id, state, _ = backend.decode(part)
+            _, task_id, state, _ = self._backend.decode(part)
             if state in states.PROPAGATE_STATES:
-                gaps.setdefault(task_id, []).append(position)
-        failed = {position for positions in gaps.values() for position in positions}
+                gaps.setdefault(task_id, []).append(position)  # an id can be in a header twice
+        repaired, offers = list(parts), self.offers(list(gaps))
+        for task_id, part in offers.items():
+            for position in gaps.pop(task_id):
+                repaired[position] = part
+        if gaps:
+            self._start(body, repaired, gaps, ttl or KEEP_S)
+        self.withdraw(list(offers))
+        return repaired, list(gaps)
+
+    def _start(self, body: Any, parts: list[bytes], gaps: dict[str, list[int]], ttl: float) -> None:
+        missing = {position for positions in gaps.values() for position in positions}
 
         def store(results: Any) -> None:
-            results.chord_end(key)  # of an earlier failure with the same ids
-            results.chord_start(key, len(parts), ttl)
-            results.put(f"{key}-body", self._encoded(dict(body)), ttl=ttl)
+            results.chord_start(self.key, len(parts), ttl)
+            results.put(f"{self.key}-body", self._encoded(dict(body)), ttl=ttl)
             writes = [
-                results.chord_part_nowait(key, str(position), part, index=position)
+                results.chord_part_nowait(self.key, str(position), part, index=position)
                 for position, part in enumerate(parts)
-                if position not in failed
+                if position not in missing
             ]
             writes += [
-                results.put_nowait(self._gap_key(id), self._encoded([group_id, found]), ttl=ttl)
-                for id, found in gaps.items()
+                results.put_nowait(f"{self.key}-gap-{id}", self._encoded(positions), ttl=ttl)
+                for id, positions in gaps.items()
             ]
             for write in writes:
                 write.wait()
 
-        backend.ensured(store)
+        self._backend.ensured(store)
 
-    def gap_of(self, part_id: str) -> Gap | None:
-        """Return where a failed part is missing; None if its chord cannot be repaired."""
-        data = self._backend.ensured(lambda results: results.get(self._gap_key(part_id)))
-        return None if data is None else Gap(*self._backend.decode(data))
+    def cancel(self) -> None:
+        """End the repair, because the chord is sent again."""
 
-    def body_of(self, group_id: str) -> Any:
-        """Return the signature of a failed chord's body; None if it has expired."""
-        data = self._backend.ensured(lambda results: results.get(f"{self.key_of(group_id)}-body"))
+        def end(results: Any) -> None:
+            with suppress(PreconditionFailed):  # a worker is sending the body just now
+                results.chord_end(self.key)
+
+        self._backend.ensured(end)
+
+    def offer(self, part_id: str, part: bytes, ttl: float) -> None:
+        key = self._offer_key(part_id)
+        self._backend.ensured(lambda results: results.put(key, part, ttl=ttl or KEEP_S))
+
+    def offers(self, part_ids: list[str]) -> dict[str, bytes]:
+        keys = [self._offer_key(id) for id in part_ids]
+        found = self._backend.ensured(lambda results: results.get_many(keys))
+        return {id: part for id, part in zip(part_ids, found, strict=True) if part is not None}
+
+    def withdraw(self, part_ids: list[str]) -> None:
+        for key in map(self._offer_key, part_ids):
+            self._backend.ensured(lambda results, key=key: results.delete(key))
+
+    def gap_of(self, part_id: str) -> list[int]:
+        """Return the positions at which a part is missing."""
+        return self._read(f"{self.key}-gap-{part_id}") or []
+
+    def body(self) -> Any:
+        """Return the signature of the chord's body; None if the chord cannot be repaired."""
+        return self._read(f"{self.key}-body")
+
+    def _offer_key(self, part_id: str) -> str:
+        return f"{self.key}-offer-{part_id}"
+
+    def _read(self, key: str) -> Any:
+        data = self._backend.ensured(lambda results: results.get(key))
         return None if data is None else self._backend.decode(data)
-
-    def _gap_key(self, part_id: str) -> str:
-        return f"{self._backend.get_key_for_chord(part_id)}-gap"
 
     def _encoded(self, value: object) -> bytes:
         encoded: bytes = str_to_bytes(self._backend.encode(value))

@@ -26,6 +26,8 @@ from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
+from broker.client.tasks.new_message import REPAIRS_PART
+from broker.wire.queues import DEATHS
 from kombu_transport.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import ChordRepair
 from kombu_transport.results.unconfirmed import Unconfirmed
@@ -82,7 +84,7 @@ class Chords:
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Prepare a chord before its header is sent."""
         group_id, parts = header_result_args
-        self._restart_if_ended(self.get_key_for_chord(group_id))
+        self._restart_if_ended(group_id)
         # Save a header that contains groups, because the body must get lists of lists. Skip a
         # header that is a generator, because reading it would create all its tasks now.
         if type(parts) in (list, tuple) and any(isinstance(part, GroupResult) for part in parts):
@@ -90,14 +92,16 @@ class Chords:
 
     _apply_chord_incr = apply_chord  # Celery calls this method if `implements_incr` is set
 
-    def _restart_if_ended(self, key: str) -> None:
+    def _restart_if_ended(self, group_id: Any) -> None:
         """Restart a finished chord that is sent again with the same id.
 
         Until then its parts are ignored as duplicates. `set_chord_size` restarts it too, but
         Celery calls that only before the last part, when the others may have finished already.
         """
+        key = self.get_key_for_chord(group_id)
         progress = self.ensured(lambda results: results.chord_progress(key))
         if progress is not None and progress.ended:
+            ChordRepair(self, group_id).cancel()
             self.ensured(lambda results: results.chord_start(key, None, self._chord_ttl()))
 
     # --- a part is there ------------------------------------------------------------------
@@ -118,17 +122,8 @@ class Chords:
         def bring(results: Any) -> Any:
             return results.chord_part(key, part, data, index=index, ttl=ttl)
 
-        def needs_work(progress: Any) -> bool:
-            return progress.claimed or _is_stuck(progress) or is_late_success(progress)
-
-        def is_late_success(progress: Any) -> bool:
-            return bool(progress.ended) and state == states.SUCCESS
-
         def go_on(progress: Any) -> None:
-            if is_late_success(progress):
-                self.repair_chord(task_id, result)
-            else:
-                self._end_chord(progress, bring, group_id, key, request.chord)
+            self._end_chord(progress, bring, group_id, key, request.chord)
 
         if not self.goes_ahead(request, state):
             progress = self.ensured(bring)
@@ -145,26 +140,40 @@ class Chords:
                 "chord %r: cannot count task %s: %s", group_id, task_id, error
             ),
             go_on=lambda progress: (
-                partial(as_task, go_on, progress) if needs_work(progress) else None
+                partial(as_task, go_on, progress)
+                if progress.claimed or _is_stuck(progress)
+                else None
             ),
         )
 
-    def repair_chord(self, part_id: str, result: Any) -> None:
-        """Replace a failed part of a failed chord with the result of its retry. Send the body if no
-        other part is missing."""
-        repair = ChordRepair(self)
-        if (gap := repair.gap_of(part_id)) is None or (
-            body := repair.body_of(gap.group_id)
-        ) is None:
-            return
-        key, state = repair.key_of(gap.group_id), states.SUCCESS
-        data = str_to_bytes(self.encode([1, part_id, state, self.encode_result(result, state)]))
-        for position in gap.positions:
+    def repair_if_retried(self, request: Any, result: Any) -> None:
+        """Replace a failed part of a chord, if this task's success is an operator's retry of it."""
+        match getattr(request, REPAIRS_PART, None):
+            case [str(group_id), str(part_id)]:
+                pass
+            case _ if getattr(request, "chord", None) and getattr(request, DEATHS, None):
+                group_id, part_id = request.group, request.id  # a dead letter was sent back
+            case _:
+                return
+        state = states.SUCCESS
+        part = str_to_bytes(self.encode([1, part_id, state, self.encode_result(result, state)]))
+        ChordRepair(self, group_id).offer(part_id, part, self._chord_ttl())
+        self._fill_gaps(group_id, [part_id])
 
-            def bring(results: Any, position: int = position) -> Any:
-                return results.chord_part(key, str(position), data, index=position)
+    def _fill_gaps(self, group_id: Any, part_ids: list[str]) -> None:
+        """Add the offered parts to the repair chord. Send the body if no other part is missing."""
+        repair = ChordRepair(self, group_id)
+        for part_id, part in repair.offers(part_ids).items():
+            positions, body = repair.gap_of(part_id), repair.body()
+            if not positions or body is None:
+                continue  # the chord has not failed yet, and will use the offer when it does
+            for position in positions:
 
-            self._end_chord(self.ensured(bring), bring, gap.group_id, key, body)
+                def bring(results: Any, position: int = position, part: bytes = part) -> Any:
+                    return results.chord_part(repair.key, str(position), part, index=position)
+
+                self._end_chord(self.ensured(bring), bring, group_id, repair.key, body)
+            repair.withdraw([part_id])
 
     def _end_chord(
         self, progress: Any, bring: Callable[[Any], Any], group_id: Any, key: str, body: Any
@@ -180,8 +189,9 @@ class Chords:
             self._finish(group_id, key, maybe_signature(body, app=self.app))
 
     def _finish(self, group_id: Any, key: str, body: Any) -> None:
+        gaps: list[str] = []
         try:
-            values = self._header_values(group_id, key, body)
+            values = self._header_values(group_id, key, body, gaps)
         except ChordError as error:
             logger.exception("chord %r: a task of its header failed", group_id)
             self.chord_error_from_stack(body, error)
@@ -196,9 +206,14 @@ class Chords:
                 self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
         # This does not run if the process is killed. Then the claim ends with the session.
         self.ensured(lambda results: results.chord_end(key))
+        if gaps:
+            self._fill_gaps(group_id, gaps)  # a retry may have finished before its gap was stored
 
-    def _header_values(self, group_id: Any, key: str, body: Any) -> list[Any]:
-        """Return the results of the header tasks, in order. Raise ChordError if one failed."""
+    def _header_values(self, group_id: Any, key: str, body: Any, gaps: list[str]) -> list[Any]:
+        """Return the results of the header tasks, in order. Raise ChordError if one failed.
+
+        gaps: gets the ids of the failed parts, if retrying them can repair the chord.
+        """
         group_key = self.get_key_for_group(group_id)
         saved = self.ensured(lambda results: results.get(group_key))
         if saved is None:
@@ -206,8 +221,8 @@ class Chords:
             try:
                 return [self._unpacked(part) for part in parts]
             except ChordError:
-                self._prepare_repair(group_id, body, parts)
-                raise
+                parts = self._prepare_repair(group_id, body, parts, gaps)
+            return [self._unpacked(part) for part in parts]
         header = result_from_tuple(self.decode(saved)["result"], self.app)
         with allow_join_result():
             joined: list[Any] = header.join_native(
@@ -215,11 +230,16 @@ class Chords:
             )
             return joined
 
-    def _prepare_repair(self, group_id: Any, body: Any, parts: list[bytes]) -> None:
+    def _prepare_repair(
+        self, group_id: Any, body: Any, parts: list[bytes], gaps: list[str]
+    ) -> list[bytes]:
+        """Return the parts, with the successful retries of failed ones in their place."""
         try:
-            ChordRepair(self).prepare(group_id, body, parts, self._chord_ttl())
+            parts, missing = ChordRepair(self, group_id).prepare(body, parts, self._chord_ttl())
+            gaps += missing
         except Exception:  # such as a full store; the chord must still fail with its own error
             logger.exception("chord %r: retrying its failed parts will not complete it", group_id)
+        return parts
 
     def _unpacked(self, part: bytes) -> Any:
         _, task_id, state, value = self.decode(part)

@@ -557,9 +557,9 @@ class ResultConsumer(BaseResultConsumer):
             self.consume_from_all([member.id for member in missing])
             if listener is not None:
                 listener.look()
-            check_removed = RemovedTaskCheck(self.backend, result)
+            check_removed = vars(result).setdefault("_removed_check", RemovedTaskCheck())
             for _ in self.drain_events_until(_Ready(members), timeout, on_interval):
-                check_removed()
+                check_removed(self.backend, result)
                 yield
             if listener is not None:
                 listener.look()

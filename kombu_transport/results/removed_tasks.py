@@ -33,27 +33,27 @@ TIMEOUT_S: Final = 1.0
 
 
 class RemovedTaskCheck:
-    """Called about once a second while a caller waits for a result."""
+    """Called about once a second while a caller waits for a result. The result keeps this object,
+    so that many short waits count as one long one."""
 
-    def __init__(self, backend: Any, result: Any) -> None:
-        self._backend, self._result = backend, result
+    def __init__(self) -> None:
         self._due = time.monotonic() + CHECK_S
         self._unchecked: deque[str] = deque()
         self._suspects: dict[str, str] = {}
         """Tasks that the last check found removed. They are stored only if the next one agrees,
         because a message may be on its way to another queue, and a worker may finalize it first."""
 
-    def __call__(self) -> None:
+    def __call__(self, backend: Any, result: Any) -> None:
         if time.monotonic() < self._due:
             return
         if not self._unchecked:
-            self._unchecked.extend(dict.fromkeys(_unfinished_ids(self._result)))
+            self._unchecked.extend(dict.fromkeys(_unfinished_ids(result)))
         count = min(CHECKED_MAX, len(self._unchecked))
         ids = [*self._suspects, *(self._unchecked.popleft() for _ in range(count))]
         try:
-            removed = removed_among(self._backend.client, ids)
+            removed = removed_among(backend.client, ids)
             for id in removed.keys() & self._suspects.keys():
-                self._backend.store_result(id, TaskRevokedError(removed[id]), states.REVOKED)
+                backend.store_result(id, TaskRevokedError(removed[id]), states.REVOKED)
         except (RaftMQError, ResultsUnavailable, BackendStoreError) as error:
             logger.debug("cannot check whether awaited tasks were removed: %s", error)
         else:
@@ -86,13 +86,17 @@ def removed_among(client: Client, task_ids: list[str]) -> dict[str, str]:
             waiting.setdefault(place.queue, []).append(place.id)
     evidence: dict[str, list[Evidence]] = {id: [] for id in traced}
     reasons: dict[str, str] = {}
+    shown: set[tuple[str, int]] = set()  # a page of large messages ends early
     for queue, ids in waiting.items():
         page = client.browse(queue, ids=ids, limit=len(ids), preview=0, timeout=TIMEOUT_S)
         for message in page.messages:
             if message.task_id in evidence:
                 evidence[message.task_id].append(status.of_message(message, has_consumers=False))
                 reasons[message.task_id] = "revoked" if message.revoked else "expired"
+                shown.add((queue, message.id))
     for id, places in traced.items():
+        unshown = (p for p in places if isinstance(p, Found) and (p.queue, p.id) not in shown)
+        evidence[id] += [status.of_place(place.queue, place.state) for place in unshown]
         for removed in (place for place in places if isinstance(place, Removed)):
             evidence[id].append(status.of_removal(removed.ending))
             reasons[id] = why_ended(removed.ending, removed.detail)

@@ -81,7 +81,8 @@ class CrashCounter:
 
 
 def _key(message: Message) -> str:
-    return f"{KEY_PREFIX}{message.run_id.sent_ms}-{message.run_id.message_id}"
+    envelope = message.delivery.message
+    return f"{KEY_PREFIX}{envelope.shard}-{envelope.queue}-{envelope.id}"
 
 
 def _has_delivery_limit(message: Message) -> bool:

@@ -14,7 +14,7 @@ from celery.backends.rpc import RPCBackend
 from celery.worker import state as worker_state
 
 from broker.client import Client
-from broker.client.tasks.status import RUN_FIELD, result_time_ms
+from broker.client.tasks.status import RUN_FIELD, SLACK_MS, result_time_ms
 from broker.wire.queues import DEAD_LETTER, DEATHS, FAILED_TASKS, MessageState
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
@@ -73,6 +73,25 @@ def check_own_result(job: Finalization) -> Action:
         record_run(request, outcome, error=_SEE_RESULT if is_retry else job.result)
         return Action.SETTLE
     return Action.STORE
+
+
+def check_unstored_failure(job: Finalization) -> Action:
+    """The result backend may have raised after Celery had sent a retry or the chain's next task."""
+    request, context = job.request, job.request._context
+    if _has_other_message(request):
+        record_run(request, EndState.RETRY, error=job.result)
+        return Action.SETTLE
+    if context.chain and (next_id := (context.chain[-1].get("options") or {}).get("task_id")):
+        is_sent = bool(_live_messages(request.message.client, next_id))
+        if is_sent or stored_result(request, next_id)["status"] != states.PENDING:
+            context.chain = None
+    return Action.STORE
+
+
+def check_tracer_error(job: Finalization) -> Action:
+    """After an error outside the task's body, Celery's tracer may still have stored a failure."""
+    action = check_own_result(job)
+    return check_unstored_failure(job) if action is Action.STORE else action
 
 
 def check_worker_lost(job: Finalization) -> Action:
@@ -144,10 +163,11 @@ def is_result_of(meta: dict[str, Any], message: Message) -> bool:
     RaftMQ's backend names the run. With other backends, a result belongs to the message unless it
     is older.
     """
+    envelope = message.delivery.message
     if run := meta.get(RUN_FIELD):
-        return tuple(run[:2]) == message.run_id
-    if (stored_ms := result_time_ms(meta)) is not None and message.run_id.sent_ms:
-        return stored_ms >= message.run_id.sent_ms
+        return bool(run[1] == envelope.id and abs(run[0] - envelope.sent_ms) < SLACK_MS)
+    if (stored_ms := result_time_ms(meta)) is not None and envelope.sent_ms:
+        return stored_ms + SLACK_MS >= envelope.sent_ms
     # Without times, only a dead letter that was sent back is known to have an earlier failure.
     return meta["status"] not in states.PROPAGATE_STATES or DEATHS not in message.headers
 
@@ -156,7 +176,7 @@ def _later_run(request: Any) -> list[int] | None:
     """Return the run of a later message of the task, if that has stored a final state."""
     meta = stored_result(request, request.id) if request.store_errors else {}
     run: list[int] | None = meta.get(RUN_FIELD)
-    is_later = run is not None and run[0] > request.message.run_id.sent_ms
+    is_later = run is not None and run[0] > request.message.delivery.message.sent_ms
     return run if is_later and meta["status"] in states.READY_STATES else None
 
 
@@ -166,8 +186,12 @@ def count_in_chord(request: Any, meta: dict[str, Any]) -> None:
     Only RaftMQ's backend counts a part once, however often it is reported.
     """
     backend, context = request.task.backend, request._context
-    if context.chord and isinstance(backend, Chords):
+    if not isinstance(backend, Chords):
+        return
+    if context.chord:
         backend.on_chord_part_return(context, meta["status"], meta["result"])
+    if meta["status"] == states.SUCCESS:
+        backend.repair_if_retried(context, meta["result"])
 
 
 # --- the broker ---------------------------------------------------------------------------

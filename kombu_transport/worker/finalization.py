@@ -45,6 +45,7 @@ class Finalization:
     signal: Signal
     discard: Callable[[], object] | None = None  #: settles the message instead of an ack
     traceback: str | None = None
+    unsent: list[Callable[[], object]] | None = None  #: each sends a task that follows a success
 
 
 def exception_info(error: BaseException) -> Any:

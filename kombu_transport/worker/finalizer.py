@@ -69,6 +69,7 @@ _lost = partial(
     Rule, state=states.FAILURE, error=WorkerLostError, outcome=EndState.LOST, signal=Signal.FAILURE
 )
 _failed = partial(Rule, state=states.FAILURE, error=RuntimeError, outcome=EndState.REJECTED)
+_unstored = partial(_failed, outcome=None, signal=Signal.FAILURE)
 _revoked = partial(
     Rule,
     state=states.REVOKED,
@@ -104,12 +105,9 @@ class Reason(Enum):
         "The task has run, but its process died before the result was stored.",
         check=evidence.check_own_result,
     )
-    # Celery has tried to store a failure: in the main process, or in its tracer, which may have
-    # succeeded with a second exception.
-    FAILURE_UNSTORED = _failed("failed", outcome=None, signal=Signal.NONE)
-    TRACER_ERROR = _failed(
-        "failed", outcome=None, signal=Signal.NONE, check=evidence.check_own_result
-    )
+    # Celery has tried to store a state: in the main process, or in its tracer.
+    FAILURE_UNSTORED = _unstored("not stored", check=evidence.check_unstored_failure)
+    TRACER_ERROR = _unstored("not stored", check=evidence.check_tracer_error)
     REJECTED = _failed("rejected", signal=Signal.FAILURE)
     # For these two, Celery sends its own signals when it discards the message.
     UNKNOWN = _failed("unknown", signal=Signal.NONE)
@@ -158,17 +156,24 @@ class Finalizer:
             error = rule.error(why_ended(message.ending, detail) if is_removed else rule.text)
         request.is_finalized = True
         job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
-        attempt = partial(self._attempt, job, reason, 0, time.monotonic() + GIVE_UP_S)
+        deadline = time.monotonic() + GIVE_UP_S
         if self._retries:  # a backend that is down may block each call for many seconds
-            message.begin()
-            self._retries.add(0, attempt)
-        else:
-            attempt()
+            self._defer(0, job, reason, 0, deadline)
+        elif message.is_connected or not message.ending:
+            self._attempt(job, reason, 0, deadline)
+
+    def _defer(self, delay_s: float, job: Finalization, *arguments: Any) -> None:
+        request, message = job.request, job.request.message
+
+        def attempt_unless_redelivered() -> None:
+            if message.is_connected or (request.acknowledged and not message.has_begun):
+                self._attempt(job, *arguments)
+
+        message.begin()  # frees its prefetch slot, and the broker still keeps it
+        self._retries.add(delay_s, attempt_unless_redelivered)
 
     def _attempt(self, job: Finalization, reason: Reason, failures: int, deadline: float) -> None:
         request, message, rule = job.request, job.request.message, reason.value
-        if message.ending and not message.is_connected:
-            return  # the broker delivers it again
         with task_context(request):
             try:
                 action = Action.STORE if rule.check is None else rule.check(job)
@@ -177,11 +182,8 @@ class Finalizer:
             except Exception:  # of any result backend; it would stop every worker in turn
                 if message.ending < REMOVED or time.monotonic() < deadline:
                     logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
-                    message.begin()  # frees its prefetch slot, and the broker still keeps it
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
-                    self._retries.add(
-                        delay, partial(self._attempt, job, reason, failures + 1, deadline)
-                    )
+                    self._defer(delay, job, reason, failures + 1, deadline)
                     return
                 logger.exception("Giving up on the result of task %s[%s]", request.name, request.id)
                 action = Action.STORE
@@ -215,6 +217,9 @@ def _store(job: Finalization, rule: Rule) -> None:
     if rule.dead_letter is DeadLetter.ALWAYS:
         publish_dead_letter(request.app, request.message)
     if job.state == states.SUCCESS:
+        while job.unsent:
+            job.unsent[0]()
+            del job.unsent[0]
         stores = not request.ignore_result
         backend.mark_as_done(request.id, job.result, request=context, store_result=stores)
         return
@@ -244,9 +249,7 @@ def _announce(job: Finalization, reason: Reason) -> None:
     if rule.dead_letter is DeadLetter.WITH_KEEP_FAILED and keeps_failed(request.app):
         keep(request.app, request.message)
     with _logging_errors(request):
-        if job.state == states.SUCCESS:
-            merged_calls.send_callbacks(request, job.result)
-        elif job.calls_errbacks and request._context.errbacks:
+        if job.state != states.SUCCESS and job.calls_errbacks and request._context.errbacks:
             request.task.backend._call_task_errbacks(request._context, job.result, job.traceback)
     if rule.outcome is EndState.LOST:
         with _logging_errors(request):  # for the application's subclass, as after a lost process

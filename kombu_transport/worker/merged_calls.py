@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from celery import signature, states
@@ -23,6 +25,8 @@ def check_first_call(job: Finalization) -> Action:
     """Copy the first call's final state, wait for it, or explain why there is none."""
     request, message = job.request, job.request.message
     first, checks = message.delivery.message.detail, message.delivery.count
+    if job.unsent is not None:  # an earlier attempt has found the success
+        return Action.STORE
     if request.id in worker_state.revoked:
         job.result, job.calls_errbacks = TaskRevokedError("revoked"), False
         return Action.STORE
@@ -30,6 +34,8 @@ def check_first_call(job: Finalization) -> Action:
     if meta["status"] in states.READY_STATES:
         job.state, job.result, job.signal = meta["status"], meta["result"], Signal.NONE
         job.traceback = meta.get("traceback")
+        if job.state == states.SUCCESS:
+            job.unsent = _follow_ups(request, job.result)
         return Action.STORE
     may_wait = checks < CHECKS_MAX
     if checks < CHECKS_MIN or (may_wait and _is_unfinished(message.client, first)):
@@ -40,6 +46,7 @@ def check_first_call(job: Finalization) -> Action:
         return Action.REQUEUE  # it has replaced itself, and its successor stores the result
     if outcome == "success" and request.ignore_result and not _needs_value(request._context):
         job.state, job.result, job.signal = states.SUCCESS, None, Signal.NONE
+        job.unsent = _follow_ups(request, None)
     else:
         finished = f"ended as {outcome} but " if outcome else ""
         job.result = TaskRevokedError(f"merged into {first}, which {finished}has no stored result")
@@ -63,15 +70,18 @@ def _needs_value(context: Any) -> bool:
     return any(each and not each.get("immutable") for each in followers)
 
 
-def send_callbacks(request: Any, value: Any) -> None:
-    """Send the callbacks and the next task of the chain. Celery does that only in its tracer."""
+def _follow_ups(request: Any, value: Any) -> list[Callable[[], object]]:
+    """Return a sender for each callback and the chain's next task. Celery's are in its tracer."""
     app, context = request.app, request._context
     options = {"parent_id": request.id, "root_id": request.root_id or request.id}
     if app.conf.task_inherit_parent_priority:
         options["priority"] = request.delivery_info.get("priority")
-    for callback in context.callbacks or ():
-        send_follow_up(app, signature(callback, app=app).apply_async, (value,), **options)
+
+    def sender(task: Any, **more: Any) -> Callable[[], object]:
+        send = signature(task, app=app).apply_async
+        return partial(send_follow_up, app, send, (value,), **options, **more)
+
+    senders = [sender(callback) for callback in context.callbacks or ()]
     if context.chain:
-        *rest, following = context.chain
-        send = signature(following, app=app).apply_async
-        send_follow_up(app, send, (value,), chain=rest, **options)
+        senders.append(sender(context.chain[-1], chain=context.chain[:-1]))
+    return senders

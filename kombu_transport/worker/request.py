@@ -23,7 +23,7 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
-from broker.wire.task_ends import EndState
+from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.worker.dead_letters import has_failed_permanently, keep, keeps_failed
 from kombu_transport.worker.evidence import (
     can_read_result,
@@ -100,13 +100,9 @@ class TrackedRequest(Request):
         try:
             self.on_success(result, **kwargs)
         finally:
+            self._note_outcome(EndState.SUCCESS)
             if not self.task.acks_late:
-                when_stored(self.id, self._end_success, self._on_result_lost)
-            elif self.message.is_counted_as_crash:
-                self._end(EndState.SUCCESS)
-
-    def _end_success(self) -> None:
-        self._end(EndState.SUCCESS)
+                when_stored(self.id, self.message.end, self._on_result_lost)
 
     def _on_result_lost(self) -> None:
         """The task has returned, but its process died before the cluster confirmed the result."""
@@ -183,15 +179,17 @@ class TrackedRequest(Request):
 
     def _end(self, state: EndState) -> None:
         """Tell the broker that the run is over, unless the finalizer does that."""
+        if not self.is_finalized:
+            self._note_outcome(state)
+            self.message.end()
+
+    def _note_outcome(self, state: EndState) -> None:
         lifecycle, message = self.lifecycle, self.message
         assert lifecycle is not None
-        if self.is_finalized:
-            return
         if message.is_counted_as_crash:
             lifecycle.crashes.forget(message)
         if message.has_begun:
             lifecycle.recent_runs.append((message.run_id, state))
-            message.end()
 
     # --- settling -------------------------------------------------------------------------
 
@@ -217,8 +215,8 @@ class TrackedRequest(Request):
             if not requeue:
                 if not message.delivery.end:
                     record_run(self, EndState.REJECTED)
-            elif isinstance(self._failure, WorkerLostError):
-                record_run(self, EndState.RETRY, error=self._failure)
+            elif isinstance(self._failure, WorkerLostError | SystemExit | KeyboardInterrupt):
+                record_run(self, EndState.RETRY, error=self._failure, error_name=CRASH_ERROR)
                 lifecycle.crashes.confirm_crash(message)
             else:
                 if self._failure is not None:

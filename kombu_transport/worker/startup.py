@@ -31,14 +31,14 @@ _BACKEND: Final = "kombu_transport.results.backend"
 
 def add_bootsteps(worker: Any) -> None:
     """Extend a worker whose bootsteps are about to be created."""
-    app, steps = worker.app, worker.app.steps["consumer"]
-    is_raftmq = is_raftmq_app(app)
-    if is_raftmq:
-        steps.add(ExtendWorker)
-    elif _COMMAND_LINE not in sys.modules and _BACKEND not in sys.modules:
-        return
+    steps = worker.app.steps["consumer"]
+    # Both are added with any broker, because a later receiver of `worker_init` may set the URL.
+    steps.add(ExtendWorker)
     if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
-        steps.add(Report)  # it also keeps the readiness file of a worker with another broker
+        steps.add(Report)
+
+
+def _share_state_with_pool(worker: Any) -> None:
     shared_memory.create(for_spawned=_spawns_processes(worker))
     signals.worker_shutting_down.connect(note_stop_signal, weak=False)
     offer_to_tasks()
@@ -98,8 +98,10 @@ class ExtendWorker(bootsteps.StartStopStep):
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
-        app = consumer.app
-        if not is_raftmq_app(app):  # a test has changed the URL since an earlier worker
+        app, is_raftmq = consumer.app, is_raftmq_app(consumer.app)
+        if is_raftmq or _COMMAND_LINE in sys.modules or _BACKEND in sys.modules:
+            _share_state_with_pool(consumer.controller)
+        if not is_raftmq:
             return
         enable_read_ahead(app, consumer.prefetch_multiplier)
         if missing := missing_names(app=app, consumer=consumer):

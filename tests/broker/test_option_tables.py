@@ -26,6 +26,7 @@ from kombu_transport.results.link import LinkOptions
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 UNITS = {
+    "crash_limit": "crashes",
     "publish_window": "messages",
     "publish_window_bytes": "bytes",
 }

@@ -289,7 +289,7 @@ def test_a_task_that_has_succeeded_since_does_not_run_again(
     assert shop.times("paid", order) == 1
 
 
-def test_the_chain_goes_on_and_the_chord_stays_ended(shop: Shop) -> None:
+def test_rerun_continues_the_chain_and_repairs_the_chord(shop: Shop) -> None:
     app, first, second = shop.app, shop.broken_order(), shop.broken_order()
     pay = lambda order: app.signature(PAY, (order,), headers={"x-key": "flow"})  # noqa: E731
     header = [pay(first) | app.signature(SHIP), pay(second), app.signature(SHIP, ("other",))]
@@ -300,7 +300,8 @@ def test_the_chain_goes_on_and_the_chord_stays_ended(shop: Shop) -> None:
     assert shop.json("task", "again", "--key", "flow", "--yes")["sent"] == 2
     (shipped,) = shop.ended(task=SHIP, text=str(first))
     assert (shipped.state, shipped.group_id) == ("success", "")
-    assert (shop.times("paid", second), shop.times("shipped", "body")) == (1, 0)
+    shop.ended(task_id=whole.id)
+    assert (shop.times("paid", second), shop.times("shipped", "body")) == (1, 1)
 
 
 def test_a_dry_run_that_finds_nothing_allows_no_later_failure(shop: Shop) -> None:

@@ -7,16 +7,15 @@ from typing import Any
 
 import pytest
 from celery import Celery, group
-from celery.app.task import Task
-from celery.backends.base import Backend
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 from kombu.transport.memory import Channel
 
 from broker.client import Client
 from broker.errors import DeadlineExceeded
-from kombu_transport import follow_ups
+from kombu_transport.install import Moment, install
 from kombu_transport.publishing.stream import Stream
+from kombu_transport.worker import follow_ups
 from tests.cluster import Cluster
 
 
@@ -71,12 +70,9 @@ def test_a_task_whose_retry_is_not_sent_goes_back_to_its_queue(
     def away(*_: Any, **__: Any) -> None:
         raise OperationalError("away")
 
-    for kind, name in (Task, "retry"), (Task, "on_replace"), (Backend, "_call_task_errbacks"):
-        monkeypatch.setattr(kind, name, getattr(kind, name))  # so that it is as before in the end
-    monkeypatch.setattr(follow_ups, "_wrapped", set())
     monkeypatch.setattr(Channel, "basic_publish", away)
     app = app_at("memory://")
-    follow_ups.retry_follow_ups(app)
+    install(Moment.WORKER, app=app)
     app.backend.retry_policy = {"max_retries": 0}
 
     @app.task(name=f"again.{acks_late}", bind=True, acks_late=acks_late)  # type: ignore[untyped-decorator]

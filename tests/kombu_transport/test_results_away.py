@@ -15,8 +15,8 @@ from celery._state import _task_stack
 from celery.exceptions import Reject
 
 from broker.errors import DeadlineExceeded
-from kombu_transport import worker_shutdown
 from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.worker import shared_memory, shutdown
 from tests.cluster import Cluster
 from tests.ports import free_port
 
@@ -132,7 +132,8 @@ def test_a_task_gives_up_when_its_worker_is_to_end(
 ) -> None:
     """With late acknowledgement the task returns to its queue, for it has not failed."""
     app, one = patient_app(single, acks_late=acks_late)
-    monkeypatch.setattr(worker_shutdown._Told, "flag", bytearray(1))
-    worker_shutdown.note_told()
+    monkeypatch.setattr(shared_memory, "current", None)
+    shared_memory.create()
+    shutdown.note_stop_signal()
     with running(one), pytest.raises(error):
         app.backend.ensured(Away(100))

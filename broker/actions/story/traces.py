@@ -186,8 +186,10 @@ def present(traces: Iterable[Trace]) -> dict[str, Trace]:
 
 
 def current_line(traces: list[Trace], stored: list[Trace]) -> TaskLine:
-    """Return one task as it is now. stored: its result, which can be ahead of the other traces."""
+    """Return one task as it is now. stored: its result, if it has one."""
     (line,) = (each.line for each in present(traces).values())
+    if line.state in (views.RUNNING, views.HELD):
+        return line  # its run follows its result within milliseconds, and has all details
     state = present([*traces, *stored]).get(line.task_id, Trace(line)).line.state
     return (
         line if state == line.state else replace(line, state=state, note="from its stored result")

@@ -2,49 +2,63 @@
 
 libzmq writes in one thread for each context, in the order in which it is woken. So when a later
 message has passed through that thread, the earlier ones are in the kernel, unless a socket's buffer
-was full. An `inproc` socket would bypass the thread, so this uses a private Unix socket.
+was full. An `inproc` socket would bypass the thread, so this uses a Unix socket.
 """
 
 from __future__ import annotations
 
+import logging
+import os
+import sys
 import tempfile
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final
 
 import zmq
+
+logger = logging.getLogger(__name__)
 
 TIMEOUT_MS: Final = 1000
 
 
 class WriteBarrier:
-    """Belongs to one thread. Where Unix sockets are unavailable, it does not wait."""
+    """Belongs to one thread. If it cannot be set up, it logs a warning and does not wait."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
-        self._sender, self._receiver = context.socket(zmq.PUSH), context.socket(zmq.PULL)
-        self._sender.linger = self._receiver.linger = 0
-        self._receiver.rcvtimeo = TIMEOUT_MS
-        self._in_flight, self._is_usable = 0, True
+        self._sockets: list[zmq.Socket[bytes]] = []
+        self._in_flight = 0
         try:
-            with tempfile.TemporaryDirectory(prefix="raftmq-") as folder:
-                self._receiver.bind(f"ipc://{folder}/barrier")
-                self._sender.connect(f"ipc://{folder}/barrier")
-                self._is_usable = self.wait()  # connects, before the folder is removed
-        except (OSError, zmq.ZMQError):
-            self._is_usable = False
+            for kind in (zmq.PAIR, zmq.PAIR):  # which refuse a second peer
+                self._sockets.append(socket := context.socket(kind))
+                socket.linger, socket.rcvtimeo = 0, TIMEOUT_MS
+            self._connect()
+        except (OSError, zmq.ZMQError) as error:
+            self.close()
+            logger.warning("cannot wait for writes, so a crash may lose the last ones: %s", error)
 
-    def wait(self) -> bool:
-        """Return False if the barrier is unavailable, or libzmq's thread has not run in time."""
-        if not self._is_usable:
-            return False
+    def _connect(self) -> None:
+        sender, receiver = self._sockets
+        with ExitStack() as stack:
+            if sys.platform == "linux":  # an abstract name needs no writable folder
+                address = f"ipc://@raftmq-{os.urandom(16).hex()}"
+            else:
+                address = f"ipc://{stack.enter_context(tempfile.TemporaryDirectory())}/barrier"
+            receiver.bind(address)
+            sender.connect(address)
+            self.wait()  # connects, before the folder is removed
+
+    def wait(self) -> None:
+        """Return after `TIMEOUT_MS` at the latest."""
+        if not self._sockets:
+            return
+        sender, receiver = self._sockets
         with suppress(zmq.Again):
-            self._sender.send(b"", zmq.NOBLOCK)
+            sender.send(b"", zmq.NOBLOCK)
             self._in_flight += 1
             while self._in_flight:
-                self._receiver.recv()
+                receiver.recv()
                 self._in_flight -= 1
-            return True
-        return False
 
     def close(self) -> None:
-        self._sender.close()
-        self._receiver.close()
+        while self._sockets:
+            self._sockets.pop().close()

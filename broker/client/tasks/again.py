@@ -200,7 +200,7 @@ def judged(
     return chosen
 
 
-class _Status(msgspec.Struct):
+class _StoredState(msgspec.Struct):
     status: str
 
 
@@ -213,7 +213,7 @@ def _successful(client: Client, task_ids: Iterable[str]) -> set[str]:
 
 def _is_success(result: bytes | None) -> bool:
     try:
-        return result is not None and decode_task_json(result, _Status).status == "SUCCESS"
+        return result is not None and decode_task_json(result, _StoredState).status == "SUCCESS"
     except UNREADABLE:
         return False
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from broker.client.queues.messages import Found, Removed
 from broker.client.tasks import status
 from broker.client.tasks.past import Past, lost_with, past_of
-from broker.client.tasks.status import Evidence, Status
+from broker.client.tasks.status import Evidence, Source, Status
 from broker.errors import Refused
 from broker.wire.queues import MessageView
 from broker.wire.tasks import GoneWorker
@@ -94,9 +94,13 @@ class TaskLookup:
             return self
         self.past = past = past_of(self._client, self.task_id, progress)
         self._evidence += [status.of_run(run.state, run.sent_ms, run.ended_ms) for run in past.runs]
+        places = [(place.queue, place.id) for place in self.places]
         if self.status is Status.LOST or (past.last is not None and past.last.state == "lost"):
-            places = [(place.queue, place.id) for place in self.places]
             self.lost_with = lost_with(self._client, places, self.task_id)
+        elif places and not self._messages:  # a user who may not read them can see lost workers
+            self.lost_with = lost_with(self._client, places)
+            if self.lost_with is not None:
+                self._evidence[: len(places)] = [Evidence(Source.MESSAGE, Status.LOST)]
         return self
 
     def _shown_message(self) -> tuple[MessageView | None, str]:

@@ -27,10 +27,11 @@ from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
 _IDS: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
 """The namespace of the new ids. With another one, tasks that ran again would run once more."""
 REPAIRS_PART: Final = "raftmq_repairs_part"
-"""A header with the id of a chord's failed part. It is on the last task if the part is a chain."""
+"""A header with the ids of a chord's group and its failed part. A chain's last task has it."""
 _SPENT: Final = (DEATHS, "x-deduplication-", "x-first-death-", "x-last-death-")
 """Beginnings of the headers that concern only the old message."""
 _OF_CHORD: Final = ("chord", "group_id", "group_index")
+_PART_IDS: Final = ("group_id", "task_id")
 _NULL: Final = Raw(b"null")
 
 _Object = dict[str, Raw]
@@ -67,7 +68,7 @@ def renewed(old: Content, new_id: str) -> Content:
         "group_index": None,
     }
     if old.headers.get("group") is not None:
-        headers[REPAIRS_PART] = old.headers["id"]
+        headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
     properties = {name: value for name, value in old.properties.items() if name != "expiration"}
     properties["correlation_id"] = new_id
     is_json = properties.get("content_type") == "application/json"
@@ -83,15 +84,16 @@ def _without_chord(body: bytes) -> bytes:
             options = _decode_object(link.get("options", b"{}"))
             if options.get("chord", _NULL) != _NULL:
                 kept = {name: value for name, value in options.items() if name not in _OF_CHORD}
-                link["options"] = Raw(msgspec.json.encode(_naming_the_part(kept)))
+                link["options"] = Raw(msgspec.json.encode(_naming_the_part(kept, options)))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return _decoded_without_chord(body)
     return msgspec.json.encode((args, kwargs, {**links, "chain": chain, "chord": None}))
 
 
-def _naming_the_part(options: _Object) -> dict[str, Any]:
+def _naming_the_part(kept: _Object, options: _Object) -> dict[str, Any]:
     headers = msgspec.json.decode(options.get("headers", _NULL), type=_Object | None) or {}
-    return {**options, "headers": {**headers, REPAIRS_PART: options.get("task_id", _NULL)}}
+    ids = [options.get(name, _NULL) for name in _PART_IDS]
+    return {**kept, "headers": {**headers, REPAIRS_PART: ids}}
 
 
 def _decoded_without_chord(body: bytes) -> bytes:
@@ -103,7 +105,8 @@ def _decoded_without_chord(body: bytes) -> bytes:
             if isinstance(options, dict) and options.get("chord") is not None:
                 link["options"] = {name: options[name] for name in options.keys() - _OF_CHORD}
                 headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
-                link["options"]["headers"] = {**headers, REPAIRS_PART: options.get("task_id")}
+                ids = [options.get(name) for name in _PART_IDS]
+                link["options"]["headers"] = {**headers, REPAIRS_PART: ids}
         return encode_task_json((args, kwargs, {**links, "chord": None}))
     except UNREADABLE:  # it may be compressed
         return body

@@ -56,11 +56,15 @@ class Evidence(NamedTuple):
     status: Status
     sent_ms: int = 0  #: of the message that it is about; of a result, the latest possible time
     at_ms: int = 0  #: when the message was seen, or when the run ended
+    message_id: int = 0  #: of the message that it is about; 0: unknown
 
 
 NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
 RUN_FIELD: Final = "raftmq_run"
 """In a result of RaftMQ's backend: publish time and id of the run's message, and its retries."""
+
+SLACK_MS: Final = 2000
+"""Nodes know when a message was published only to about a second, and workers' clocks differ."""
 
 _ORDER: Final = tuple(Status)
 _UNFINISHED: Final = (Status.RUNNING, Status.RETRYING, Status.CRASHED, Status.UNKNOWN)
@@ -76,13 +80,13 @@ def decide(evidence: Iterable[Evidence]) -> Evidence:
     runs = sorted(found[Source.RUN], key=lambda run: (run.sent_ms, run.at_ms))
     last_run = runs[-1] if runs else None
     result = next(iter(found[Source.RESULT]), None)
-    if result is not None and last_run is not None and result.sent_ms < last_run.sent_ms:
+    if result is not None and last_run is not None and _precedes(result, last_run):
         result = None
     messages = [each for each in found[Source.MESSAGE] if not _is_over(each, result, runs)]
     if messages:
         message = min(messages, key=lambda each: (_ORDER.index(each.status), -each.sent_ms))
         if message.status is Status.RESERVED and result and result.status is Status.RUNNING:
-            return result if result.sent_ms >= message.sent_ms else message
+            return result if _covers(result, message) else message
         return message
     if result is not None and _is_final(result) and not _explains(last_run, result):
         return result
@@ -95,16 +99,31 @@ def _is_final(evidence: Evidence) -> bool:
     return evidence.status not in _UNFINISHED
 
 
+def _precedes(result: Evidence, run: Evidence) -> bool:
+    """Whether a result is left over from a call before the one that has this run."""
+    return result.sent_ms + (0 if result.message_id else SLACK_MS) < run.sent_ms
+
+
+def _covers(result: Evidence, message: Evidence) -> bool:
+    """Whether a result is from this message or a later one."""
+    if result.message_id and message.message_id:
+        is_later = result.sent_ms > message.sent_ms + SLACK_MS
+        return is_later or result.message_id == message.message_id
+    has_run = message.status in (Status.RUNNING, Status.RESERVED, Status.LOST)
+    return result.sent_ms + (SLACK_MS if has_run else 0) >= message.sent_ms
+
+
 def _is_over(message: Evidence, result: Evidence | None, runs: list[Evidence]) -> bool:
     """Whether a task has finished although its message was still there."""
-    ends = [run.at_ms for run in runs if _is_final(run) and run.sent_ms == message.sent_ms]
-    if result is not None and result.status is Status.SUCCEEDED:
-        return result.sent_ms >= message.sent_ms
+    is_stored = result is not None and _is_final(result) and _covers(result, message)
+    if is_stored and result is not None and result.status is Status.SUCCEEDED:
+        return True
     if message.status is Status.DEAD:
         return False
-    if ends:  # an earlier end means that an operator has sent the same message back
-        return max(ends) >= message.at_ms
-    return result is not None and _is_final(result) and result.sent_ms >= message.sent_ms
+    own = [run for run in runs if _is_final(run) and abs(run.sent_ms - message.sent_ms) < SLACK_MS]
+    if own:  # an earlier end means that the task was sent again
+        return max(run.at_ms for run in own) >= message.at_ms
+    return is_stored
 
 
 def _explains(run: Evidence | None, result: Evidence) -> bool:
@@ -132,7 +151,7 @@ _BY_RESULT_STATE: Final = {
     "REJECTED": Status.REJECTED,
     "IGNORED": Status.IGNORED,
     "RETRY": Status.RETRYING,
-    "UNREADABLE": Status.UNKNOWN,  # a node decodes only JSON
+    "STARTED": Status.RUNNING,
 }
 
 
@@ -155,9 +174,13 @@ def of_message(
         status = Status.REVOKED  # the message stays until a worker discards it
     elif status is Status.RESERVED and (eta_ms(message) or 0) > now_ms:
         status = Status.SCHEDULED
-    elif message.queue == FAILED_TASKS or (status is Status.QUEUED and is_stranded):
+    elif message.queue == FAILED_TASKS:
         source, status = Source.COPY, Status.DEAD
-    return Evidence(source, status, message.published_ms, now_ms)
+    elif status is Status.QUEUED and is_stranded:
+        # A queue that delays tasks lets them expire, and their workers may only be restarting.
+        is_delayed = message.deaths[0].get("reason") == "expired" and not has_expired
+        source, status = Source.COPY, Status.QUEUED if is_delayed else Status.DEAD
+    return Evidence(source, status, message.published_ms, now_ms, message.id)
 
 
 def of_place(queue: str, state: str) -> Evidence:
@@ -174,16 +197,18 @@ def of_removal(ending: int) -> Evidence:
 
 
 def of_result(meta: Mapping[str, Any]) -> Evidence:
-    """meta: as Celery stores it. A custom state, such as PROGRESS, means that the task runs."""
-    status = _BY_RESULT_STATE.get(meta["status"], Status.RUNNING)
-    run = meta.get(RUN_FIELD)
-    is_named = isinstance(run, list | tuple) and bool(run) and isinstance(run[0], int)
-    sent_ms = meta[RUN_FIELD][0] if is_named else result_time_ms(meta)
-    return Evidence(Source.RESULT, status, _NEVER if sent_ms is None else sent_ms)
+    """meta: as Celery stores it. A custom state, such as PROGRESS, means that the task runs, unless
+    the task's caller may have stored it."""
+    match meta.get(RUN_FIELD):
+        case [int(sent_ms), int(message_id), *_]:
+            status = _BY_RESULT_STATE.get(meta["status"], Status.RUNNING)
+            return Evidence(Source.RESULT, status, sent_ms, message_id=message_id)
+    status, stored_ms = _BY_RESULT_STATE.get(meta["status"], Status.UNKNOWN), result_time_ms(meta)
+    return Evidence(Source.RESULT, status, _NEVER if stored_ms is None else stored_ms)
 
 
-def is_custom(stored_state: str) -> bool:
-    return stored_state not in _BY_RESULT_STATE
+def is_custom(stored_state: str | None) -> bool:
+    return stored_state is not None and stored_state not in _BY_RESULT_STATE
 
 
 def of_run(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
@@ -229,7 +254,6 @@ _STORED_AS: Final = {
     Status.REJECTED: ("FAILURE",),
     Status.REVOKED: ("FAILURE",),
     Status.DEAD: ("FAILURE", "REVOKED"),
-    Status.UNKNOWN: ("UNREADABLE",),
     Status.MERGED: ("SUCCESS", "FAILURE", "REVOKED"),
 }
 """Where Celery has no such state, a result has one of these."""
@@ -240,6 +264,7 @@ def in_celery_style(status: Status, stored_state: str | None) -> str:
 
     These show a final state as the caller's `AsyncResult` does, if they can read the result.
     """
-    if stored_state in _STORED_AS.get(status, ()):
+    is_last_word = status in (Status.UNKNOWN, Status.IGNORED) and is_custom(stored_state)
+    if is_last_word or stored_state in _STORED_AS.get(status, ()):
         return str(stored_state)
     return _CELERY_STYLE.get(status, status.value.upper())

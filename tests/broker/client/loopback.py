@@ -23,6 +23,7 @@ from broker.protocol import (
     Delivery,
     Denied,
     Fetched,
+    FindTasks,
     Get,
     GetResults,
     Goodbye,
@@ -174,6 +175,8 @@ class Loopback:
             case WatchResults():  # there are none
                 self.watched += op.keys
                 answers.append(Replied(op.seq, [(1, 1, 0, None) for _ in op.keys]))
+            case FindTasks():  # there are none
+                answers.append(Replied(op.seq, []))
             case Inspect(what="nothing"):
                 pass
             case _:

@@ -42,9 +42,11 @@ def test_what_was_meant_for_the_old_message_goes() -> None:
         "retries": 0,
         "timelimit": [5, None],
         "x-key": "ann",
+        "raftmq_repairs_part": [HEADERS["group"], "old"],
     }
     assert new.body.startswith(b'[[0.10, 123456789012345678901234567890],{"a": 1e2},')
-    chain = [{"task": "ship", "options": {"task_id": "s"}}]
+    part = {"raftmq_repairs_part": ["g", "s"]}
+    chain = [{"task": "ship", "options": {"task_id": "s", "headers": part}}]
     assert json.loads(new.body)[2] == {**links, "chain": chain, "chord": None}
 
 

@@ -47,7 +47,9 @@ def test_rerun_with_surrogate_leaves_its_chord() -> None:
 
     old = body({"task": "sum"}, {"chord": {"task": "sum"}, "group_id": "g", "queue": "q"})
     content = Content({"content_type": "application/json"}, {"id": "a"}, json.dumps(old).encode())
-    assert json.loads(renewed(content, "b").body) == body(None, {"queue": "q"})
+    assert json.loads(renewed(content, "b").body) == body(
+        None, {"queue": "q", "headers": {"raftmq_repairs_part": ["g", None]}}
+    )
 
 
 @pytest.mark.parametrize(

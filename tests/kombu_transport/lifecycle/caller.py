@@ -120,8 +120,8 @@ class CellRun:
             Path(other_journal := f"{self.journal}-first").touch()
             TASKS[self.cell.ack].apply_async((other_journal, outcome), **task.options)
         options = {
-            "soft_time_limit": {"soft_time_limit": 1},
-            "hard_time_limit": {"time_limit": 1},
+            "soft_time_limit": {"soft_time_limit": 3},
+            "hard_time_limit": {"time_limit": 3},
             "expired": {"expiration": 0.05},
             "expired_prefetched": {"expires": 0.5},
         }
@@ -179,7 +179,7 @@ class CellRun:
             worker.start()
 
     def is_running(self) -> bool:
-        """Whether the task has started, and the worker's main process has noticed that."""
+        """Whether the task has started, and with early acknowledgement, the broker knows that."""
         if not self.count("run"):
             return False
         if self.cell.ack == "early":

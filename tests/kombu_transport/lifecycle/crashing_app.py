@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 
 from celery.exceptions import Reject
 
@@ -16,6 +17,12 @@ def crash(path: str, times: int = 1000) -> str:
     if len(_lines(path)) <= times:
         os.kill(os.getpid(), signal.SIGKILL)
     return "survived"
+
+
+@app.task(name="exit")
+def exit_process(path: str) -> None:
+    append(path, "run")
+    sys.exit(1)
 
 
 @app.task(name="requeue")

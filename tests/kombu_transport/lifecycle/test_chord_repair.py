@@ -34,9 +34,9 @@ class Shop:
         def double(value):
             return 2 * value
 
-        self.price = app.task(price, name="price", shared=False)
-        self.total = app.task(total, name="total", shared=False)
-        self.double = app.task(double, name="double", shared=False)
+        self.price = app.task(price, name="lifecycle.price", shared=False)
+        self.total = app.task(total, name="lifecycle.total", shared=False)
+        self.double = app.task(double, name="lifecycle.double", shared=False)
 
     def fail(self, client):
         header = [
@@ -83,11 +83,28 @@ def test_dead_letters_complete_the_chord_once(app, client, start_worker):
     safe_defaults(app, keep_failed=True)
     shop = Shop(app)
     start_worker()
-    result = shop.fail(client)
+    result = chord([shop.price.s(number) for number in (1, 2, 3, 4)], shop.total.s())()
+    assert isinstance(result.get(timeout=WAIT_S, propagate=False), ChordError)
+    eventually(lambda: len(failures(client)) == 2, WAIT_S, "both failures in the history")
     shop.broken = set()
     letters = client.browse(FAILED_TASKS).messages
     client.move_messages(FAILED_TASKS, [each.id for each in letters], "", "celery")
     assert history_of(client, result.id, 1) == ["success"]
-    app.backend.repair_chord(result.parent.results[1].id, 2)  # a duplicate of a retried part
+    duplicate = {"raftmq_repairs_part": [result.parent.id, result.parent.results[1].id]}
+    app.backend.repair_if_retried(type("Request", (), duplicate), 2)
     shop.settle()
-    assert shop.bodies == [[1, 2, 3, 8]]
+    assert shop.bodies == [[1, 2, 3, 4]]
+
+
+def test_part_retried_before_the_chord_ends_prevents_its_failure(app, client, start_worker):
+    shop = Shop(app)
+    start_worker()
+    slow = shop.price.s(1).set(countdown=600)
+    result = chord([slow, shop.price.s(2)], shop.total.s())()
+    eventually(lambda: failures(client), WAIT_S, "the failure")
+    shop.broken = set()
+    assert run_again(client, TaskFilter())["sent"] == 1
+    shop.settle()
+    client.wake_messages("celery", [client.browse("celery", "scheduled").messages[0].id])
+    assert app.AsyncResult(result.id).get(timeout=WAIT_S) == 3
+    assert shop.bodies == [[1, 2]]

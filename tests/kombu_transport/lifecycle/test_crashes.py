@@ -19,6 +19,7 @@ LIMIT = 2
 
 def worker_for(url, folder, pool, crash_limit=LIMIT, **settings):
     options = {"crash_limit": crash_limit, "session_grace": 1}
+    settings |= {"worker_proc_alive_timeout": 60}
     return Worker(
         url,
         folder,
@@ -46,14 +47,18 @@ def test_default_limit_is_twenty_crashes():
 
 def test_task_that_crashes_its_process_becomes_a_dead_letter(app, url, client, tmp_path):
     poison = app.send_task("crash", (str(tmp_path / "poison"),))
+    exiting = app.send_task("exit", (str(tmp_path / "exiting"),))
     patient = app.send_task("requeue", (str(tmp_path / "patient"), 3 * LIMIT))
     with worker_for(url, tmp_path, "prefork"):
         with pytest.raises(WorkerLostError, match="crash_limit"):
             poison.get(timeout=120)
+        with pytest.raises(WorkerLostError, match="crash_limit"):
+            exiting.get(timeout=120)
         assert patient.get(timeout=WAIT_S) == "done"
         assert history_of(client, poison.id, LIMIT + 1) == ["crashed"] * LIMIT + ["lost"]
     assert len(lines_of(tmp_path / "poison")) == LIMIT
-    assert [each.task_id for each in client.browse(FAILED_TASKS).messages] == [poison.id]
+    letters = client.browse(FAILED_TASKS).messages
+    assert sorted(each.task_id for each in letters) == sorted([poison.id, exiting.id])
 
 
 def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(app, url, tmp_path):
@@ -90,8 +95,7 @@ def test_spawned_process_sees_a_revocation(app, url, tmp_path):
         pytest.skip("needs Celery 5.7")
     path = tmp_path / "lines"
     result = app.send_task("tests.results_app.run_until_cancelled", (str(path),))
-    settings = {"worker_pool_start_method": "spawn", "worker_proc_alive_timeout": 60}
-    with worker_for(url, tmp_path, "prefork", **settings):
+    with worker_for(url, tmp_path, "prefork", worker_pool_start_method="spawn"):
         eventually(lambda: lines_of(path), 60, "the task to start")
         result.revoke()
         with pytest.raises(TaskRevokedError):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 
 import pytest
 from billiard.exceptions import WorkerLostError
@@ -28,7 +27,7 @@ def add_up(values):
 
 
 def define(app, function=echo, name="work", **options):
-    return app.task(function, name=name, shared=False, lazy=False, **options)
+    return app.task(function, name=f"lifecycle.{name}", shared=False, lazy=False, **options)
 
 
 @pytest.fixture
@@ -51,8 +50,12 @@ def test_lost_run_is_not_credited_with_an_earlier_result(
     if backend == "file":
         app.conf.result_backend = f"file://{tmp_path}"
     work = define(app)
-    app.backend.store_result("nightly", 1, "SUCCESS")
-    time.sleep(0.01)  # results of other backends are told apart by their millisecond
+    if backend == "raftmq":
+        earlier = type("Run", (), {"id": "nightly", "properties": {"raftmq_run": (1, 1)}})
+        app.backend.store_result("nightly", 1, "SUCCESS", request=earlier)
+    else:  # other backends do not name the run, so only an older result is ignored
+        meta = {"task_id": "nightly", "status": "SUCCESS", "result": 1, "date_done": "2020-01-01"}
+        app.backend.set(app.backend.get_key_for_task("nightly"), app.backend.encode(meta))
     work.apply_async(task_id="nightly", link_error=alert)
     lose_next_task(url)
     start_worker()
@@ -65,7 +68,7 @@ def test_run_that_stored_its_result_completes_its_chord(app, url, client, start_
     work, total = define(app), define(app, add_up, "total")
     result = chord([work.s(1), work.s(2)], total.s())()
     first = result.parent.results[0]
-    run = type("Run", (), {"properties": {"raftmq_run": lose_next_task(url)}})
+    run = type("Run", (), {"id": first.id, "properties": {"raftmq_run": lose_next_task(url)}})
     app.backend.store_result(first.id, 30, "SUCCESS", request=run)
     start_worker()
     assert result.get(timeout=WAIT_S) == 32
@@ -97,7 +100,7 @@ def test_lost_worker_is_handled_like_a_lost_process(app, url, start_worker):
     assert calls == [
         ("errback", [7]),
         ("on_failure", WorkerLostError),
-        ("signal", result.id, "work"),
+        ("signal", result.id, work.name),
     ]
 
 
@@ -149,6 +152,34 @@ def test_failing_backend_does_not_block_other_tasks(
     assert set(alerts) == {(purged.id, "TaskRevokedError"), (lost.id, "WorkerLostError")}
     assert isinstance(purged.result, TaskRevokedError)
     assert isinstance(lost.result, WorkerLostError)
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_backend_outage_does_not_fail_a_task_whose_retry_was_sent(
+    app, client, start_worker, alert, alerts, tmp_path
+):
+    (store := tmp_path / "results").mkdir()
+    app.conf.update(result_backend=f"file://{store}", result_backend_thread_safe=True)
+
+    def retry_later(self):
+        store.rmdir()
+        raise self.retry(countdown=600)
+
+    result = define(app, retry_later, bind=True).apply_async(link_error=alert)
+    start_worker()
+    assert history_of(client, result.id, 1) == ["retry"]
+    assert alerts == []
+
+
+def test_broker_url_may_be_set_when_the_worker_initializes(app, url):
+    app.conf.broker_url = "memory://"
+
+    @signals.worker_init.connect
+    def set_url(**_):
+        app.conf.broker_url = url
+
+    worker = app.WorkController(pool="threads", hostname="w1@test")
+    assert hasattr(worker.consumer, "raftmq")
 
 
 class CardDeclined(ValueError):

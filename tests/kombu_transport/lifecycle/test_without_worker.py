@@ -15,9 +15,11 @@ from tests.kombu_transport.lifecycle.support import WAIT_S
 
 pytestmark = pytest.mark.slow
 
+WORK = "lifecycle.work"
+
 
 def test_get_raises_for_removed_tasks(app):
-    work = app.signature("work")
+    work = app.signature(WORK)
     chained, joined = (
         (work.clone() | work.clone()).delay(),
         chord([work.clone(), work.clone()], work.clone())(),
@@ -28,8 +30,8 @@ def test_get_raises_for_removed_tasks(app):
         purged: "purged by",
         chained: "purged by",
         joined: "purged by",
-        app.send_task("work", expires=0.01): "expired",
-        app.send_task("work", expiration=0.01): "expired",
+        app.send_task(WORK, expires=0.01): "expired",
+        app.send_task(WORK, expiration=0.01): "expired",
     }
 
     def error_of(result):
@@ -46,12 +48,12 @@ def test_get_raises_for_removed_tasks(app):
 def test_tasks_that_can_still_run_are_not_reported(app, client):
     same = {"headers": {"x-deduplication-id": "once"}}
     waiting = [
-        app.send_task("work"),
-        app.send_task("work", countdown=600, expires=900),
-        app.send_task("work", **same),
-        app.send_task("work", **same),
+        app.send_task(WORK),
+        app.send_task(WORK, countdown=600, expires=900),
+        app.send_task(WORK, **same),
+        app.send_task(WORK, **same),
     ]
-    expired = app.send_task("work", expires=0.01)
+    expired = app.send_task(WORK, expires=0.01)
     eventually(lambda: task_state(app, expired.id).reason == "expired", WAIT_S, "the expiry")
     ids = [each.id for each in (*waiting, expired)]
     assert removed_among(client, [*ids, "never sent"]) == {expired.id: "expired"}

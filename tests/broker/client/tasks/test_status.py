@@ -26,7 +26,7 @@ def message(state="ready", sent_ms=5000, *, queue="celery", **fields):
 
 
 def result(state, sent_ms=5000):
-    return of_result({"status": state, "raftmq_run": [sent_ms, 1, 0]})
+    return of_result({"status": state, "raftmq_run": [sent_ms, 1 if sent_ms == 5000 else 2, 0]})
 
 
 def run(state, sent_ms=5000, ended_ms=8000):
@@ -34,6 +34,7 @@ def run(state, sent_ms=5000, ended_ms=8000):
 
 
 MOVED = {"queue": "letters", "deaths": [{"queue": "celery"}]}
+DELAYED = {"queue": "work", "deaths": [{"queue": "delay", "reason": "expired"}]}
 CASES = {
     "nothing": ([], Status.UNKNOWN),
     "waiting": ([message()], Status.QUEUED),
@@ -44,6 +45,11 @@ CASES = {
     "custom state": ([message("checked_out"), result("PROGRESS")], Status.RUNNING),
     "started in an earlier run": ([message("checked_out"), result("STARTED", 1)], Status.RESERVED),
     "result before the ack": ([message("checked_out"), result("SUCCESS")], Status.SUCCEEDED),
+    "inexact publish time": ([message("checked_out", 5900), result("FAILURE")], Status.FAILED),
+    "state set by the caller": (
+        [message("checked_out"), of_result({"status": "SENT"})],
+        Status.RESERVED,
+    ),
     "finished while it was read": ([message(), run("failure", ended_ms=9001)], Status.FAILED),
     "ignored result": ([run("success")], Status.SUCCEEDED),
     "no history": ([result("FAILURE")], Status.FAILED),
@@ -66,6 +72,7 @@ CASES = {
     "parked and sent back": ([message(), result("FAILURE"), run("lost")], Status.QUEUED),
     "kept copy": ([message(sent_ms=8000, queue=FAILED_TASKS), run("failure")], Status.FAILED),
     "only a copy": ([message(**MOVED, has_consumers=False)], Status.DEAD),
+    "out of a delay queue": ([message(**DELAYED, has_consumers=False)], Status.QUEUED),
     "dead letter with a consumer": ([message(**MOVED)], Status.QUEUED),
 }
 
@@ -82,6 +89,8 @@ def test_status_follows_from_the_evidence_in_any_order(evidence, expected):
         (Status.LOST, "FAILURE", "FAILURE"),
         (Status.LOST, "SUCCESS", "LOST"),
         (Status.QUEUED, "FAILURE", "QUEUED"),
+        (Status.IGNORED, "ARCHIVED", "ARCHIVED"),
+        (Status.IGNORED, "STARTED", "IGNORED"),
         (Status.RUNNING, None, "STARTED"),
         (Status.MERGED, "SUCCESS", "SUCCESS"),
     ],
