@@ -154,6 +154,8 @@ class Finalizer:
         if error is None:
             is_removed, detail = message.ending >= REMOVED, message.delivery.message.detail
             error = rule.error(why_ended(message.ending, detail) if is_removed else rule.text)
+        elif not isinstance(error, Exception):  # Celery cannot store it before version 5.7
+            error = WorkerLostError(repr(error))
         request.is_finalized = True
         job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
         deadline = time.monotonic() + GIVE_UP_S

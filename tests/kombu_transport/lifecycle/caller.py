@@ -87,7 +87,7 @@ class CellRun:
         self.workflow().apply_async()
         self.is_sent = True
         self.intervene()
-        expected = expected_for(self.cell.outcome, self.cell.ack, self.cell.pool)
+        expected = expected_for(self.cell)
         self.wait(lambda: len(self.history()) >= len(expected.history), "the history")
         self.wait(lambda: self.count("errback") >= expected.errbacks, "the errback")
         if expected.state == states.SUCCESS:

@@ -66,7 +66,9 @@ WITH_LATE_ACK = {
 """The differences for a task with `acks_late` and `reject_on_worker_lost`."""
 
 
-def expected_for(outcome: str, ack: str, pool: str) -> Expected:
-    if outcome == "base_exception" and pool in PROCESS_POOLS:
-        return failed("CancelledError")  # Celery's other pools replace it with WorkerLostError
+def expected_for(cell) -> Expected:
+    outcome, ack = cell.outcome, cell.ack
+    if outcome == "base_exception" and cell.pool in PROCESS_POOLS:
+        # Celery's other pools replace it with WorkerLostError, and only 5.7 can store it.
+        return failed("CancelledError" if cell.celery == "5.7" else "WorkerLostError")
     return (WITH_LATE_ACK.get(outcome) if ack == "late" else None) or EXPECTED[outcome]

@@ -67,7 +67,7 @@ IMPOSSIBLE: dict[str, Callable[[Cell], bool]] = {
         cell.outcome == "terminated" and cell.pool in ("solo", "threads")
     ),
     "django-celery-results cannot fail a chord whose part stored a `BaseException`.": lambda cell: (
-        (cell.backend, cell.outcome) == ("django", "base_exception")
+        (cell.backend, cell.celery, cell.outcome) == ("django", "5.7", "base_exception")
         and "chord" in cell.position
         and cell.pool in PROCESS_POOLS
     ),

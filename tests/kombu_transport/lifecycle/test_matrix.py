@@ -82,7 +82,7 @@ def observe(single, tmp_path_factory):
 def test_cell_holds_the_invariants(observe, cell):
     if python_path_for(cell.celery) is None:
         pytest.skip(f"needs Celery {cell.celery}, which `make venv` installs")
-    expected, observed = expected_for(cell.outcome, cell.ack, cell.pool), observe(cell)
+    expected, observed = expected_for(cell), observe(cell)
     print(observed.pop("log"), observed, sep="\n")
     assert observed["problems"] == []
 
