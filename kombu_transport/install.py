@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from functools import cache, reduce
 from importlib import import_module
@@ -244,8 +244,11 @@ def _on_import_modules(**_: Any) -> None:
     from django.conf import settings
 
     module = "kombu_transport.django_tasks"
-    backends = getattr(settings, "TASKS", None) or {}
-    if any(str(each.get("BACKEND")).startswith(module) for each in backends.values()):
+    # Before Django 6.0 the name was free, so a project may have a setting of its own here.
+    setting = getattr(settings, "TASKS", None)
+    backends = setting.values() if isinstance(setting, Mapping) else ()
+    paths = [str(each.get("BACKEND")) for each in backends if isinstance(each, Mapping)]
+    if any(path.startswith(module) for path in paths):
         import_module(module)
 
 

@@ -40,3 +40,16 @@ group(app.signature("work") for _ in range(3)).delay()
 print("broker.client" in sys.modules, app.control.purge())
 """
     assert output_of(program, "memory://") == "False 3\n"
+
+
+@pytest.mark.parametrize("setting", ["['mail']", "{'nightly': 'shop.tasks.report'}", "5"])
+def test_worker_starts_in_a_django_project_with_a_tasks_setting_of_its_own(setting, tmp_path):
+    (tmp_path / "shop_settings.py").write_text(f"TASKS = {setting}\nUSE_TZ = True")
+    program = (
+        "import os, sys, celery, kombu_transport;"
+        f"sys.path.append({str(tmp_path)!r});"
+        "os.environ['DJANGO_SETTINGS_MODULE'] = 'shop_settings';"
+        "celery.Celery(broker='memory://').loader.init_worker();"
+        "print('kombu_transport.django_tasks' in sys.modules)"
+    )
+    assert output_of(program, "") == "False\n"
