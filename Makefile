@@ -36,51 +36,46 @@ CHAOS_S ?= 600
 MUTANTS ?=
 SLICE ?=
 JOBS ?= 1
+CHAOS_RUNS := tasks locks cache
+BENCHMARKS := report memory failover depth catch-up backup schedule results locks cache history \
+	slow-disk crowd store
+# Only from the command line, because some systems set NAME in the environment.
+CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help help-all chaos venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-results bench-locks bench-cache bench-history bench-slow-disk bench-crowd bench-store chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
-	@echo "make demo             three nodes and a Celery worker on this machine, and a node killed"
-	@echo "make check            format, lint, types, imports and the fast tests: about four minutes"
+	@echo "make demo             run three nodes and a Celery worker, and kill a node"
+	@echo "make check            formatting, lint, types, imports and the fast tests: about four minutes"
 	@echo "make test             the whole test suite: about 20 minutes on two cores"
-	@echo "make test-lowest      the quick part of it on the lowest versions that setup.cfg allows"
-	@echo "make test-long        tests of minutes each; make sim, chaos-* and peer-suites go further"
-	@echo "make matrix CELLS=... the task lifecycle in every pool, backend and version of Celery"
-	@echo "make docs             docs/reference anew, from the help texts in the code"
-	@echo "make sim SEEDS=1-500  the whole cluster simulated under faults, seed after seed"
-	@echo "make walks            locks and the cache's protocol in every order, further than the tests go"
-	@echo "make chaos-locks      locks of real processes under kill -9 and SIGSTOP, for CHAOS_S=600 seconds"
-	@echo "make chaos-cache      the same of caches: nothing stale is read by CHAOS_CLIENTS=20 processes"
-	@echo "make chaos-tasks      Celery workers with all pools: each task ends, and somebody hears of it"
-	@echo "make evidence         all kinds of faults, for HOURS= or MINUTES=8, into docs/evidence.md"
-	@echo "make mutants          known bugs, put in one at a time: who catches each, how soon"
-	@echo "make peer-suites      Kombu's, Celery's and Django's own suites, against a cluster"
-	@echo "make peer-slice       the same, of Celery's the most telling five minutes"
-	@echo "make application-suites  pretalx and Airflow: their own tests, with Redis and with one node"
-	@echo "make bench            throughput and latency on this machine"
-	@echo "make bench-report     beside Redis and RabbitMQ, under faults, memory: into docs/performance.md"
-	@echo "                      (SKIP=memory saves an hour)"
-	@echo "make bench-memory     the memory of three nodes in an hour of steady load"
-	@echo "make bench-failover   how long publishing stands still when leaders are killed"
-	@echo "make bench-depth      a million messages in one queue: memory, disk, restart, drain"
-	@echo "make bench-catch-up   a node that lacks 300,000 messages catches up under traffic"
-	@echo "make bench-backup     a million messages backed up under load, restored and compared"
-	@echo "make bench-schedule   how punctual a million scheduled messages are, and what they cost"
-	@echo "make bench-results    Celery round trips and chords, beside Redis when it is installed"
-	@echo "make bench-locks      locks: alone, handed over, many, in circles; beside Redis's"
-	@echo "make bench-cache      the cache: hits, writes, who hears of them; beside Redis's"
-	@echo "make bench-history    five million ended tasks: searches, memory, disk, the longest turns"
-	@echo "make bench-slow-disk  publishing while one disk of three takes 300 ms for a sync"
-	@echo "make bench-crowd      1,000 clients whose node dies; CROWD='--clients 2000 --tls' for others"
-	@echo "make bench-store      what a durable turn costs, with the journal and without"
+	@echo "make format           format the code"
+	@echo "make docs             generate docs/reference from the help texts in the code"
+	@echo "make sim SEEDS=1-500  simulate the cluster under faults"
+	@echo "make mutants          insert known bugs, one at a time, and check that a test finds each"
+	@echo "make chaos NAME=...   inject faults into real processes: $(CHAOS_RUNS)"
+	@echo "make bench [NAME=...] measure throughput and latency, or run one benchmark"
+	@echo "make help-all         list the benchmarks and the other targets"
+
+help-all: help
+	@echo
+	@echo "Benchmarks: $(BENCHMARKS)"
+	@echo "docs/performance.md describes them. NAME=report compares with Redis and RabbitMQ."
+	@echo
+	@echo "make test-lowest      the fast tests on the lowest versions that setup.cfg allows"
+	@echo "make test-long        the tests that take minutes each"
+	@echo "make test-page        the dashboard in Chromium, against real nodes"
 	@echo "make test-containers  a cluster in containers; needs a container engine"
-	@echo "make test-page        the web page in Chromium, against real nodes"
-	@echo "make release          wheel and source archive, built twice, installed and tried"
-	@echo "make image            the image for amd64 and arm64; needs Podman. IMAGE=NAME PUSH=yes"
-	@echo "make vendor           fetch the library of the web page anew; needs npm"
-	@echo "make format           put the code into its one format"
-	@echo "make clean            remove what was built and cached; the environment stays"
+	@echo "make matrix CELLS=... the task lifecycle in every pool, backend and version of Celery"
+	@echo "make walks            every order of events of locks and the cache protocol"
+	@echo "make evidence         all kinds of faults, for HOURS= or MINUTES=8, into docs/evidence.md"
+	@echo "make peer-suites      the test suites of Kombu, Celery and Django, against a cluster"
+	@echo "make peer-slice       the same, with five minutes of Celery's suite"
+	@echo "make application-suites  the test suites of pretalx and Airflow"
+	@echo "make release          build the wheel and the source archive twice, and test them"
+	@echo "make image            build the image; needs Podman. IMAGE=NAME PUSH=yes"
+	@echo "make vendor           download the dashboard's library again; needs npm"
+	@echo "make clean            remove build results and caches, but not the environment"
 
 venv: $(STAMP)
 
@@ -158,6 +153,11 @@ sim: $(STAMP)
 walks: $(STAMP)
 	$(BIN)/python -m pytest -q -m long tests/broker
 
+# Each runs for CHAOS_S seconds.
+chaos:
+	$(if $(filter $(CHAOS_RUNS),$(CHOSEN)),,$(error NAME must be one of: $(CHAOS_RUNS)))
+	$(MAKE) chaos-$(CHOSEN)
+
 chaos-locks: $(STAMP)
 	$(BIN)/python -m tests.chaos locks --seconds $(CHAOS_S) --clients $(or $(CHAOS_CLIENTS),50)
 
@@ -188,7 +188,8 @@ application-suites: $(STAMP)
 		--work $(VENV)/application-suites
 
 bench: $(STAMP)
-	$(BIN)/python -m tests.bench
+	$(if $(filter-out $(BENCHMARKS),$(CHOSEN)),$(error NAME must be one of: $(BENCHMARKS)))
+	$(if $(CHOSEN),$(MAKE) bench-$(CHOSEN),$(BIN)/python -m tests.bench)
 
 # Redis needs redis-server and the package redis, RabbitMQ rabbitmq-server. BESIDE=NAME=URL adds one
 # that runs already. ONLY=PART,... and SKIP=PART,... choose among comparison, curves, slow-disk, crowd
