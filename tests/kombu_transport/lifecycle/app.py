@@ -24,11 +24,9 @@ VALUE = 21
 
 if database := SETTINGS.pop("database", None):
     import django
-    from django.conf import settings
 
-    settings.configure(
-        INSTALLED_APPS=["django_celery_results"], DATABASES={"default": database}, USE_TZ=True
-    )
+    INSTALLED_APPS, DATABASES, USE_TZ = ["django_celery_results"], {"default": database}, True
+    os.environ["DJANGO_SETTINGS_MODULE"] = __name__  # with which Celery enables its Django support
     django.setup()
 
 app = Celery("lifecycle", include=["tests.kombu_transport.lifecycle.app"])

@@ -82,6 +82,8 @@ class CellRun:
 
     def execute(self) -> None:
         self.run_probe("ready")
+        if self.cell.backend == "django":
+            close_idle_database_connections()
         if self.cell.outcome in STOPPED_IN_QUEUE:
             self.client.pause_queue(self.worker.queue)
         self.workflow().apply_async()
@@ -224,6 +226,17 @@ class CellRun:
     def over_http(self) -> dict[str, Any]:
         with urllib.request.urlopen(f"{self.caller.http_url}/tasks/{self.id}") as response:
             return json.load(response)
+
+
+def close_idle_database_connections() -> None:
+    """Close those of the worker, as a database's timeout or a connection pooler would."""
+    from django.db import connection
+
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "select pg_terminate_backend(pid) from pg_stat_activity"
+            " where backend_type = 'client backend' and pid <> pg_backend_pid()"
+        )
 
 
 def result_of(task_id: str) -> tuple[str, Any]:

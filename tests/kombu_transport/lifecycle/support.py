@@ -8,13 +8,14 @@ from tests.cluster import eventually
 WAIT_S = 30.0
 
 
-def lose_next_task(url: str, queue: str = "celery") -> tuple[int, int]:
-    """Act as a worker that starts a task and is lost. Return the run's id."""
+def lose_next_task(url: str, queue: str = "celery", **options) -> tuple[int, int]:
+    """Act as a worker that starts a task and is lost. Return the publish time and id of its
+    message. options: of the consumer."""
     deliveries = []
     with Client(url) as client:
         channel = client.channel()
         channel.set_prefetch(1)
-        consumer = channel.consume(queue, on_delivery=deliveries.append)
+        consumer = channel.consume(queue, on_delivery=deliveries.append, **options)
         assert client.dispatch(timeout=WAIT_S)
         channel.cancel(consumer)
         channel.begin(deliveries[0])

@@ -21,7 +21,7 @@ KNOWN_S = 15.0
 
 
 def is_known_to_run(url: str) -> bool:
-    """A task that waits until the broker knows that somebody runs it."""
+    """A task that waits until the broker knows that it is running."""
     end = time.monotonic() + KNOWN_S
     with Client(url) as client:
         while time.monotonic() < end:

@@ -10,7 +10,10 @@ from celery import Task, chord, current_task, signals
 from celery.exceptions import TaskRevokedError
 from celery.worker.request import Request
 
+from broker.actions.task_view import show_task
 from broker.client import TaskFilter
+from broker.errors import AccessRefused
+from broker.wire.queues import ENDS_TASKS, WORKER
 from kombu_transport import install, task_state
 from tests.cluster import eventually
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
@@ -217,6 +220,41 @@ def test_task_registered_after_the_start_is_tracked(app, client, start_worker):
     result = work.delay(3)
     assert result.get(timeout=WAIT_S) == 3
     assert history_of(client, result.id, 1) == ["success"]
+
+
+def test_custom_strategy_gets_no_removed_tasks_and_has_its_runs_recorded(app, client, start_worker):
+    received = []
+
+    def strategy(task, app, consumer):
+        """Like that of celery-batches: it bypasses Celery's pool callbacks."""
+
+        def handle(message, body, ack, reject, callbacks):
+            request = task.Request(message, on_ack=ack, app=app, task=task)
+            received.append(request.id)
+            app.backend.mark_as_done(request.id, "counted")
+            request.acknowledge()
+
+        return handle
+
+    work = define(app, Strategy=staticmethod(strategy), acks_late=True)
+    purged = work.delay()
+    app.control.purge()
+    start_worker()
+    eventually(purged.ready, WAIT_S, "the purged task's state")
+    result = work.delay()
+    assert history_of(client, result.id, 1) == ["success"]
+    assert received == [result.id]
+
+
+def test_lost_task_is_shown_to_a_user_who_may_not_read_messages(app, url, client, monkeypatch):
+    def refuse(*_, **__):
+        raise AccessRefused("the role monitor may not read messages")
+
+    result = define(app).delay()
+    lose_next_task(url, arguments={WORKER: "w1@web1", ENDS_TASKS: True})
+    monkeypatch.setattr(client, "message", refuse)
+    eventually(lambda: show_task(client, result.id).state == "LOST", WAIT_S, "the lost task")
+    assert show_task(client, result.id).lost.worker == "w1@web1"
 
 
 def test_unknown_celery_gets_a_plain_broker_and_one_warning(app, client, start_worker, monkeypatch):
