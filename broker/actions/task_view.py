@@ -59,7 +59,7 @@ class TaskLoss(msgspec.Struct, frozen=True):
     """The worker with which a task was lost."""
 
     worker: str  #: "": not known
-    at_ms: int  #: when the worker went away, or else when the task was ended
+    at_ms: int  #: when the worker was lost, or else when the task was ended
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Finds out what became of a run, before the finalizer declares its task lost or revoked.
+"""Determines the outcome of a run before the finalizer declares its task lost or revoked.
 
 A task id can be used again, so only evidence about the same message counts: see `RunId`.
 """
