@@ -23,9 +23,9 @@ import time
 import weakref
 from typing import Any
 
-from broker.at_exit import at_exit
 from broker.client import Client, Delivery, Pending
 from broker.errors import RaftMQError
+from broker.system.at_exit import at_exit
 from kombu_transport.channel import Channel
 from kombu_transport.contrib.tracing import channel_class
 from kombu_transport.errors import BrokerUnavailable, PublishFailed, translated

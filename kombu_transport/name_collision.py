@@ -12,7 +12,7 @@ import sys
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 
-_MARKER = "broker.native_threads"
+_MARKER = "broker.system.native_threads"
 """A module that only RaftMQ's package has."""
 
 

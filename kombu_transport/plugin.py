@@ -101,7 +101,7 @@ class _CheckedCommand(CeleryCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not ctx.resilient_parsing:
-            from broker.option_checks import check_values, given_values
+            from broker.system.option_checks import check_values, given_values
 
             check_values(ctx, given_values(ctx, args))
         rest: list[str] = super().parse_args(ctx, args)

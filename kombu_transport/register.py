@@ -32,12 +32,12 @@ the import of this package matters, which registers the scheme."""
 
 def _run_exit_functions() -> None:
     """Close RaftMQ's sessions, if it was used, after the application's own `atexit` functions."""
-    run = getattr(sys.modules.get("broker.at_exit"), "run_exit_functions", None)
+    run = getattr(sys.modules.get("broker.system.at_exit"), "run_exit_functions", None)
     if run is not None:
         run()
 
 
-if "broker.at_exit" not in sys.modules:  # otherwise it has registered itself, even earlier
+if "broker.system.at_exit" not in sys.modules:  # otherwise it has registered itself, even earlier
     atexit.register(_run_exit_functions)
 
 

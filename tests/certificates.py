@@ -10,7 +10,7 @@ import subprocess
 from ipaddress import ip_address
 from pathlib import Path
 
-from broker.tls import Trust
+from broker.security.tls import Trust
 
 _NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 

@@ -19,7 +19,7 @@ import pytest
 
 from broker.client import Client
 from broker.errors import PreconditionFailed
-from broker.tls import CA_VARIABLE
+from broker.security.tls import CA_VARIABLE
 from tests import cluster
 from tests.certificates import PASSWORD, Authority, secured_by
 

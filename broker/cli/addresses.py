@@ -21,8 +21,8 @@ import msgspec
 from broker.cli.http_view import TIMEOUT_S, NoHttp, NoTls, fetch, is_http_url, refusal_of
 from broker.config import WILDCARDS, is_here, split_address
 from broker.errors import ConfigError, RaftMQError
-from broker.host_names import NAMES
-from broker.tls import Trust
+from broker.security.tls import Trust
+from broker.system.host_names import NAMES
 from broker.wire.status import NodeStatus, decode_status
 
 HTTP_PORT = 7652

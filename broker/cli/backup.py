@@ -1,7 +1,7 @@
 """`raftmq backup FILE`: copies a running cluster into one file, while it works.
 
-`node_source.py` asks the nodes, and `new_backup.py` writes the file. Without exit code 0 there is
-no new file.
+`broker/cli/node_source.py` asks the nodes, and `broker/backup/create.py` writes the file.
+Without exit code 0 there is no new file.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def backup(file: Path, verify: bool, url: str) -> None:
     log in, it needs an admin. `raftmq restore` makes a new cluster of the file.
     """
     # Late: the other commands start without loading the node.
-    from broker.cli.new_backup import checked, described, made
+    from broker.backup.create import checked, described, made
     from broker.cli.node_source import NodeSource
 
     say = ProgressLine()

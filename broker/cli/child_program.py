@@ -16,7 +16,7 @@ import threading
 from functools import cache
 from typing import Final
 
-from broker.python_command import python_command
+from broker.system.python_command import python_command
 
 STDIN: Final = 0
 

@@ -25,11 +25,11 @@ from click.core import ParameterSource
 
 from broker.cli.addresses import split_urls
 from broker.cli.http_view import is_http_url
-from broker.cli.json_faults import json_fault
 from broker.cli.output import Group, RepeatableCommand, json_option, tell
 from broker.errors import ConfigError
+from broker.system.json_errors import json_fault
+from broker.system.text_files import decoded
 from broker.tables import Columns, fields, table_of
-from broker.text_files import decoded
 
 VARIABLE: Final = "RAFTMQ_CONTEXT"
 _URLS: Final = ("RAFTMQ_URL", "RAFTMQ_HTTP_URL")

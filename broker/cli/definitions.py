@@ -15,18 +15,18 @@ import click
 import msgspec
 
 from broker.actions.policy_effects import PolicyEffects, predict_effects
-from broker.cli import definition_files as files
 from broker.cli.addresses import client_url
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, tell, url_option
 from broker.cli.node_requests import ask
 from broker.cli.output import Group
 from broker.cli.progress import ProgressLine
-from broker.cli.whole_arguments import WholeTable
+from broker.definitions import file_format as files
+from broker.definitions.arguments import WholeTable
 from broker.errors import AccessRefused, InvalidArgument, Refused
 from broker.metadata.policy_conflicts import Resource
 from broker.metadata.routing import PREDECLARED
-from broker.text_files import decoded
+from broker.system.text_files import decoded
 from broker.wire.base import converted
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.status import (

@@ -16,7 +16,7 @@ from dotenv.parser import Binding, parse_stream
 from dotenv.variables import Atom, Literal, Variable, parse_variables
 
 from broker.errors import ConfigError
-from broker.text_files import decoded
+from broker.system.text_files import decoded
 
 PREFIX = "RAFTMQ_"
 _OURS = re.compile(r"(?<![A-Z0-9_])RAFT_?MQ[_-]?[A-Z0-9][A-Z0-9_-]*", re.IGNORECASE)

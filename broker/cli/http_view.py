@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 import msgspec
 
 from broker.config import is_here
-from broker.credentials import own_cluster_secret, own_nodes, own_password, own_user
-from broker.host_names import NAMES, Names
 from broker.http.cookies import COOKIE, for_node
-from broker.tls import Trust, client_fault, context_for, fault_of
+from broker.security.credentials import own_cluster_secret, own_nodes, own_password, own_user
+from broker.security.tls import Trust, client_fault, context_for, fault_of
+from broker.system.host_names import NAMES, Names
 from broker.wire.status import NodeStatus, decode_status
 
 TIMEOUT_S = 2.0

@@ -138,8 +138,8 @@ def _certificate(config: Config) -> str:
     # Imported here, because commands that do not need it start faster without it.
     import ssl
 
+    from broker.security.tls import TlsFault, expected_name
     from broker.server.net.certificates import Certificates, peer_context, shaken
-    from broker.tls import TlsFault, expected_name
 
     certificates, strict = Certificates(config), peer_context(config)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT

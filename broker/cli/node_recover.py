@@ -28,8 +28,8 @@ from broker.tables import table
 from broker.wire.status import moment_text, printable
 
 if TYPE_CHECKING:
-    from broker.cli.new_backup import BackupSummary
-    from broker.cli.surviving_disks import Disk, ShardCopy
+    from broker.backup.create import BackupSummary
+    from broker.backup.surviving_disks import Disk, ShardCopy
 
 MAP_BYTES: Final = 1 << 40
 """More than any file has: nothing but a few small records is written."""
@@ -58,8 +58,8 @@ def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -
     shows what may be missing, and asks for the name of the cluster. Then `raftmq restore` makes a
     new cluster of FILE. The nodes of these directories cannot be started again.
     """
-    from broker.cli.new_backup import described
-    from broker.cli.surviving_disks import copies_of, has_majority
+    from broker.backup.create import described
+    from broker.backup.surviving_disks import copies_of, has_majority
 
     with ExitStack() as opened, directory_errors():
         disks = _opened(opened, directories)
@@ -88,7 +88,7 @@ def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -
 
 def _opened(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
     """Open the directories. Raise `ConfigError` if they do not belong together."""
-    from broker.cli.surviving_disks import Disk
+    from broker.backup.surviving_disks import Disk
     from broker.server.joining import stored_owner
     from raftlog.store.store import Identity, LmdbStore
 
@@ -160,8 +160,8 @@ def save(
     say: Callable[[str], None],
 ) -> BackupSummary:
     """Make a backup of the best copies, as of a running cluster."""
-    from broker.cli.new_backup import made
-    from broker.cli.surviving_disks import DiskSource
+    from broker.backup.create import made
+    from broker.backup.surviving_disks import DiskSource
 
     source = DiskSource(disks[0].charter.name, copies)
     return made(source, file, say, losses=losses, before_verifying=source.close)

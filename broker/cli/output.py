@@ -26,7 +26,7 @@ import msgspec
 from broker.actions.shell_words import targeting
 from broker.cli.terminal import echo
 from broker.errors import RaftMQError
-from broker.option_checks import Values, check_values, given_values
+from broker.system.option_checks import Values, check_values, given_values
 
 if TYPE_CHECKING:
     from broker.client import Client

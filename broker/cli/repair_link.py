@@ -13,8 +13,8 @@ from types import TracebackType
 
 from broker.cluster.peers import Head
 from broker.config import Config, join_address
-from broker.credentials import Secret
 from broker.errors import ConfigError
+from broker.security.credentials import Secret
 from broker.server.net.certificates import Certificates, report_node
 from broker.server.net.dealer_socket import Outgoing
 from broker.server.net.proofs import Proofs

@@ -4,7 +4,7 @@
     the others         --cluster-id with it: they belong to this cluster, and to no other
     all are started    they have the same state, and found the cluster with it
 
-`restored_directory.py` fills the directory.
+`broker/backup/restore.py` fills the directory.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from broker.errors import ConfigError, RaftMQError
 from broker.wire.status import moment_text, printable
 
 if TYPE_CHECKING:
-    from broker.cli.backup_file import Backup
+    from broker.backup.file_format import Backup
 
 CLUSTER_ID_BYTES: Final = 8
 
@@ -47,9 +47,9 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     config = make_config(given_of(settings))
     id = _id_of(cluster_id)
     say = ProgressLine()
-    from broker.cli.backup_file import Backup
-    from broker.cli.backup_state import restored
-    from broker.cli.restored_directory import fill
+    from broker.backup.file_format import Backup
+    from broker.backup.restore import fill
+    from broker.backup.restored_state import restored
 
     try:
         with directory_errors(), Backup(file) as backup:

@@ -20,7 +20,7 @@ JOINING = ("cluster_nodes", "cluster_name", "shards", "replication_factor")
 ELSEWHERE = frozenset(
     {
         "RAFTMQ_ENV_FILE",  # read before any option
-        "RAFTMQ_CA",  # broker/tls.py
+        "RAFTMQ_CA",  # broker/security/tls.py
         "RAFTMQ_USER",  # of clients
         "RAFTMQ_PASSWORD",
         "RAFTMQ_PASSWORD_FILE",

@@ -27,10 +27,10 @@ from broker.config import (
     variable,
     variables,
 )
-from broker.credentials import check_secrets
 from broker.errors import ConfigError
-from broker.option_checks import NodeSetting
-from broker.text_files import expanded
+from broker.security.credentials import check_secrets
+from broker.system.option_checks import NodeSetting
+from broker.system.text_files import expanded
 
 HOSTS = ("host", "peer_host", "http_host")
 AS_THEY_ARE = ("cluster_name", "data_dir", *SECRETS)

@@ -16,8 +16,8 @@ from broker.cli.confirmation import prompt
 from broker.cli.connection import connected, options, url_option
 from broker.cli.output import Group
 from broker.cli.terminal import echo
-from broker.credentials import LEAST, password_in, read_password, without_blanks_behind
-from broker.text_files import decoded
+from broker.security.credentials import LEAST, password_in, read_password, without_blanks_behind
+from broker.system.text_files import decoded
 from broker.wire.access import EVERYWHERE, ROLES
 
 role_option = click.option(
@@ -109,7 +109,7 @@ def password(name: str, keep_old: str | None, password_file: str | None, url: st
 
     Connections that are open stay.
     """
-    from broker.credentials import generated
+    from broker.security.credentials import generated
 
     given = _password_from(password_file)
     new = given or generated()

@@ -15,8 +15,8 @@ import msgspec
 
 from broker.client.session.checks import check_name, check_number, checked_seconds
 from broker.client.session.session import Session
-from broker.credentials import generated, hashed
 from broker.errors import InvalidArgument
+from broker.security.credentials import generated, hashed
 from broker.wire.access import (
     PASSWORD_BYTES,
     ROLES,

@@ -14,7 +14,8 @@ any leader, and with any later checkpoint. If the log behind its checkpoint is g
 newer one.
 
 If most disks are lost, the shards on those that are left are read in the same way. A backup is
-these parts in a file (`broker/cli/backup_file.py`). `broker/cli/backup_state.py` makes the state of
+these parts in a file (`broker/backup/file_format.py`). `broker/backup/restored_state.py` makes the
+state of
 a new cluster of them.
 """
 

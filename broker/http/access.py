@@ -27,13 +27,13 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
-from broker.credentials import matches
 from broker.errors import AccessRefused, Unavailable
 from broker.http.answers import BadRequest, error, failure, response
 from broker.http.audited import audited
 from broker.http.cookies import COOKIE, Ticket, key_of, opened, signed
 from broker.http.page_clients import EVERYBODY, Asker
 from broker.metadata.users import UserRecord
+from broker.security.credentials import matches
 from broker.sessions.logins import Origin
 from broker.wire.access import EVERYWHERE, NODE, AuditRecord, PasswordHash, Role
 

@@ -22,7 +22,7 @@ from aiohttp import web
 
 from broker.actions.action import ReadAction
 from broker.actions.catalogue import ALL
-from broker.text_files import as_utf_8
+from broker.system.text_files import as_utf_8
 
 
 class Recorded(NamedTuple):

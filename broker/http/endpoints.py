@@ -32,7 +32,7 @@ from broker.http import access
 from broker.http.answers import BadRequest, response
 from broker.http.body_checks import check_fields, empty_field
 from broker.http.page_clients import WebClients
-from broker.text_files import as_utf_8
+from broker.system.text_files import as_utf_8
 from broker.wire.access import EVERYWHERE, NODE, Role
 from broker.wire.booleans import parse_boolean
 from broker.wire.nesting import IS_UNLIMITED, refuse_deep_json

@@ -11,7 +11,7 @@ import ctypes
 import functools
 
 LARGE_BYTES = 16 << 20
-"""`hashlib.scrypt` takes a little more than this; see `broker.credentials`."""
+"""`hashlib.scrypt` takes a little more than this; see `broker.security.credentials`."""
 
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3

@@ -7,7 +7,7 @@ import secrets
 from typing import Final
 
 from broker.config import Config
-from broker.credentials import admin_password, hashed
+from broker.security.credentials import admin_password, hashed
 from broker.server.audit_lines import AuditLines
 from broker.server.exposure import OF_FOUNDERS, is_local
 from broker.server.net.router_socket import Port

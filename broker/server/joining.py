@@ -25,8 +25,8 @@ from broker.cluster.members.identity import (
 )
 from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, parse_addresses
-from broker.credentials import Secret
 from broker.errors import ConfigError
+from broker.security.credentials import Secret
 from broker.server.net.certificates import peer_context
 from broker.server.net.dealer_socket import Outgoing
 from broker.server.net.proofs import Proofs

@@ -38,9 +38,9 @@ from broker.cluster.members.identity import (
 from broker.cluster.members.membership import NAME
 from broker.cluster.members.own_membership import WIPED_CODE
 from broker.config import WILDCARDS, Config, join_address
-from broker.credentials import Secret
 from broker.errors import FormatTooNew, StateDiffered, StateDiffers
 from broker.http.aiohttp_version import aiohttp_warning
+from broker.security.credentials import Secret
 from broker.server.audit_lines import AuditLines
 from broker.server.client_auth import client_auth
 from broker.server.disk_room import DiskRoom

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from broker.credentials import matches
+from broker.security.credentials import matches
 from broker.server.allocator import return_large_blocks
 from broker.server.engine import Engine
 from broker.sessions.logins import Check

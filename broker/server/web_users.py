@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from broker.credentials import Secret
 from broker.errors import AccessRefused, Code, ResourceExhausted, Unavailable
+from broker.security.credentials import Secret
 from broker.server.engine import Engine
 from broker.server.exposure import Exposure
 from broker.sessions.audit_log import RECORDS, newest

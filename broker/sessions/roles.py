@@ -161,7 +161,7 @@ class AccessRules:
         if operation.new and password is None:
             return "a new user needs a password"
         if password is not None and not (8 <= len(password.salt) <= 64 == 2 * len(password.digest)):
-            return "the password is not hashed as `broker.credentials` does it"
+            return "the password is not hashed as `broker.security.credentials` does it"
         if password is not None and (fault := cost_fault(password.cost)):
             return fault
         for vhost, role in (operation.grants or {}).items():

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterator
 
 from broker.errors import Unavailable
-from broker.python_command import python_command
+from broker.system.python_command import python_command
 
 HOST = "127.0.0.1"
 START_S = 60.0

@@ -82,7 +82,7 @@ def cost_fault(cost: ScryptCost) -> str:
 
 
 class PasswordHash(msgspec.Struct, frozen=True, array_like=True):
-    """A password as the cluster keeps it; see `broker.credentials`."""
+    """A password as the cluster keeps it; see `broker.security.credentials`."""
 
     salt: bytes
     digest: bytes

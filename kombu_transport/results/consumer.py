@@ -33,7 +33,7 @@ from vine import barrier
 
 from broker.client import Client
 from broker.errors import AccessRefused, RaftMQError, Refused
-from broker.native_threads import lock as native_lock
+from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.link import DAY_S, Link, ends_with_program, is_over
 from kombu_transport.results.removed_tasks import RemovedTaskCheck

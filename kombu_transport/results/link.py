@@ -17,9 +17,9 @@ from typing import Any
 
 import msgspec
 
-from broker.at_exit import at_exit
 from broker.client import Client
 from broker.client.session.url import TLS_SCHEME, Address
+from broker.system.at_exit import at_exit
 from kombu_transport import url as urls
 from kombu_transport.options import CONNECT_TIMEOUT_S
 

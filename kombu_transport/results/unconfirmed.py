@@ -25,12 +25,12 @@ from celery._state import get_current_worker_task
 from celery.exceptions import BackendStoreError
 from celery.signals import task_success, worker_process_shutdown, worker_shutdown
 
-from broker.at_exit import at_exit
 from broker.client.results import Asked
 from broker.client.session.calls import Call
 from broker.client.session.waiting import Platform
 from broker.errors import Refused, Unavailable
-from broker.native_threads import lock as native_lock
+from broker.system.at_exit import at_exit
+from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.link import Link
 from kombu_transport.results.states import refused

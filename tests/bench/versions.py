@@ -24,7 +24,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from broker.tls import CA_VARIABLE
+from broker.security.tls import CA_VARIABLE
 from tests.certificates import Authority, settings_of
 from tests.cluster import ROOT, Cluster, die_with_parent, python_environment
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker import protocol as p
-from broker.credentials import hashed, matches
+from broker.security.credentials import hashed, matches
 from broker.sessions.logins import ClientAuth, Origin
 from broker.wire.access import AuditRecord, Role, SetUser
 from tests.broker.three_nodes import NODES, ThreeNodes

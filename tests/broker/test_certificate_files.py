@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from broker import certificate_files
 from broker.cli.settings import make_config
-from broker.credentials import read_password
 from broker.errors import ConfigError
-from broker.tls import Tls, TlsFault, Trust, client_context, context_for, server_context
+from broker.security import certificate_files
+from broker.security.credentials import read_password
+from broker.security.tls import Tls, TlsFault, Trust, client_context, context_for, server_context
 from tests.certificates import Authority
 
 NAMES = Trust("--tls-ca", "--tls-cert", "--tls-key")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.config import Config
-from broker.credentials import (
+from broker.security.credentials import (
     admin_password,
     hashed,
     matches,

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from broker.config import SECRETS, Config
-from broker.credentials import Secret, admin_password
 from broker.errors import ConfigError
+from broker.security.credentials import Secret, admin_password
 from tests.broker.test_settings import Run, check, run
 
 __all__ = ["check", "run"]

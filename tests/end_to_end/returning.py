@@ -19,7 +19,7 @@ from broker.client.session.tls_link import TlsLink
 from broker.client.session.url import parse_url
 from broker.client.session.wake_signal import WakeSignal
 from broker.protocol import decode_answers, encode_operations
-from broker.tls import Trust
+from broker.security.tls import Trust
 
 PATIENCE_S = 120.0
 LOOK_S = 0.02

@@ -16,7 +16,7 @@ import pytest
 
 from broker.client import Client
 from broker.errors import AccessRefused
-from broker.tls import Tls, Trust, client_context
+from broker.security.tls import Tls, Trust, client_context
 from broker.wire.zmtp import framed, opening
 from tests.certificates import Authority, settings_of
 from tests.cluster import NODES, Cluster, ClusterNode, eventually, python_environment

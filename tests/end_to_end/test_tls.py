@@ -17,7 +17,7 @@ from dogpile.cache import make_region
 from kombu import Connection
 
 from broker.client import Client
-from broker.tls import Trust
+from broker.security.tls import Trust
 from tests.celery_worker import Worker
 from tests.certificates import Authority, settings_of
 from tests.cluster import ROOT, Cluster, eventually, python_environment

@@ -21,7 +21,7 @@ from kombu.exceptions import OperationalError
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused, ConnectFailed, NotFound, SessionExpired
-from broker.tls import Trust, server_context
+from broker.security.tls import Trust, server_context
 from tests.broker.server.test_tls import NAMES, Echo
 from tests.celery_app import URL
 from tests.celery_worker import Worker

@@ -16,7 +16,7 @@ from broker.cli import cli
 from broker.client import Client
 from broker.http.tasks import NewTask, message_of
 from broker.protocol import headers_of
-from broker.tls import Trust
+from broker.security.tls import Trust
 from broker.wire.task_ends import EndState, encode_end, end_of
 from tests.certificates import PASSWORD, Authority, secured_by
 from tests.cluster import Cluster, ClusterNode, eventually

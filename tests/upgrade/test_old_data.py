@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.backup_file import Backup
+from broker.backup.file_format import Backup
 from broker.client import Client
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from tests.archives import open_archive

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 from kombu import Producer
 
+from broker.backup.create import checked
 from broker.cli import cli
-from broker.cli.new_backup import checked
 from broker.client import Client
 from tests.celery_app import record
 from tests.celery_worker import lines_of

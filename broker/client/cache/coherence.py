@@ -38,8 +38,8 @@ from broker.errors import (
     NotImplementedByBroker,
     RaftMQError,
 )
-from broker.native_threads import reentrant_lock
 from broker.protocol import Invalidated, TellCopies, Welcome
+from broker.system.native_threads import reentrant_lock
 from broker.wire.cache import CopyEvent, Renewed, gone, stepped
 from broker.wire.placement import cache_shard
 

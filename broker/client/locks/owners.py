@@ -8,7 +8,7 @@ import threading
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from broker.native_threads import is_patched
+from broker.system.native_threads import is_patched
 
 FIRST_GENERATED = 1 << 31
 

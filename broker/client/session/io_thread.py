@@ -41,8 +41,8 @@ from broker.client.session.thread_line import Place, ThreadLine
 from broker.client.session.waiting import Platform, Waiter
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ClientClosed, ConnectFailed, DeadlineExceeded, RaftMQError, Unavailable
-from broker.host_names import NAMES, Names
 from broker.protocol import ProtocolError, decode_answers, encode_operations
+from broker.system.host_names import NAMES, Names
 
 CONNECT_MS = 500
 """If a node takes longer than this for the handshake, the client tries the next node. Later

@@ -23,7 +23,7 @@ from zmq.utils.monitor import parse_monitor_message
 from broker.client.session.url import PORT
 from broker.client.session.wake_signal import WakeSignal
 from broker.client.session.write_barrier import WriteBarrier
-from broker.host_names import NAMES, Lookup, Names
+from broker.system.host_names import NAMES, Lookup, Names
 
 HEARTBEAT_MS = 1_000
 SILENCE_MS = 3_000

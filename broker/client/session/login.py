@@ -2,7 +2,7 @@
 
 user       in the URL, else RAFTMQ_USER
 password   in the URL, else in the file of its option `password_file`, else as
-           `broker.credentials` says
+           `broker.security.credentials` says
 
 Files are read again at each login, so a running program uses a new password without a restart.
 """
@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from broker.client.session.url import Address
-from broker.credentials import own_password, own_user, read_password
 from broker.errors import ConfigError
+from broker.security.credentials import own_password, own_user, read_password
 from broker.wire.access import GUEST
 
 PASSWORD_KEY: Final = "password"

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import zmq
 
-from broker.at_exit import at_exit
 from broker.client.session.calls import Call
 from broker.client.session.checks import check_sendable
 from broker.client.session.core import SessionCore
@@ -34,8 +33,9 @@ from broker.client.session.tls_link import ClearLink
 from broker.client.session.url import Address, parse_url
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ClientClosed, ConfigError, ConnectFailed, DeadlineExceeded, RaftMQError
-from broker.host_names import Names
 from broker.protocol import Inspect
+from broker.system.at_exit import at_exit
+from broker.system.host_names import Names
 from broker.version import __version__
 
 CLOSE_S = 5.0
@@ -311,7 +311,7 @@ def new_links(address: Address, in_clear: str = "", *, leaves_at_once: bool = Fa
         return ClearLink if leaves_at_once else Link
     # Imported here because the `ssl` module takes long to load.
     from broker.client.session.tls_link import TlsLink
-    from broker.tls import Trust, context_for
+    from broker.security.tls import Trust, context_for
 
     trust = Trust(address.ca, address.cert, address.key)
     context_for(trust)

@@ -16,7 +16,7 @@ import time
 from collections import deque
 from typing import Final
 
-from broker.native_threads import lock
+from broker.system.native_threads import lock
 
 FEW: Final = 16
 """So many I/O threads of a process need no line."""

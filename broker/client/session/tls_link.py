@@ -25,8 +25,8 @@ import zmq
 
 from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT, Link
 from broker.client.session.wake_signal import WakeSignal
-from broker.host_names import NAMES, Names
-from broker.tls import Tls, TlsFault, Trust, client_fault, context_for, expected_name
+from broker.security.tls import Tls, TlsFault, Trust, client_fault, context_for, expected_name
+from broker.system.host_names import NAMES, Names
 from broker.wire.zmtp import Wire, ZmtpError, framed, heading, opening
 
 HANDSHAKE_S = 5.0

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from broker.client.session.wake_signal import WakeSignal
-from broker.native_threads import green_library, reentrant_lock, start_thread
+from broker.system.native_threads import green_library, reentrant_lock, start_thread
 
 HUB_S = 3600.0
 """A hub without a timer gives up, because it does not know that a thread may still wake a greenlet.

@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 
 from broker.config import Config, split_address
 from broker.errors import ConfigError
-from broker.tls import (
+from broker.security.tls import (
     Fault,
     Tls,
     TlsFault,

@@ -22,8 +22,8 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
+from broker.security.tls import HANDSHAKE, Tls, TlsFault
 from broker.server.net.watch import Watch
-from broker.tls import HANDSHAKE, Tls, TlsFault
 from broker.wire.zmtp import (
     PING,
     STRANGER_BYTES_MAX,

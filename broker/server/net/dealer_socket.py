@@ -21,12 +21,12 @@ from collections import deque
 from collections.abc import Callable
 
 from broker.config import join_address
-from broker.host_names import NAMES, Names
+from broker.security.tls import Fault, Tls, expected_name
 from broker.server.net.certificates import report_link, report_refusal
 from broker.server.net.connection import Connection
 from broker.server.net.proofs import Proofs
 from broker.server.net.watch import Watch
-from broker.tls import Fault, Tls, expected_name
+from broker.system.host_names import NAMES, Names
 from broker.wire.status import excerpt
 from broker.wire.zmtp import REASON_BYTES_MAX, Wire, opening
 

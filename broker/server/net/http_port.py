@@ -31,12 +31,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, cast
 
+from broker.security.tls import HANDSHAKE, fault_of
 from broker.server.net.certificates import report_client
 from broker.server.net.connection import READ
 from broker.server.net.router_socket import ListeningSockets, Turns
 from broker.server.net.unknown_connections import UnknownConnections, share_of_files
 from broker.server.net.watch import Watch
-from broker.tls import HANDSHAKE, fault_of
 
 FIRST_BYTE_S: Final = 60.0
 """Browsers open connections ahead of their requests, and may keep them silent for a while."""

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from broker.credentials import Secret
+from broker.security.credentials import Secret
 
 _TEXT: Final = b"raftmq peer 1"
 BELIEVED_S: Final = 30.0

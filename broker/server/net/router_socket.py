@@ -27,12 +27,12 @@ from itertools import islice
 from typing import Any, Generic, TypeAlias
 
 from broker.config import WILDCARDS
+from broker.security.tls import Fault, Tls, TlsFault
 from broker.server.net.certificates import OnFault, report_client, report_refused
 from broker.server.net.connection import READ, RECEIVE_BYTES, STRANGER_RECEIVE_BYTES, Connection
 from broker.server.net.proofs import Proofs
 from broker.server.net.unknown_connections import T, UnknownConnections, share_of_files, source_of
 from broker.server.net.watch import Watch
-from broker.tls import Fault, Tls, TlsFault
 from broker.wire.zmtp import BEGINNING_BYTES, STRANGER_BYTES_MAX, Wire, opening
 
 BACKLOG = 8192

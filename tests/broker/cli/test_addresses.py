@@ -34,7 +34,7 @@ from broker.cli.node_requests import DEFAULT_URL
 from broker.cli.status import DEFAULT_URLS
 from broker.client.session.url import parse_url
 from broker.errors import ConfigError
-from broker.host_names import Names
+from broker.system.host_names import Names
 from broker.wire.status import NodeStatus, PeerStatus, encode_status
 from tests.ports import free_port
 

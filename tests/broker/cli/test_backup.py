@@ -14,11 +14,11 @@ import pytest
 from click.testing import CliRunner
 
 from broker import protocol as p
-from broker.cli.backup_file import Backup, BackupBroken, BackupHeader, NewBackup
-from broker.cli.backup_state import restored
-from broker.cli.new_backup import checked, made
+from broker.backup.create import checked, made
+from broker.backup.file_format import Backup, BackupBroken, BackupHeader, NewBackup
+from broker.backup.restore import write_shards
+from broker.backup.restored_state import restored
 from broker.cli.restore import restore
-from broker.cli.restored_directory import write_shards
 from broker.cluster.backup import (
     BackupAnswer,
     BackupPart,
@@ -279,7 +279,7 @@ def test_what_a_killed_command_has_left_is_removed_by_the_next(tmp_path: Path) -
     path = tmp_path / "shop [1].backup"
     begin = (
         "import os, sys; from pathlib import Path\n"
-        "from broker.cli.backup_file import BackupHeader, NewBackup\n"
+        "from broker.backup.file_format import BackupHeader, NewBackup\n"
         "NewBackup(Path(sys.argv[1]), BackupHeader(1, 'shop', 4, '1.0', 0))\n"
         "os.kill(os.getpid(), 9)"
     )

@@ -8,7 +8,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.cli.definition_files import (
+from broker.cli.definitions import lasting, planned, with_vhost
+from broker.client import parse_url
+from broker.definitions.file_format import (
     BindingDefinition,
     Definitions,
     ExchangeDefinition,
@@ -19,8 +21,6 @@ from broker.cli.definition_files import (
     read,
     written,
 )
-from broker.cli.definitions import lasting, planned, with_vhost
-from broker.client import parse_url
 
 RABBITMQ = Path(__file__).with_name("definitions-rabbitmq.json").read_text(encoding="utf-8")
 ORDERS = QueueDefinition("/shop", "orders", arguments={"x-queue-type": "quorum"})

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from broker.cli.json_faults import json_fault
+from broker.system.json_errors import json_fault
 
 
 @pytest.mark.parametrize(

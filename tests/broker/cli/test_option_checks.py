@@ -12,7 +12,7 @@ import pytest
 
 from broker.cli import cli
 from broker.errors import ConfigError
-from broker.option_checks import EMPTY_OPTIONS, EMPTY_PARAMETERS, NodeSetting
+from broker.system.option_checks import EMPTY_OPTIONS, EMPTY_PARAMETERS, NodeSetting
 from tests.cluster import python_environment
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.cli.rabbitmq_patterns import rewritten
+from broker.definitions.rabbitmq_patterns import rewritten
 from broker.metadata.pattern import Pattern
 
 NAMES = st.text("amq.x-^]\\", min_size=1, max_size=6)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cli.rabbitmq_permissions import Permissions
+from broker.definitions.rabbitmq_permissions import Permissions
 
 Patterns = tuple[str, str, str]
 ALL, NOTHING = (".*", ".*", ".*"), ("^$", "^$", "^$")

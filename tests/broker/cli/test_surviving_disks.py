@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from broker import protocol as p
+from broker.backup.surviving_disks import Disk, copies_of, has_majority
 from broker.cli.node_recover import save
-from broker.cli.surviving_disks import Disk, copies_of, has_majority
 from broker.cluster.members.identity import founding_charter
 from broker.wire.placement import shard_of
 from tests.broker.cli.test_backup import SHARDS, consumed, new_cluster

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.python_command import python_command
+from broker.system.python_command import python_command
 from tests.cluster import ROOT, python_environment
 from tests.entry_points import installed_in
 from tests.upgrade.surface.python_names import MODULES

@@ -18,7 +18,6 @@ from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 
 from broker import protocol as p
 from broker.config import Config
-from broker.credentials import Secret, hashed
 from broker.errors import AccessRefused
 from broker.http import access, cookies, node_pages
 from broker.http.answers import response
@@ -28,6 +27,7 @@ from broker.http.endpoints import Endpoint
 from broker.http.overview import ClusterPages
 from broker.http.page_clients import WebClients
 from broker.http.routes import routes
+from broker.security.credentials import Secret, hashed
 from broker.server.web_users import WebUsers
 from broker.wire.access import Role, SetUser
 from tests.broker.http.test_app import CLUSTER, View

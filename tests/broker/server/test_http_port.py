@@ -16,9 +16,9 @@ import pytest
 import uvloop
 
 from broker.http.app import start_web
+from broker.security.tls import Trust, client_context, server_context
 from broker.server.net import http_port
 from broker.server.net.http_port import HttpPort
-from broker.tls import Trust, client_context, server_context
 from tests.broker.http.test_app import View
 from tests.broker.server.test_router_socket import until
 from tests.broker.server.test_tls import NAMES, authority, trust

@@ -11,7 +11,8 @@ import pytest
 import uvloop
 
 from broker.config import Config
-from broker.credentials import Secret
+from broker.security.credentials import Secret
+from broker.security.tls import Trust, client_context, server_context
 from broker.server.net import certificates
 from broker.server.net import proofs as net_proofs
 from broker.server.net.certificates import report_node
@@ -19,7 +20,6 @@ from broker.server.net.dealer_socket import Outgoing
 from broker.server.net.proofs import Proofs
 from broker.server.net.router_socket import Port
 from broker.server.net.watch import Watch
-from broker.tls import Trust, client_context, server_context
 from tests.broker.server.test_router_socket import until
 from tests.broker.server.test_tls import NAMES, authority, nothing_said, trust
 from tests.ports import free_port

@@ -14,12 +14,12 @@ import pytest
 import uvloop
 import zmq
 
-from broker.host_names import Names, find_addresses
 from broker.server.net import router_socket as port
 from broker.server.net.connection import ANSWERS_BEHIND, RECEIVE_BYTES
 from broker.server.net.dealer_socket import Outgoing
 from broker.server.net.router_socket import RECEIVE_BUFFER_BYTES, WAITING_BYTES_MAX, Port, _takes
 from broker.server.net.watch import Watch
+from broker.system.host_names import Names, find_addresses
 from broker.wire.zmtp import PING, framed, opening
 from tests.ports import free_port
 

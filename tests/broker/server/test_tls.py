@@ -27,9 +27,9 @@ from broker.client.session.tls_link import TlsLink
 from broker.client.session.wake_signal import WakeSignal
 from broker.cluster.peers import Head
 from broker.config import Config, Peer
-from broker.credentials import Secret
 from broker.errors import ConfigError, ConnectFailed
-from broker.host_names import Names
+from broker.security.credentials import Secret
+from broker.security.tls import Tls, Trust, client_context, server_context
 from broker.server.net import certificates, router_socket
 from broker.server.net.certificates import Certificates, report_node
 from broker.server.net.connection import STALLED_BEATS, Connection
@@ -37,7 +37,7 @@ from broker.server.net.dealer_socket import Outgoing
 from broker.server.net.proofs import Proofs
 from broker.server.net.router_socket import Port
 from broker.server.net.watch import Watch
-from broker.tls import Tls, Trust, client_context, server_context
+from broker.system.host_names import Names
 from broker.wire.peers import EntryPart, decode_peer_frame, encode_peer_frame
 from tests.certificates import Authority
 from tests.cluster import eventually

@@ -9,10 +9,10 @@ from collections.abc import Callable
 import pytest
 import uvloop
 
+from broker.security.tls import Trust, client_context, server_context
 from broker.server.net.connection import STALLED_BEATS
 from broker.server.net.router_socket import Port
 from broker.server.net.watch import Watch
-from broker.tls import Trust, client_context, server_context
 from broker.wire.zmtp import framed, opening
 from tests.broker.server.test_router_socket import until
 from tests.broker.server.test_tls import NAMES, authority, trust

@@ -17,11 +17,11 @@ import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.security.tls import Tls, Trust, client_context, server_context
 from broker.server.net.http_port import HttpPort
 from broker.server.net.router_socket import BEATS_AT_ONCE, Port, Turns
 from broker.server.net.unknown_connections import UnknownConnections, source_of
 from broker.server.net.watch import Watch
-from broker.tls import Tls, Trust, client_context, server_context
 from broker.wire.zmtp import STRANGER_BYTES_MAX, framed, opening
 from tests.broker.server.test_router_socket import names, until
 from tests.broker.server.test_tls import NAMES, authority, resident_bytes, trust

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.credentials import hashed
 from broker.errors import Code
+from broker.security.credentials import hashed
 from broker.sessions.logins import Origin
 from broker.sessions.roles import LEAST
 from broker.wire.access import NODE, DeleteUser, EndSession, Role, SetSecurity, SetUser

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.credentials import hashed, matches
 from broker.errors import Code
+from broker.security.credentials import hashed, matches
 from broker.wire.access import PasswordHash, ScryptCost, SetUser, cost_fault
 from broker.wire.features import Feature
 from tests.broker.logging_in import SHOP, secured

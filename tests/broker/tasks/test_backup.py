@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from broker import protocol as p
-from broker.cli.backup_file import Backup
-from broker.cli.backup_state import WHY_CLOSED, restored
-from broker.cli.new_backup import made
+from broker.backup.create import made
+from broker.backup.file_format import Backup
+from broker.backup.restore import write_shards
+from broker.backup.restored_state import WHY_CLOSED, restored
+from broker.backup.surviving_disks import Disk, copies_of
 from broker.cli.node_recover import save
-from broker.cli.restored_directory import write_shards
-from broker.cli.surviving_disks import Disk, copies_of
 from broker.cluster.backup import BackupTicket
 from broker.cluster.members.identity import founding_charter
 from broker.config import Config

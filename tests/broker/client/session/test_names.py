@@ -16,7 +16,7 @@ from broker.client.session.link import Link
 from broker.client.session.url import parse_url
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ConnectFailed
-from broker.host_names import Names, find_addresses, numeric
+from broker.system.host_names import Names, find_addresses, numeric
 from tests.broker.client.loopback import Loopback
 from tests.broker.client.session.test_link import give_up_after
 from tests.ports import free_port

@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from broker.certificate_files import (
+from broker.errors import ConfigError
+from broker.security.certificate_files import (
     CERTIFICATE,
     KEY,
     PemFault,
@@ -24,8 +25,7 @@ from broker.certificate_files import (
     is_clean,
     load_chain,
 )
-from broker.errors import ConfigError
-from broker.text_files import expanded
+from broker.system.text_files import expanded
 
 HANDSHAKE: Final = 0x16
 """The first byte of a TLS connection. That of ZeroMQ is 0xFF, and that of HTTP a letter."""

@@ -35,8 +35,8 @@ from broker.config import (
     variable,
 )
 from broker.errors import ConfigError
-from broker.text_files import decoded, expanded
-from broker.tls import WatchedFiles
+from broker.security.tls import WatchedFiles
+from broker.system.text_files import decoded, expanded
 from broker.wire.access import PASSWORD_COST, PasswordHash, ScryptCost
 
 SALT_BYTES: Final = 16

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from broker.native_threads import start_thread
+from broker.system.native_threads import start_thread
 
 PATIENCE_S = 0.25
 """How long callers wait for an answer. An answer that comes later is kept for the next caller."""

@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from broker.cli.backup_file import Backup
-from broker.cli.backup_state import RestoredCluster, RestoredShard, bodies_of
+from broker.backup.file_format import Backup
+from broker.backup.restored_state import RestoredCluster, RestoredShard, bodies_of
 from broker.cluster.members.identity import encode_charter, founding_charter
 from broker.cluster.members.membership import NAME
 from broker.config import Config

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from broker.cli.backup_file import Backup, BackupBroken, ShardEnd
+from broker.backup.file_format import Backup, BackupBroken, ShardEnd
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.config import Config
 from broker.errors import FormatTooNew

@@ -19,7 +19,7 @@ def python_command(module: str, *arguments: str) -> list[str]:
     With `-m`, an application's own `broker` in that directory would hide this package. Python 3.10
     has no `-P` to prevent that.
     """
-    root = str(Path(__file__).parent.parent)
+    root = str(Path(__file__).parents[2])
     # runpy warns if a package has already imported the module, which is harmless here.
     options = ["-W", "ignore::RuntimeWarning:runpy", "-c", _BOOTSTRAP]
     return [sys.executable, *options, root, module, *arguments]

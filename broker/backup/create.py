@@ -16,10 +16,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
-import click
-
-from broker.cli.backup_file import FORMAT, Backup, BackupEnd, BackupHeader, NewBackup, ShardEnd
-from broker.cli.backup_state import bodies_of, restored
+from broker.backup.file_format import FORMAT, Backup, BackupEnd, BackupHeader, NewBackup, ShardEnd
+from broker.backup.restored_state import bodies_of, restored
 from broker.cluster.backup import (
     BackupAnswer,
     BackupProgress,
@@ -27,6 +25,7 @@ from broker.cluster.backup import (
     BackupTicket,
     BodiesPart,
 )
+from broker.errors import Unavailable
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import moment_text, printable
 
@@ -128,7 +127,7 @@ def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], No
                 for n in range(source.info.shards)
             ]
             return BackupEnd(until_ms, ends)
-    raise click.ClickException(
+    raise Unavailable(
         "no backup was made: the cluster writes faster than this command can read; run it nearer "
         "to the nodes, or when there is less to do"
     )

@@ -14,12 +14,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from broker.cli.json_faults import json_fault
-from broker.cli.rabbitmq_patterns import rewritten
-from broker.cli.rabbitmq_permissions import Permissions
-from broker.cli.whole_arguments import PACKED, for_file, from_file
+from broker.definitions.arguments import PACKED, for_file, from_file
+from broker.definitions.rabbitmq_patterns import rewritten
+from broker.definitions.rabbitmq_permissions import Permissions
 from broker.metadata.policies import ALTERNATE
 from broker.metadata.routing import KINDS, PREDECLARED
+from broker.system.json_errors import json_fault
 from broker.wire.access import EVERYWHERE, ROLES
 from broker.wire.settings import POLICY_SETTINGS, without_unlimited
 

@@ -20,7 +20,7 @@ from shlex import quote
 from typing import Final, NamedTuple
 
 from broker.errors import ConfigError
-from broker.text_files import decoded
+from broker.system.text_files import decoded
 
 CERTIFICATE: Final = "certificate"
 KEY: Final = "private key"

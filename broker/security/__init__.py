@@ -1,0 +1,1 @@
+"""TLS, certificates and credentials, for both clients and nodes."""
