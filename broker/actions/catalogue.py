@@ -5,26 +5,28 @@ from __future__ import annotations
 from typing import Final
 
 from broker.actions import (
-    again,
     bindings,
     caches,
-    deploys,
     exchanges,
-    history,
     keys,
     locks,
     messages,
     nodes,
     policies,
     queues,
-    schedules,
     sessions,
-    stories,
-    tasks,
     users,
-    workers,
 )
 from broker.actions.action import Action, Definition
+from broker.actions.tasks import (
+    deploys,
+    history,
+    list_schedules,
+    retry_many,
+    revoke,
+    show_timeline,
+    workers,
+)
 
 OF_CLIENTS: Final[tuple[type[Action], ...]] = (
     *queues.ACTIONS,
@@ -33,13 +35,13 @@ OF_CLIENTS: Final[tuple[type[Action], ...]] = (
     *bindings.ACTIONS,
     *policies.ACTIONS,
     *messages.ACTIONS,
-    *tasks.ACTIONS,
+    *revoke.ACTIONS,
     *history.ACTIONS,
-    *again.ACTIONS,
+    *retry_many.ACTIONS,
     *deploys.ACTIONS,
     *workers.ACTIONS,
-    *stories.ACTIONS,
-    *schedules.ACTIONS,
+    *show_timeline.ACTIONS,
+    *list_schedules.ACTIONS,
     *locks.ACTIONS,
     *caches.ACTIONS,
     *sessions.ACTIONS,

@@ -1,4 +1,4 @@
-"""How the fields of an action appear in its command.
+"""Common types of the fields of actions, and how a field appears in its action's command.
 
 name: Annotated[str, InCommand(name="queue")]                  raftmq message show QUEUE
 durable: Annotated[bool, Meta(description="..."), ONLY_HTTP]   no option
@@ -6,9 +6,13 @@ durable: Annotated[bool, Meta(description="..."), ONLY_HTTP]   no option
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, get_args
+from typing import Annotated, Any, Final, NamedTuple, get_args
 
 from msgspec import Meta
+
+Seconds = Annotated[float, Meta(ge=0, le=1e9)]
+Name = Annotated[str, Meta(max_length=255)]
+Priority = Annotated[int, Meta(ge=0, le=9)]
 
 
 class InCommand(NamedTuple):

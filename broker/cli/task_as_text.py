@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker.actions.history_as_text import clock_text, seconds_text, traceback_lines, why_text
 from broker.actions.shell_words import command_line
+from broker.actions.tasks.history_as_text import clock_text, seconds_text, traceback_lines, why_text
 from broker.tables import Cell, Columns, fields, table_of
 from broker.wire.status import moment_text, printable
 
 if TYPE_CHECKING:
-    from broker.actions.task_view import TaskLoss, TaskResult, TaskView
+    from broker.actions.tasks.show import TaskLoss, TaskResult, TaskView
     from broker.client import TaskRun
 
 RUNS: Final[Columns] = {

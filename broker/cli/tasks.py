@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 import msgspec
 
-from broker.actions.again import RunAgain
 from broker.actions.messages_as_text import note_of
 from broker.actions.shell_words import command_line, quoted
-from broker.actions.stories import TellStory
-from broker.actions.tasks import RESULT_KEY
+from broker.actions.tasks.retry_many import RunAgain
+from broker.actions.tasks.revoke import RESULT_KEY
+from broker.actions.tasks.show_timeline import TellStory
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
 from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
@@ -26,9 +26,9 @@ from broker.wire.queues import STATE_TEXTS
 from broker.wire.status import moment_text, printable
 
 if TYPE_CHECKING:
+    from broker.actions.tasks.new_task import NewTask
     from broker.client import Client, MessageView
     from broker.client.queues.messages import Found
-    from broker.http.tasks import NewTask
 
 
 _T = TypeVar("_T")
@@ -95,7 +95,7 @@ def _notes(client: Client, places: list[Found]) -> list[str]:
 
 
 def _note(client: Client, view: MessageView) -> str:
-    from broker.actions.task_view import TaskLoss
+    from broker.actions.tasks.show import TaskLoss
     from broker.client.tasks.past import lost_with
 
     gone = lost_with(client, [(view.queue, view.id)]) if view.lost else None
@@ -107,7 +107,7 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
 
     The state of a task that was sent again is "".
     """
-    from broker.actions.task_view import result_of, show_task
+    from broker.actions.tasks.show import result_of, show_task
 
     try:
         values = client.results.get_many(f"{RESULT_KEY}{id}" for id in ids)
@@ -142,7 +142,7 @@ def show(id: str, url: str, as_json: bool) -> None:
     from the history. The result is there if the Celery application has the result backend of
     RaftMQ.
     """
-    from broker.actions.task_view import show_task
+    from broker.actions.tasks.show import show_task
 
     with connected(url) as client, progress_of_actions():
         seen = show_task(client, id)
@@ -183,7 +183,7 @@ def again(
             raise click.UsageError("--force is for one task: give its TASK_ID")
         run_action(RunAgain(**filters), url, as_json, dry_run=dry_run, yes=yes)  # type: ignore[arg-type]
         return
-    from broker.http.task_again import Again, send_again
+    from broker.actions.tasks.retry import Again, send_again
 
     how = Again(queue=filters.pop("queue"), force=force)
     if any(filters.values()):
@@ -229,8 +229,7 @@ def send(
 
     The command does not know which tasks the workers have. Exit code 1 if there is no such queue.
     """
-    # Late: it loads the HTTP server, whose requests send tasks in the same way.
-    from broker.http.tasks import NewTask
+    from broker.actions.tasks.new_task import NewTask
 
     task = NewTask(
         task=name,
@@ -247,7 +246,7 @@ def send(
 
 def _send(client: Client, task: NewTask) -> str:
     """Send a task, and return its id."""
-    from broker.http.tasks import message_of
+    from broker.actions.tasks.new_task import message_of
 
     id, content, how = message_of(task, "raftmq")
     client.publish(content, "", task.queue, mandatory=True, priority=task.priority, options=how)

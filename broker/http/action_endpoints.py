@@ -12,7 +12,7 @@ from aiohttp import web
 from broker.actions.action import Action, ReadAction
 from broker.actions.fields import parts_of
 from broker.actions.nodes import LeaderChange, NodeAction, NodeChange
-from broker.actions.run_filters import FILTER_NAMES, RunFilters
+from broker.actions.tasks.run_filters import FILTER_NAMES, RunFilters
 from broker.client.tasks.numbers import TaskNumbers
 from broker.client.tasks.runs import RunPage
 from broker.http.answers import or_not_found

@@ -8,9 +8,9 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import DoneView
+from broker.actions.fields import Seconds
 from broker.client.aio_cache import AsyncCache
 from broker.errors import Code, Refused
-from broker.http.new_messages import Seconds
 from broker.http.page_clients import PageClient
 
 

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import DoneView
+from broker.actions.fields import Name
 from broker.client import LockState
 from broker.client.aio import AsyncLock, AsyncLocks
 from broker.client.locks.errors import without_hint
@@ -23,7 +24,6 @@ from broker.errors import (
     Refused,
     Unavailable,
 )
-from broker.http.new_messages import Name
 from broker.http.page_clients import Asker, PageClient
 from broker.http.taken_messages import WAIT_S_MAX
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from broker.actions.fields import Name, Priority, Seconds
 from broker.client import Content
 from broker.client.aio import AWAITING
 from broker.client.queues.calls import check_publish
@@ -21,11 +22,6 @@ from broker.errors import (
 from broker.http.answers import BadRequest
 from broker.http.page_clients import PageClient
 from broker.protocol import AnyOperation, encode_content
-
-Seconds = Annotated[float, Meta(ge=0, le=1e9)]
-Name = Annotated[str, Meta(max_length=255)]
-Priority = Annotated[int, Meta(ge=0, le=9)]
-
 
 Base64 = Annotated[
     str, Meta(pattern=r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$")

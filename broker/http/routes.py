@@ -13,6 +13,8 @@ import msgspec
 
 from broker.actions import nodes
 from broker.actions.catalogue import actions_of
+from broker.actions.tasks.new_task import NewTask
+from broker.actions.tasks.retry import Again
 from broker.cluster.backup import BackupPull
 from broker.http import (
     access,
@@ -22,7 +24,6 @@ from broker.http import (
     message_groups,
     messages,
     node_pages,
-    task_again,
     tasks,
     topology,
     users,
@@ -115,7 +116,7 @@ CHOSEN: Final = {
 }
 PULL: Final = Body(BackupPull, "send ticket and wish")
 LOGIN: Final = Body(access.Credentials, "send user and password")
-TASK: Final = Body(tasks.NewTask, "send task", LARGE_BODY_BYTES_MAX, rule=tasks.ONE_TIME)
+TASK: Final = Body(NewTask, "send task", LARGE_BODY_BYTES_MAX, rule=tasks.ONE_TIME)
 MESSAGE: Final = Body(NewMessage, bytes_max=LARGE_BODY_BYTES_MAX, rule=ONE_BODY)
 ROUTED: Final = Body(RoutedMessage, bytes_max=LARGE_BODY_BYTES_MAX, rule=ONE_BODY)
 TAKING: Final = Body(Taking)
@@ -289,8 +290,8 @@ def _of_tasks(cluster: ClusterPages) -> tuple[Endpoint, ...]:
             "/tasks/{id}/again",
             "runTaskAgain",
             APP,
-            task_again.run_again,
-            body=Body(task_again.Again),
+            tasks.run_again,
+            body=Body(Again),
         ),
         *_made(cluster, "task"),
         *_made(cluster, "schedule"),

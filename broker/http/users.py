@@ -8,10 +8,10 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import DoneView
+from broker.actions.fields import Name
 from broker.client.access import KEEP_S_MAX
 from broker.errors import AccessRefused, Code, Refused
 from broker.http.answers import BadRequest
-from broker.http.new_messages import Name
 from broker.http.page_clients import EVERYBODY, PageClient
 from broker.wire.access import PASSWORD_BYTES, SecurityView, not_ready
 

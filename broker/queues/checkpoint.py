@@ -12,13 +12,13 @@ from broker.queues.consumers import (
     consumer_from,
     consumer_state,
 )
+from broker.queues.finalize.pending import ShardEnds
 from broker.queues.keys.checkpoint import TurnsState, turns_state
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.message_attributes import AttributesState, attributes_from, attributes_state
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.ready_ids import ready_ids_from
-from broker.queues.unended import ShardEnds
 from broker.shard.contract import Context
 from broker.structures.due_times import DueQueues
 from broker.wire.base import converted

@@ -9,6 +9,7 @@ from typing import Any
 
 from broker.errors import Code
 from broker.queues.consumers import Subscription, count_in
+from broker.queues.finalize.pending import WAITING_MAX, Unended, cause_at
 from broker.queues.keys.commands import TOO_MANY_KEYS, KeyCommands, has_room_for
 from broker.queues.keys.demand import demand_of
 from broker.queues.keys.keyed_queue import KeyedQueue
@@ -16,7 +17,6 @@ from broker.queues.keys.turns import Turns
 from broker.queues.pages import browse, held_count, seen, tally
 from broker.queues.queue import ENDINGS, Queue
 from broker.queues.state import SessionHolders, ShardQueues
-from broker.queues.unended import WAITING_MAX, Unended, cause_at
 from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
 from broker.shard.contract import Answer, Apply, Context, Held, Last, Machine, MachineState, Refusal
 from broker.shard.machine import MISROUTED

@@ -10,7 +10,7 @@ sizes       id -> bytes, for messages that are ready, scheduled or checked out; 
 parked      dead messages that could go nowhere else
 revoked     messages checked out that are dropped if they come back
 voided      message -> `Ending`: it is delivered, so that its task gets an end, and nobody works on
-            it; in any state. If workers consume from the queue, it waits in `unended.py` instead
+            it; in any state. If workers consume from the queue, it waits in `finalize/` instead
 seen        deduplication ids, see `deduplication.py`
 """
 

@@ -11,7 +11,7 @@
                                                                 --no queue--> PARKED
       there is none                  PARKED when it came back too often, else (nothing)
 
-    a task that leaves without having run, or is only to be ended: see `unended.py`
+    a task that leaves without having run, or is only to be ended: see `finalize/`
 
     checked_out   message id -> the consumer that holds it, which knows how often it was delivered
 
@@ -27,10 +27,8 @@ from dataclasses import dataclass, field
 
 from broker.queues.consumers import COUNT_SHIFT, Rotation, Subscription, count_in
 from broker.queues.deduplication import FirstCall
-from broker.queues.end_delivery import deliver_marked, deliver_removed, settle_removed
-from broker.queues.pending_transfers import PendingTransfers
-from broker.queues.ready_ids import ReadyIds
-from broker.queues.unended import (
+from broker.queues.finalize.delivery import deliver_marked, deliver_removed, settle_removed
+from broker.queues.finalize.pending import (
     MERGED_MAX,
     OUT_MAX,
     OVERTAKING_MAX,
@@ -40,6 +38,8 @@ from broker.queues.unended import (
     Unended,
     cause_at,
 )
+from broker.queues.pending_transfers import PendingTransfers
+from broker.queues.ready_ids import ReadyIds
 from broker.queues.waiting import (
     PRIORITY_MASK,
     SINCE_SHIFT,

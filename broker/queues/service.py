@@ -8,7 +8,7 @@ from typing import Any, get_args
 from broker import protocol as p
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
-from broker.queues.end_sorting import EndSorting
+from broker.queues.finalize.leader import EndSorting
 from broker.queues.keys.routes import KeyPlans
 from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine

@@ -11,12 +11,12 @@ from broker.queues.checkpoint import QueueState, queue_from, queue_state
 from broker.queues.consumers import (
     Subscription,
 )
+from broker.queues.finalize.pending import ShardEnds, ends_from, ends_state
 from broker.queues.keys.checkpoint import turns_from
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
 from broker.queues.task_keys import KeyLog, keylog_from
-from broker.queues.unended import ShardEnds, ends_from, ends_state
 from broker.shard.contract import Context, MachineState
 from broker.structures.due_times import DueQueues
 from broker.wire.key_limits import NO_LIMITS

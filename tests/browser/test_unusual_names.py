@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from broker.actions.tasks.new_task import NewTask, message_of
 from broker.client import Client
-from broker.http.tasks import NewTask, message_of
 from tests.browser.conftest import Open
 from tests.cluster import Cluster
 

@@ -17,8 +17,8 @@ from urllib.parse import quote, unquote
 
 import pytest
 
+from broker.actions.tasks.new_task import NewTask, message_of
 from broker.client import Client
-from broker.http.tasks import NewTask, message_of
 from tests.celery_worker import Worker
 from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.asking import total

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from broker.actions.tasks.new_task import NewTask, message_of
 from broker.cli import cli
 from broker.client import Client
-from broker.http.tasks import NewTask, message_of
 from broker.protocol import headers_of
 from broker.security.tls import Trust
 from broker.wire.task_ends import EndState, encode_end, end_of

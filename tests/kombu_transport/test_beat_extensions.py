@@ -14,7 +14,7 @@ from celery.beat import ScheduleEntry, Scheduler
 from celery.schedules import BaseSchedule, crontab, schedule
 from kombu.exceptions import OperationalError
 
-from broker.actions.schedules import ListSchedule
+from broker.actions.tasks.list_schedules import ListSchedule
 from broker.client import Client
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module

@@ -13,11 +13,11 @@ import msgspec
 import pytest
 from celery import Celery
 
-from broker.actions.task_view import show_task
-from broker.actions.tasks import RESULT_KEY
+from broker.actions.tasks.retry import Again, send_again
+from broker.actions.tasks.revoke import RESULT_KEY
+from broker.actions.tasks.show import show_task
 from broker.cli.task_as_text import task_text
 from broker.client import Client, TaskFilter, TaskRun
-from broker.http.task_again import Again, send_again
 from broker.protocol import Content, decode_content
 from kombu_transport.message import encode_message
 from tests.celery_worker import Worker

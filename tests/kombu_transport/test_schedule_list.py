@@ -16,9 +16,9 @@ from celery.beat import BeatLazyFunc
 from celery.schedules import crontab, schedule
 from click.testing import CliRunner
 
-from broker.actions.schedule import reading
-from broker.actions.schedule.views import ScheduleView
-from broker.actions.schedules import ListSchedule
+from broker.actions.tasks.list_schedules import ListSchedule
+from broker.actions.tasks.schedule import reading
+from broker.actions.tasks.schedule.views import ScheduleView
 from broker.cli import cli
 from broker.client import Client
 from broker.client.schedules import DOMAIN, record_key

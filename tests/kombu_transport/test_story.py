@@ -13,9 +13,9 @@ import pytest
 from celery import Celery, chain, chord, group
 from click.testing import CliRunner
 
-from broker.actions.stories import TellStory
-from broker.actions.story import groups, key_waits, queues
-from broker.actions.story.views import Story
+from broker.actions.tasks.show_timeline import TellStory
+from broker.actions.tasks.timeline import groups, key_waits, queues
+from broker.actions.tasks.timeline.views import Story
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import NotFound

@@ -5,20 +5,15 @@ from __future__ import annotations
 import pytest
 
 from broker.client.queues.consuming import Consuming
-from broker.queues import (
-    checkpoint,
-    end_delivery,
-    end_sorting,
-    message_attributes,
-    queue,
-    state,
-    unended,
-)
+from broker.queues import checkpoint, message_attributes, queue, state
 from broker.queues.deduplication import SeenIds
-from broker.queues.end_sorting import EndSorting
+from broker.queues.finalize import delivery as end_delivery
+from broker.queues.finalize import leader as end_sorting
+from broker.queues.finalize import pending as unended
+from broker.queues.finalize.leader import EndSorting
+from broker.queues.finalize.pending import Unended
 from broker.queues.machine import QueueMachine
 from broker.queues.queue import Queue
-from broker.queues.unended import Unended
 from broker.tasks.history import ShardHistory
 from broker.tasks.numbers import ShardNumbers
 from kombu_transport.message import Message

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.actions import stories
+from broker.actions.tasks import show_timeline as stories
 from broker.client.tasks import numbers as client_numbers
 from broker.client.tasks import past
 from broker.http import message_groups

@@ -211,7 +211,7 @@ class KeyedQueue(Queue):
             self._stop(id, self.turns.undo if is_unseen else self.turns.end)
 
     def _stop(self, id: int, how: Callable[[int, int], None]) -> None:
-        if id in self.turns.running:  # what `end_delivery.py` hands out has taken no turn
+        if id in self.turns.running:  # what `finalize/delivery.py` hands out has taken no turn
             how(id, self.context.now_ms)
         self.may_have_left(id)
 

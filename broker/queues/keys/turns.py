@@ -18,7 +18,7 @@ delivered or has ended, or since it came.
 The last three are sorted sets of numbers that end with the number of a key. So no step goes through
 the keys, except for a change of the limits, a purge and a checkpoint.
 
-Most messages that are delivered only so that their task gets an end wait apart: see `unended.py`.
+Most messages that are delivered only so that their task gets an end wait apart: see `finalize/`.
 Those among the ready messages take turns as one more key, which no limit stops or counts. So do
 Celery's housekeeping tasks: see `limited_tasks.py`.
 """

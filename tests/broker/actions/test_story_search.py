@@ -7,7 +7,7 @@ from bisect import bisect_right
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.actions.story.queues import last_of
+from broker.actions.tasks.timeline.queues import last_of
 
 
 @given(st.sets(st.integers(1, 1 << 48) | st.integers(1, 300), min_size=1).map(sorted))

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.actions.history import ShowNumbers
+from broker.actions.tasks.history import ShowNumbers
 from broker.http.action_endpoints import endpoint
 from broker.http.shared_answers import ANSWERS_MAX, SharedAnswers
 

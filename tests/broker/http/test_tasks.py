@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.actions.task_view import TaskResult
+from broker.actions.tasks.new_task import TaskTarget, queue_for, target_of
+from broker.actions.tasks.show import TaskResult
 from broker.errors import Refused
-from broker.http.tasks import TaskTarget, queue_for, target_of
 
 KINDS = {"feeds": "topic", "celery": "direct", "all": "fanout"}
 BINDINGS = [

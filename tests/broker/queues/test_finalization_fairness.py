@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.queues import end_sorting
+from broker.queues.finalize import leader as end_sorting
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.queues import Ending

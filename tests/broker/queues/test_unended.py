@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
-from broker.queues import end_sorting, machine, queue, unended
+from broker.queues import machine, queue
+from broker.queues.finalize import leader as end_sorting
+from broker.queues.finalize import pending as unended
+from broker.queues.finalize.pending import HOUR_MS, OUT_MAX, OVERTAKING_MAX
 from broker.queues.machine import QueueMachine
-from broker.queues.unended import HOUR_MS, OUT_MAX, OVERTAKING_MAX
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature

@@ -10,7 +10,7 @@ from celery import Task, chord, current_task, signals
 from celery.exceptions import TaskRevokedError
 from celery.worker.request import Request
 
-from broker.actions.task_view import show_task
+from broker.actions.tasks.show import show_task
 from broker.client import TaskFilter
 from broker.errors import AccessRefused
 from broker.wire.queues import ENDS_TASKS, WORKER

@@ -6,8 +6,8 @@ from enum import Enum
 from typing import NamedTuple, TypeAlias
 
 from broker.queues.consumers import count_in
+from broker.queues.finalize.pending import Unended
 from broker.queues.machine import QueueMachine
-from broker.queues.unended import Unended
 from broker.queues.waiting import SINCE_SHIFT
 from broker.shard.machine import ShardMachine
 from broker.wire.queues import Transfer

@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from broker.actions.story import views
+from broker.actions.tasks.timeline import views
 from broker.client.tasks import status
 from broker.client.tasks.status import Status, decide, in_celery_style, of_result, of_run
 from broker.wire.queues import FAILED_TASKS, Ending, MessageView

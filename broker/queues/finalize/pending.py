@@ -12,7 +12,7 @@
     lost, came back too often, revoked in a group
         --> MARKED --> checked out by a worker, which sends the record
 
-The machine knows no bodies. So the shard's leader reads them and sorts them: see `end_sorting.py`.
+The machine knows no bodies. So the shard's leader reads them and sorts them: see `leader.py`.
 All this is kept by the name of the queue, so that a new queue ends the tasks of a deleted one.
 """
 

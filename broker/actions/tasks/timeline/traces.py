@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker.actions.story import views
-from broker.actions.story.views import TaskLine, TaskList
+from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.views import TaskLine, TaskList
 from broker.client.tasks import status
 from broker.client.tasks.status import Evidence, Status
 from broker.queues.timeline import REASONS

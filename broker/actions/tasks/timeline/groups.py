@@ -16,11 +16,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from broker.actions.story import views
-from broker.actions.story.history import Limits, Past, is_key
-from broker.actions.story.queues import PREVIEW, Present, Unread, Window
-from broker.actions.story.sentences import Tally, group_sentence
-from broker.actions.story.traces import (
+from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.history import Limits, Past, is_key
+from broker.actions.tasks.timeline.queues import PREVIEW, Present, Unread, Window
+from broker.actions.tasks.timeline.sentences import Tally, group_sentence
+from broker.actions.tasks.timeline.traces import (
     Trace,
     age_of,
     attention_of,
@@ -31,7 +31,7 @@ from broker.actions.story.traces import (
     present,
     unsent,
 )
-from broker.actions.story.views import GroupStory, TaskLine
+from broker.actions.tasks.timeline.views import GroupStory, TaskLine
 from broker.client import Client
 from broker.wire.followers import followers_in
 from broker.wire.queues import MessageView

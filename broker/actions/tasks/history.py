@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 from msgspec import Meta
 from msgspec.structs import replace
 
-from broker.actions import history_as_text as as_text
 from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, InCommand
 from broker.actions.moments import check_moment, check_not_split, now_ms, with_deploy_named
 from broker.actions.progress import say, searching
-from broker.actions.run_filters import RunFilters, Since, TaskName, Until, span_of
 from broker.actions.shell_words import command_line, quoted
+from broker.actions.tasks import history_as_text as as_text
+from broker.actions.tasks.run_filters import RunFilters, Since, TaskName, Until, span_of
 from broker.errors import ConfigError
 from broker.wire import tasks as wire
 from broker.wire.access import Role

@@ -9,11 +9,11 @@ import msgspec
 
 from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_HTTP
-from broker.actions.history_as_text import counted
 from broker.actions.moments import DEPLOY
 from broker.actions.progress import say
-from broker.actions.run_filters import RunFilters
 from broker.actions.shell_words import command_line
+from broker.actions.tasks.history_as_text import counted
+from broker.actions.tasks.run_filters import RunFilters
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.status import printable

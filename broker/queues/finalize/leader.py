@@ -1,4 +1,4 @@
-"""What a shard's leader does for tasks that need an end: see `unended.py`.
+"""What a shard's leader does for tasks that need an end: see `pending.py`.
 
     unsorted messages                             EndsSort: their records, and who may be awaited
     merged calls whose first call has left        EndsWake
@@ -17,8 +17,8 @@ from typing import Final
 from broker.cluster.cluster import Cluster
 from broker.metadata.records import QueueRecord
 from broker.protocol import Content, ProtocolError, decode_content, headers_of
+from broker.queues.finalize.pending import HOUR_MS, Cause, Unended
 from broker.queues.machine import QueueMachine
-from broker.queues.unended import HOUR_MS, Cause, Unended
 from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.features import Feature

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from broker.actions.story.views import TaskLine
+from broker.actions.tasks.timeline.views import TaskLine
 
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from textwrap import indent
 
-from broker.actions.story import views
-from broker.actions.story.sentences import duration_text, error_text
-from broker.actions.story.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
+from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.sentences import duration_text, error_text
+from broker.actions.tasks.timeline.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
 from broker.tables import Columns, fields, table_of
 from broker.wire.status import moment_text, printable
 

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from broker.actions.story import views
-from broker.actions.story.views import StoryEvent, TaskLine
+from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.views import StoryEvent, TaskLine
 from broker.wire.status import age_text
 from broker.wire.task_ends import cut
 

@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from broker.actions.story.history import Limits
-from broker.actions.story.key_waits import KeyWaits
-from broker.actions.story.sentences import NO_CONSUMER
-from broker.actions.story.traces import SeenWorker, Trace, trace_of_message
-from broker.actions.story.views import WAITING
+from broker.actions.tasks.timeline.history import Limits
+from broker.actions.tasks.timeline.key_waits import KeyWaits
+from broker.actions.tasks.timeline.sentences import NO_CONSUMER
+from broker.actions.tasks.timeline.traces import SeenWorker, Trace, trace_of_message
+from broker.actions.tasks.timeline.views import WAITING
 from broker.client import Client
 from broker.client.tasks.lookup import started_tasks
 from broker.errors import NotFound

@@ -1,4 +1,4 @@
-"""Runs one task again, by its id. The command `raftmq task again ID` does it in the same way.
+"""Runs one task again, by its id, for `raftmq task again ID` and the HTTP API.
 
 it failed, and the history has the run --> once, as a selection of this run would
 anything else, or `force`              --> a new task each time, from its result or its message
@@ -12,25 +12,23 @@ from uuid import uuid4
 
 import msgspec
 
+from broker.actions.fields import Name
 from broker.actions.progress import searching
-from broker.actions.task_view import TaskResult, result_of
-from broker.actions.tasks import RESULT_KEY
-from broker.client import Content, TaskFilter, TaskRun
-from broker.client.tasks import again
-from broker.client.tasks.again import FailedRun, NewMessage, Selection, Verdict
-from broker.client.tasks.new_message import content_in, renewed
-from broker.client.tasks.past import Past, has_failed, past_of
-from broker.errors import NotFound, PreconditionFailed, Refused
-from broker.http.new_messages import Name
-from broker.http.page_clients import PageClient
-from broker.http.tasks import (
-    SentTask,
+from broker.actions.tasks.new_task import (
     TaskTarget,
     again_of,
     message_of,
     queue_for,
     target_of,
 )
+from broker.actions.tasks.revoke import RESULT_KEY
+from broker.actions.tasks.show import TaskResult, result_of
+from broker.client import Content, TaskFilter, TaskRun
+from broker.client.tasks import again
+from broker.client.tasks.again import FailedRun, NewMessage, Selection, Verdict
+from broker.client.tasks.new_message import content_in, renewed
+from broker.client.tasks.past import Past, has_failed, past_of
+from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
 from broker.wire.plain_values import escape_surrogates
 from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX
@@ -57,16 +55,6 @@ class NewRun(NamedTuple):
     task_id: str
     queue: str  #: or the routing key
     already: bool = False  #: it was sent before
-
-
-def run_again(client: PageClient, id: str, body: Again) -> SentTask:
-    """Run a finished task again.
-
-    The new task has another id. A failed run is sent again only once: a second request gets the
-    same id.
-    """
-    new = send_again(client, id, body, "http")
-    return SentTask(new.task_id, new.already)
 
 
 def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:

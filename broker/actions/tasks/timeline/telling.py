@@ -15,12 +15,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.story import views
-from broker.actions.story.groups import UNLOCK, Gathering
-from broker.actions.story.history import Limits, Past
-from broker.actions.story.queues import PREVIEW, Present, Unread, Window
-from broker.actions.story.sentences import events_of, task_sentence, unsent_sentence
-from broker.actions.story.traces import (
+from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.groups import UNLOCK, Gathering
+from broker.actions.tasks.timeline.history import Limits, Past
+from broker.actions.tasks.timeline.queues import PREVIEW, Present, Unread, Window
+from broker.actions.tasks.timeline.sentences import events_of, task_sentence, unsent_sentence
+from broker.actions.tasks.timeline.traces import (
     Trace,
     age_of,
     attention_of,
@@ -29,7 +29,7 @@ from broker.actions.story.traces import (
     present,
     unsent,
 )
-from broker.actions.story.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
+from broker.actions.tasks.timeline.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
 from broker.client import Client
 from broker.errors import NotFound
 from broker.wire.status import moment_text

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
-from broker.actions.story.views import Story
+from broker.actions.tasks.timeline.views import Story
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.task_ends import NAME_MAX
@@ -47,12 +47,12 @@ class TellStory(ReadAction):
             raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LISTED_MAX:,}")
 
     def act(self, client: Client) -> Story:
-        from broker.actions.story.telling import Teller
+        from broker.actions.tasks.timeline.telling import Teller
 
         return Teller(client, self.id, self.limit).story()
 
     def text(self, answer: Story) -> str:
-        from broker.actions.story.as_text import story_text
+        from broker.actions.tasks.timeline.as_text import story_text
 
         return story_text(answer)
 

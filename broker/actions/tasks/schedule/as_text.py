@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.actions.schedule.views import EntryView, ScheduleView
-from broker.actions.story.as_text import word_of
-from broker.actions.story.sentences import error_text
+from broker.actions.tasks.schedule.views import EntryView, ScheduleView
+from broker.actions.tasks.timeline.as_text import word_of
+from broker.actions.tasks.timeline.sentences import error_text
 from broker.tables import Columns, listed, table_of
 from broker.wire.status import age_text, moment_text, printable
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.actions.progress import searching
-from broker.actions.tasks import RESULT_KEY
+from broker.actions.tasks.revoke import RESULT_KEY
 from broker.client import Client, TaskRun
 from broker.client.tasks.lookup import Report, TaskLookup
 from broker.client.tasks.status import Status, is_custom

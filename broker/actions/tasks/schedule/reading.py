@@ -11,11 +11,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.schedule.views import EntryView, SchedulerView, ScheduleView
-from broker.actions.story.history import Limits, Past
-from broker.actions.story.queues import PAGE, Present
-from broker.actions.story.traces import json_of, present
-from broker.actions.story.views import UNKNOWN, TaskLine
+from broker.actions.tasks.schedule.views import EntryView, SchedulerView, ScheduleView
+from broker.actions.tasks.timeline.history import Limits, Past
+from broker.actions.tasks.timeline.queues import PAGE, Present
+from broker.actions.tasks.timeline.traces import json_of, present
+from broker.actions.tasks.timeline.views import UNKNOWN, TaskLine
 from broker.client import Client
 from broker.client.schedules import (
     DATABASE_IGNORED,

@@ -1,4 +1,4 @@
-"""Hands the tasks that only need an end to workers, and takes them back: see `unended.py`.
+"""Hands the tasks that only need an end to workers, and takes them back: see `pending.py`.
 
 Only a consumer that has said that it can end such a task gets one. It needs room in its window, but
 no turn in the rotation: a pause or a single active consumer holds up no end.
@@ -10,8 +10,8 @@ from itertools import islice
 from typing import Protocol
 
 from broker.queues.consumers import COUNT_MAX, COUNT_SHIFT, Rotation, Subscription
+from broker.queues.finalize.pending import OUT_MAX, Out, Unended
 from broker.queues.message_attributes import Attributes
-from broker.queues.unended import OUT_MAX, Out, Unended
 from broker.queues.waiting import SINCE_SHIFT
 from broker.shard.contract import Context
 from broker.wire.effects import Deliver

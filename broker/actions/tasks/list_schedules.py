@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
-from broker.actions.schedule.views import ScheduleView
+from broker.actions.tasks.schedule.views import ScheduleView
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX
@@ -42,12 +42,12 @@ class ListSchedule(ReadAction):
             raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LIMIT_MAX:,}")
 
     def act(self, client: Client) -> ScheduleView:
-        from broker.actions.schedule.reading import ScheduleReader
+        from broker.actions.tasks.schedule.reading import ScheduleReader
 
         return ScheduleReader(client).view(self.limit)
 
     def text(self, answer: ScheduleView) -> str:
-        from broker.actions.schedule.as_text import schedule_text
+        from broker.actions.tasks.schedule.as_text import schedule_text
 
         return schedule_text(answer)
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec import Meta
 
 from broker.actions.action import ReadAction
-from broker.actions.history_as_text import counted
 from broker.actions.moments import check_moment, moment_ms
-from broker.actions.run_filters import Since
 from broker.actions.shell_words import command_line
+from broker.actions.tasks.history_as_text import counted
+from broker.actions.tasks.run_filters import Since
 from broker.errors import Refused
 from broker.tables import Columns, listed
 from broker.wire.status import moment_text, printable, process_text

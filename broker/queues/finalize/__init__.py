@@ -1,0 +1,1 @@
+"""Tasks that will not run, such as expired or lost ones, until a worker finalizes them."""
