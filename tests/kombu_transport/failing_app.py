@@ -82,6 +82,11 @@ def total(numbers: list[int]) -> int:
 
 
 @app.task
+def echo(value: Any) -> Any:
+    return value
+
+
+@app.task
 def note(request: Any, error: Any, traceback: Any, path: str) -> None:
     """A callback for errors: a line with the task's id."""
     append(path, request.id)

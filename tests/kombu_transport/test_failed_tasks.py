@@ -110,16 +110,17 @@ def test_what_succeeds_is_not_kept(client: Client) -> None:
 
 
 @slow
-def test_a_chord_fails_once(client: Client, tmp_path: Path) -> None:
+def test_redriving_the_failed_part_completes_its_chord(client: Client, tmp_path: Path) -> None:
     repaired = tmp_path / "repaired"
-    result = chord([tasks.total.s([1]), tasks.fail.s(str(repaired))])(tasks.total.s())
+    result = chord([tasks.total.s([1]), tasks.fail.s(str(repaired))])(tasks.echo.s())
     with pytest.raises((ChordError, ValueError)):
         result.get(timeout=SOON_S)
     kept = letter(client)
     repaired.touch()
     redrive(client, FAILED_TASKS)([kept])
-    wait_for_success(kept.task_id)
-    assert tasks.app.AsyncResult(result.id).state == states.FAILURE
+    wait_for_success(result.id)
+    assert tasks.app.AsyncResult(result.id).result == [1, "repaired"]
+    assert letters(client) == []
 
 
 @slow

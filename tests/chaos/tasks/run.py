@@ -332,6 +332,7 @@ class Caller(threading.Thread):
 
 _LOST, _REVOKED = WorkerLostError.__name__, TaskRevokedError.__name__
 _IN_HISTORY = {states.SUCCESS: "success", _LOST: "lost", _REVOKED: "revoked"}
+_NOT_FINAL = {"retry", "crashed"}
 
 
 def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, list[str]]) -> None:
@@ -359,7 +360,7 @@ def _judge(report: TaskReport, path: Path, sent: list[Sent], rows: dict[str, lis
             report.violations.append(f"{name} has run, and is {what}")
         # It died before the cluster knew that it had begun.
         report.ends["early, begun twice"] += one.kind == "early" and begun[one.number] > 1
-        said = [state for state in rows.get(one.id, ()) if state != "retry"]
+        said = [state for state in rows.get(one.id, ()) if state not in _NOT_FINAL]
         if (one.end, said) == (states.SUCCESS, ["lost"]):
             report.ends["lost, and its worker finished it after all"] += 1
         elif said != ["merged" if one.first else _IN_HISTORY.get(one.end)]:
@@ -390,6 +391,6 @@ def _history(url: str, sent: list[Sent]) -> dict[str, list[str]]:
                 for each in page.runs:
                     rows.setdefault(each.task_id, []).append(each.state)
             ids = (one.id for one in sent if one.kind != "chord")
-            if all({*rows.get(id, ())} - {"retry"} for id in ids) or time.monotonic() > deadline:
+            if all({*rows.get(id, ())} - _NOT_FINAL for id in ids) or time.monotonic() > deadline:
                 return rows
             time.sleep(1)
