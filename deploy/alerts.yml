@@ -1,7 +1,7 @@
 # Rules for Prometheus, to be named under `rule_files`. `runbook` names the page that
 # says what to do.
 # The thresholds for queues are examples: set them to what your tasks may wait.
-# Made by `make docs` from broker/findings.py: change them there, or in a copy of this file.
+# Made by `make docs` from broker/findings/: change them there, or in a copy of this file.
 
 groups:
   - name: raftmq

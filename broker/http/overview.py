@@ -23,11 +23,11 @@ from aiohttp import web
 
 from broker.errors import Code, Refused, Unavailable
 from broker.findings import Finding, findings, used_of_limits
+from broker.findings.task_checks import of_vhosts
 from broker.http.cached_page import KEPT_FROM_S, kept_s
 from broker.http.last_hour import LastHour, last_hour
 from broker.http.page_clients import PageClient
 from broker.sessions.combined_status import GatheredStatus
-from broker.task_findings import of_vhosts
 from broker.wire.access import EVERYWHERE
 from broker.wire.status import QueueStatus, SessionStatus, Signs
 

@@ -11,8 +11,8 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from broker.findings.task_checks import crash_loop_size, failing_share, retry_storm_size, slowdown
 from broker.structures.metrics import filled
-from broker.task_findings import crash_loop_size, failing_share, retry_storm_size, slowdown
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import NodeStatus
 

@@ -275,7 +275,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):
-    """What one shard knows of tasks: see `broker.task_findings`."""
+    """What one shard knows of tasks: see `broker.findings.task_checks`."""
 
     now_ms: int
     tasks: list[TaskStatus] = []

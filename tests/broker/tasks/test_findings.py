@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker import protocol as p
 from broker.findings import Measured, findings
-from broker.task_findings import of_vhosts
+from broker.findings.task_checks import of_vhosts
 from broker.tasks.metrics import task_families
 from broker.wire.commands import Outcome
 from broker.wire.task_ends import EndState

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker import protocol as p
-from broker.task_findings import gone_workers
+from broker.findings.task_checks import gone_workers
 from broker.tasks import workers
 from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire.commands import SAID_GOODBYE

@@ -1,0 +1,61 @@
+"""Rules about nodes that do not answer or cannot serve clients."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.findings.rules import CRITICAL, Evidence, Found, rule
+
+_SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
+"""`up` exists for other programs too. A node is a target that had a series of RaftMQ before."""
+
+
+@rule(
+    "runbook.md#prometheus-gets-no-answer",
+    "Check whether it runs, and whether it refuses Prometheus.",
+    "RaftMQNodeSilent",
+    _SILENT,
+    summary="{{ $labels.instance }} does not answer Prometheus: other alarms do not cover it.",
+    lasts="5m",
+)
+@rule(
+    "runbook.md#prometheus-gets-no-answer",
+    "Start nodes until a majority runs. If they run, check whether they refuse Prometheus.",
+    "RaftMQClusterSilent",
+    f"group by (job) ({_SILENT}) unless on (job) raftmq_ready or on () absent(raftmq_ready)",
+    summary="No node answers Prometheus: all are down, or refuse it. No other alarm works now.",
+    lasts="1m",
+    severity=CRITICAL,
+)
+def _seen_from_outside(seen: Evidence) -> Found:
+    yield from ()  # this code runs only where a node answers
+
+
+@rule(
+    "runbook.md#a-node-is-not-ready",
+    "Do not restart it, because a restart does not help.",
+    "RaftMQNodeNotReady",
+    "raftmq_ready",
+    "== 0",
+    "Clients of {{ $labels.instance }} wait; /ready says why.",
+    lasts="30s",
+    severity=CRITICAL,
+)
+def _not_ready(seen: Evidence) -> Found:
+    if not seen.status.ready and not seen.is_outdated:  # that has other advice
+        text = f"Node {seen.status.node} serves no clients: {seen.status.reason}."
+        yield CRITICAL, text, "/ready"
+
+
+@rule(
+    "runbook.md#a-disk-is-full",
+    "Find the queue that grew with `raftmq queue list --all`.",
+    "RaftMQNoRoom",
+    "max_over_time(raftmq_no_room[2m])",  # at the limit, a node refuses and takes them in turns
+    "== 1",
+    "{{ $labels.instance }} has no room and refuses new messages; `raftmq status` names the limit.",
+    severity=CRITICAL,
+)
+def _no_room(seen: Evidence) -> Found:
+    if why := seen.status.signs.no_room:  # only a node without others refuses
+        yield CRITICAL, f"N{why[1:]}.", "/queues"

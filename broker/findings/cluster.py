@@ -1,0 +1,101 @@
+"""Rules that compare the nodes of a cluster. Most of them need `raftmq doctor`."""
+
+from __future__ import annotations
+
+from broker.findings.rules import (
+    APART_MS,
+    FILES_SPARE,
+    MEMBERS_LEAST,
+    ROUND_TRIP_MS,
+    WARNING,
+    Evidence,
+    Found,
+    rule,
+)
+
+
+@rule(
+    "operate.md#upgrade",
+    "Upgrade all.",
+    "RaftMQVersionsDiffer",
+    "count by (job) (count by (job, version) (raftmq_build_info))",
+    "> 1",
+    "Nodes of {{ $labels.job }} have run several versions for a day.",
+    lasts="1d",
+)
+def _versions(seen: Evidence) -> Found:
+    versions = {node: signs.version for node, signs in seen.signs.items() if signs.version}
+    if len(set(versions.values())) > 1:
+        each = ", ".join(f"{node} runs {versions[node]}" for node in sorted(versions))
+        yield WARNING, f"Nodes have several versions: {each}.", "/cluster/members"
+
+
+# --- what only `raftmq doctor` finds ------------------------------------------------------
+
+
+@rule(
+    "install.md#ports",
+    "Open its HTTP port to this machine; if it is open, check the node's disk and its load.",
+)
+def _silent(seen: Evidence) -> Found:
+    for node in seen.measured.silent:
+        text = f"Node {node} does not answer here over HTTP, and was not examined."
+        yield WARNING, text, "/cluster/members"
+
+
+@rule("operate.md#add-a-node", "Add a node, or remove one if that leaves at least three.")
+def _members(seen: Evidence) -> Found:
+    count = len(seen.measured.members)
+    if 1 < count < MEMBERS_LEAST:  # a single node is a choice, not an unfinished cluster
+        text = (
+            f"The cluster has {count} of {MEMBERS_LEAST} members: it does not survive any failure."
+        )
+        yield WARNING, text, "/cluster/members"
+    elif count and count % 2 == 0:
+        text = f"{count} members survive no more failures than {count - 1}."
+        yield WARNING, text, "/cluster/members"
+
+
+@rule(
+    "operate.md#files-and-connections",
+    "Set LimitNOFILE= in systemd or --ulimit nofile= for a container so high, or lower "
+    "sessions_max.",
+)
+def _clients(seen: Evidence) -> Found:
+    for node, status in sorted(seen.measured.nodes.items()):
+        clients = status.limits.get("sessions_max", 0)
+        if clients and 0 < status.signs.files_max < clients + FILES_SPARE:
+            text = (
+                f"Node {node} may open {status.signs.files_max:,} files and connections, and needs "
+                f"{clients + FILES_SPARE:,} for the {clients:,} clients of sessions_max."
+            )
+            yield WARNING, text, "/cluster/members"
+
+
+@rule(
+    "queues.md#policies",
+    "The more specific policy needs the higher priority, and must repeat the other's settings.",
+)
+def _shadowed_policies(seen: Evidence) -> Found:
+    for text in seen.measured.shadowed_policies:
+        yield WARNING, text, "/policies"
+
+
+@rule("runbook.md#a-clock-is-wrong", "Synchronize both with NTP.")
+def _clocks(seen: Evidence) -> Found:
+    for pair in seen.measured.pairs:
+        if abs(pair.clocks_apart_ms) > APART_MS:
+            behind, before = pair.nodes if pair.clocks_apart_ms > 0 else pair.nodes[::-1]
+            text = (
+                f"The clock of node {behind} is {abs(pair.clocks_apart_ms):,} ms behind {before}."
+            )
+            yield WARNING, text, "/cluster/members"
+
+
+@rule("runbook.md#publishing-is-slow", "Place them nearer, or give them more CPU.")
+def _distances(seen: Evidence) -> Found:
+    for pair in seen.measured.pairs:
+        if pair.round_trip_ms > ROUND_TRIP_MS:
+            nodes = " and ".join(pair.nodes)
+            text = f"Nodes {nodes} need {pair.round_trip_ms:,} ms to answer each other."
+            yield WARNING, text, "/cluster/members"

@@ -1,0 +1,215 @@
+"""Rules about leaders, replicas, disks and open files."""
+
+from __future__ import annotations
+
+from broker.findings.rules import (
+    COMMIT_MS,
+    CRITICAL,
+    DISK_FREE,
+    ELECTIONS,
+    FILES,
+    HAS_LEADER,
+    ONE_MACHINE_MS,
+    WARNING,
+    WRITE_MS,
+    Evidence,
+    Found,
+    Severity,
+    rule,
+)
+from broker.findings.text import count_text, list_text
+from broker.wire.status import age_text
+
+
+@rule(
+    "runbook.md#most-nodes-are-down",
+    "Start nodes until a majority runs.",
+    "RaftMQShardWithoutLeader",
+    HAS_LEADER,
+    "== 0",
+    "The queues of shard {{ $labels.shard }} stand still. Check that a majority of the nodes runs.",
+    lasts="10s",
+    severity=CRITICAL,
+)
+def _leaderless(seen: Evidence) -> Found:
+    shards = [str(shard.shard) for shard in seen.status.shards if not shard.leader]
+    if shards and not seen.is_outdated:
+        yield CRITICAL, f"No node leads {list_text('shard', shards)}.", "/status"
+
+
+@rule(
+    "runbook.md#a-node-is-down",
+    "Start the node again, or replace it if its machine is lost.",
+    "RaftMQPeerAway",
+    "raftmq_peer_connected",
+    "== 0",
+    "{{ $labels.instance }} has lost {{ $labels.peer }}: one more failure may stop the cluster.",
+    lasts="1m",
+)
+def _away(seen: Evidence) -> Found:
+    peers = seen.status.peers
+    away = [peer for peer in peers if not peer.connected]
+    if away:
+        heard = [peer.last_heard_ms for peer in away if peer.last_heard_ms is not None]
+        since = f" for {age_text(max(heard) / 1000)}" if heard else ""
+        nodes = list_text("node", [peer.node for peer in away])
+        text = f"node {seen.status.node} has received nothing from {nodes}{since}."
+        nodes_left, majority = len(peers) + 1 - len(away), (len(peers) + 1) // 2 + 1
+        if nodes_left == majority:
+            yield CRITICAL, f"One more failure stops the cluster: {text}", "/cluster/members"
+        else:
+            yield WARNING, f"N{text[1:]}", "/cluster/members"
+
+
+@rule(
+    "runbook.md#publishing-is-slow",
+    "Move other work away from this disk.",
+    "RaftMQDiskSlow",
+    "rate(raftmq_commit_seconds_total[5m]) / rate(raftmq_commits_total[5m])",
+    f"> {COMMIT_MS / 1000:g}",
+    "The disk of {{ $labels.instance }} syncs slowly, and confirms may have to wait for it.",
+    lasts="5m",
+)
+def _slow_disk(seen: Evidence) -> Found:
+    mean_ms, last_ms = (ONE_MACHINE_MS,) * 2 if seen.is_on_one_machine else (COMMIT_MS, WRITE_MS)
+    for node, signs in seen.signs.items():
+        if signs.stalled_s:
+            continue
+        if signs.slow_write_ms > COMMIT_MS:
+            text = f"The disk of node {node} takes {signs.slow_write_ms:.0f} ms for a write"
+            if led := len(signs.behind):  # it has an entry for each shard that the node leads
+                yield WARNING, f"{text}, and the node leads {count_text(led, 'shard')}.", "/status"
+            else:
+                yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
+        elif signs.slow_write_ms:
+            text = f"The disk of node {node} was slow. If it stays quick, the node leads again."
+            yield WARNING, text, "/status"
+        elif signs.write_ms > (mean_ms if signs.commit_ms > mean_ms else last_ms):
+            text = f"The disk of node {node} takes {signs.write_ms:.0f} ms for a write."
+            yield WARNING, text, "/status"
+        elif signs.commit_ms > mean_ms:
+            text = f"The disk of node {node} took {signs.commit_ms:.0f} ms for a write"
+            yield WARNING, f"{text}, on average in the last 5 minutes.", "/status"
+
+
+@rule(
+    "runbook.md#a-node-is-not-ready",
+    "Check the disk and the kernel's log.",
+    "RaftMQDiskStalled",
+    "raftmq_disk_stalled_seconds",
+    "> 0",
+    "A write to the disk of {{ $labels.instance }} does not end, so the node counts as down.",
+    lasts="10s",
+    severity=CRITICAL,
+)
+def _hanging_disk(seen: Evidence) -> Found:
+    for node, signs in {**seen.signs, seen.status.node: seen.status.signs}.items():
+        if signs.stalled_s:
+            text = f"The disk of node {node} has not finished a write for {signs.stalled_s} s"
+            yield CRITICAL, f"{text}, so the node counts as down.", "/status"
+
+
+@rule(
+    "runbook.md#publishing-is-slow",
+    "Check whether the network or a machine stalls.",
+    "RaftMQLeadersChange",
+    "sum by (job) (increase(raftmq_elections_total[5m]) - increase(raftmq_handovers_total[5m]))",
+    f">= {ELECTIONS} + count by (job) ({HAS_LEADER}) "
+    "and on (job) min by (job) (raftmq_peer_connected) == 1",
+    "Shards of {{ $labels.job }} change their leaders although all nodes run.",
+)
+def _elections(seen: Evidence) -> Found:
+    # Nodes that stopped have caused elections too. Another rule finds them.
+    count = sum(signs.elections for signs in seen.signs.values())
+    shards = len(seen.status.shards)
+    if count >= ELECTIONS + shards and all(peer.connected for peer in seen.status.peers):
+        text = f"Shards changed their leader {count} times in 5 minutes: nodes or disks are slow."
+        yield WARNING, text, "/status"
+
+
+@rule(
+    "runbook.md#a-record-is-damaged",
+    "Stop this node and run `raftmq node repair`.",
+    "RaftMQRecordsDamaged",
+    "raftmq_damaged_records_total",
+    "> 0",
+    "The data directory of {{ $labels.instance }} is damaged.",
+    severity=CRITICAL,
+)
+def _damaged(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        if signs.damaged_records:
+            text = f"Node {node} has found {count_text(signs.damaged_records, 'damaged record')}."
+            yield CRITICAL, text, "/status"
+
+
+@rule(
+    "runbook.md#replicas-differ",
+    "Replace the node that has stopped; if none has, restart none.",
+    "RaftMQReplicasDiffer",
+    "raftmq_audits_different_total",
+    "> 0",
+    "Replicas of a shard have different states; the log of {{ $labels.instance }} names them.",
+    severity=CRITICAL,
+)
+def _different(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        if signs.audits_different:
+            text = f"Replicas differ from those of node {node}; its log says which."
+            yield CRITICAL, text, "/status"
+
+
+def _severity_of_room(free: float) -> Severity:
+    return WARNING if free > DISK_FREE / 4 else CRITICAL
+
+
+@rule(
+    "runbook.md#a-disk-is-full",
+    "Free some space, and check the disks of the other nodes.",
+    "RaftMQDiskFills",
+    "raftmq_disk_free_ratio",
+    f"< {DISK_FREE:g}",
+    "The disk of {{ $labels.instance }} is nearly full; a node without free space stops.",
+    lasts="5m",
+)
+def _disks(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        if signs.disk_free is not None and signs.disk_free < DISK_FREE:
+            text = f"The disk of node {node} has {signs.disk_free:.0%} free."
+            yield _severity_of_room(signs.disk_free), text, "/status"
+
+
+@rule(
+    "runbook.md#a-disk-is-full",
+    "Consume or delete messages, or restart one node after the other with a higher limit.",
+    "RaftMQStoreFills",
+    "raftmq_store_free_ratio",
+    f"< {DISK_FREE:g}",
+    "The data file of {{ $labels.instance }} has nearly reached `--store-bytes-max`.",
+    lasts="5m",
+)
+def _stores(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        free = signs.store_free
+        if free is not None and free < DISK_FREE and not signs.no_room:
+            text = f"The data file of node {node} has {free:.0%} of store_bytes_max free."
+            yield _severity_of_room(free), text, "/status"
+
+
+@rule(
+    "operate.md#files-and-connections",
+    "Set a higher LimitNOFILE= in systemd, or --ulimit nofile= for a container.",
+    "RaftMQFilesRunOut",
+    "raftmq_open_files / raftmq_open_files_max",
+    f"> {FILES:g}",
+    "{{ $labels.instance }} has nearly reached its limit of open files and connections.",
+    lasts="5m",
+)
+def _files(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        if signs.files_max and signs.files_open > FILES * signs.files_max:
+            text = (
+                f"Node {node} has {signs.files_open:,} of at most {signs.files_max:,} files and "
+                "connections open, and will refuse clients."
+            )
+            yield WARNING, text, "/cluster/members"

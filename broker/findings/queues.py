@@ -1,0 +1,149 @@
+"""Rules about messages that wait in queues."""
+
+from __future__ import annotations
+
+from broker.findings.rules import (
+    FLOOD,
+    FLOOD_SHARE,
+    HAS_LEADER,
+    OF_QUEUE,
+    UNCONSUMED_S,
+    WAITS_S,
+    WARNING,
+    Evidence,
+    Found,
+    rule,
+)
+from broker.findings.text import count_text, is_or_are, queue_link, queue_names
+from broker.wire.queues import FAILED_TASKS
+from broker.wire.status import age_text
+
+
+@rule(
+    "runbook.md#a-queue-grows",
+    "Start more workers, or look for tasks that hang.",
+    "RaftMQQueueWaits",
+    f"{OF_QUEUE} (raftmq_queue_oldest_message_age_seconds)",
+    f"> {WAITS_S}",
+    "Messages wait in queue {{ $labels.queue }} for more than an hour.",
+    lasts="5m",
+)
+def _waiting(seen: Evidence) -> Found:
+    late = [
+        queue
+        for queue in seen.status.queues
+        if (queue.oldest_age_s or 0.0) > WAITS_S
+        and not queue.is_paused
+        and queue.name != FAILED_TASKS
+    ]
+    if late:
+        oldest = age_text(max(queue.oldest_age_s or 0.0 for queue in late))
+        yield (
+            WARNING,
+            f"Messages have waited for up to {oldest} in {queue_names(late)}.",
+            queue_link(late),
+        )
+
+
+@rule(
+    "runbook.md#a-queue-grows",
+    "Start a worker that consumes from there.",
+    "RaftMQQueueWithoutConsumers",
+    f'{OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
+    f"> 0 and {OF_QUEUE} (raftmq_queue_consumers) == 0",
+    "No consumer takes the messages in queue {{ $labels.queue }}.",
+    lasts="5m",
+)
+def _unconsumed(seen: Evidence) -> Found:
+    queues = [
+        queue
+        for queue in seen.status.queues
+        if queue.ready
+        and not queue.consumers
+        and not queue.is_paused
+        and not (queue.exclusive or queue.auto_delete)
+        and queue.name != FAILED_TASKS  # somebody has to decide about them, not a worker
+        and UNCONSUMED_S < (queue.oldest_age_s or 0.0) <= WAITS_S
+    ]
+    if queues:
+        count = count_text(sum(queue.ready for queue in queues), "message")
+        yield (
+            WARNING,
+            f"No consumer takes the {count} in {queue_names(queues)}.",
+            queue_link(queues),
+        )
+
+
+@rule(
+    "runbook.md#a-queue-is-paused",
+    "Let it deliver again with `raftmq queue resume`.",
+    "RaftMQQueuePaused",
+    f"{OF_QUEUE} (raftmq_queue_paused)",
+    f'== 1 and {OF_QUEUE} (raftmq_queue_messages{{state="ready"}}) > 0',
+    "Messages wait in queue {{ $labels.queue }}, because it is paused.",
+    lasts="1h",
+)
+def _paused(seen: Evidence) -> Found:
+    queues = [
+        queue
+        for queue in seen.status.queues
+        if queue.is_paused and (queue.oldest_age_s or 0.0) > UNCONSUMED_S
+    ]
+    if queues:
+        count = count_text(sum(queue.ready for queue in queues), "message")
+        oldest = age_text(max(queue.oldest_age_s or 0.0 for queue in queues))
+        have = "has" if count.startswith("1 ") else "have"
+        are = f"is paused{queues[0].pause_text}" if len(queues) == 1 else "are paused"
+        text = f"{count} {have} waited for up to {oldest} in {queue_names(queues)}, which {are}."
+        yield WARNING, text, queue_link(queues)
+
+
+@rule(
+    "keys.md#look",
+    "Look at it with `raftmq queue keys`; the other keys still get their turns.",
+    "RaftMQKeyFloods",
+    'max by (job, vhost, queue, key) (raftmq_key_messages{state="ready", key!=""})',
+    f">= {FLOOD} >= on (job, vhost, queue) group_left () "
+    f'{FLOOD_SHARE:g} * {OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
+    "Key {{ $labels.key }} has most of the messages in queue {{ $labels.queue }}.",
+    lasts="15m",
+)
+def _floods(seen: Evidence) -> Found:
+    for queue in seen.status.queues:
+        for key in queue.largest_keys[:1]:
+            is_flood = key.key and key.ready >= max(FLOOD, FLOOD_SHARE * queue.ready)
+            if is_flood and queue.consumers and (queue.oldest_age_s or 0.0) > UNCONSUMED_S:
+                share = f"{100 * key.ready // queue.ready} % of the {queue.ready:,} ready messages"
+                text = f"Key '{key.key}' has {share} in {queue_names([queue])}."
+                yield WARNING, text, queue_link([queue])
+
+
+@rule(
+    "runbook.md#messages-are-dead",
+    "Find out why they died, then requeue or delete them.",
+    "RaftMQMessagesParked",
+    f'{OF_QUEUE} (raftmq_queue_messages{{state="parked"}})',
+    "> 0",
+    "Messages died in queue {{ $labels.queue }}, and no dead-letter exchange takes them.",
+)
+def _dead(seen: Evidence) -> Found:
+    queues = [queue for queue in seen.status.queues if queue.parked]
+    if queues:
+        count = count_text(sum(queue.parked for queue in queues), "dead message")
+        yield WARNING, f"There {is_or_are(count)} {count} in {queue_names(queues)}.", "/dead"
+
+
+@rule(
+    "runbook.md#most-nodes-are-down",
+    "Start nodes until a majority runs.",
+    "RaftMQMessagesCannotLeave",
+    f'{OF_QUEUE} (raftmq_queue_messages{{state="departing"}})',
+    f"> 0 and on (job) min by (job) ({HAS_LEADER}) == 0",
+    "Messages cannot leave queue {{ $labels.queue }}, because the shard of another has no leader.",
+    lasts="1m",
+)
+def _departing(seen: Evidence) -> Found:
+    queues = [queue for queue in seen.status.queues if queue.departing]
+    if queues and not seen.is_outdated and any(not shard.leader for shard in seen.status.shards):
+        count = count_text(sum(queue.departing for queue in queues), "message")
+        yield WARNING, f"{count} cannot leave {queue_names(queues)} now.", queue_link(queues)

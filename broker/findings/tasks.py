@@ -1,0 +1,125 @@
+"""Rules about Celery's tasks and workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from urllib.parse import urlencode
+
+from broker.findings.rules import OF_TASK, WARNING, Evidence, Found, rule
+from broker.findings.task_checks import (
+    crash_loops,
+    failing_tasks,
+    gone_workers,
+    retry_storms,
+    slow_tasks,
+)
+from broker.findings.text import count_text, list_text
+from broker.wire.status import excerpt
+
+
+@rule(
+    "runbook.md#tasks-fail",
+    "See why with `raftmq task failures`, and run them again with `raftmq task again`.",
+    "RaftMQTasksFail",
+    f"{OF_TASK} (raftmq_task_failing_ratio)",
+    "> 0",
+    "Many runs of a task fail: {{ $labels.task }}.",
+    lasts="1m",
+)
+def _tasks_fail(seen: Evidence) -> Found:
+    for text, about in failing_tasks(seen.tasks):
+        yield WARNING, text, f"/history/failures?{urlencode(about)}", about
+
+
+@rule(
+    "runbook.md#a-task-crashes-or-keeps-retrying",
+    "Find its arguments with `raftmq task history --state crashed`, and check the worker's memory.",
+    "RaftMQTaskCrashLoop",
+    f"{OF_TASK} (raftmq_task_recent_crashes)",
+    "> 0",
+    "A task keeps crashing its process: {{ $labels.task }}.",
+    lasts="1m",
+)
+def _crash_loops(seen: Evidence) -> Found:
+    for text, about in crash_loops(seen.tasks):
+        yield WARNING, text, f"/history?{urlencode(about)}", about
+
+
+@rule(
+    "runbook.md#a-task-crashes-or-keeps-retrying",
+    "See why with `raftmq task history --state retry`, and check what the task calls.",
+    "RaftMQTaskRetryStorm",
+    f"{OF_TASK} (raftmq_task_recent_retries)",
+    "> 0",
+    "A task is retried far more often than it finishes: {{ $labels.task }}.",
+    lasts="5m",
+)
+def _retry_storms(seen: Evidence) -> Found:
+    for text, about in retry_storms(seen.tasks):
+        yield WARNING, text, f"/history?{urlencode(about)}", about
+
+
+@rule(
+    "runbook.md#tasks-are-slow",
+    "See since when with `raftmq task numbers`, and check what the task calls.",
+    "RaftMQTasksSlower",
+    f"{OF_TASK} (raftmq_task_slowdown_ratio)",
+    "> 0",
+    "A task takes much longer than usual: {{ $labels.task }}.",
+    lasts="5m",
+)
+def _tasks_slower(seen: Evidence) -> Found:
+    for text, about in slow_tasks(seen.tasks):
+        yield WARNING, text, f"/history?{urlencode(about)}", about
+
+
+@rule(
+    "celery.md#lost-workers",
+    "Look at the log of the machine: often it had no memory left.",
+    "RaftMQTasksLost",
+    "sum by (job) (increase(raftmq_lost_total[1h]))",
+    "> 0",
+    "{{ $value }} running tasks were lost with their workers in the last hour.",
+)
+def _tasks_lost(seen: Evidence) -> Found:
+    gone = [each for each in gone_workers(seen.tasks) if each.lost]
+    for vhost in dict.fromkeys(each.vhost for each in gone):
+        workers = [each for each in gone if each.vhost == vhost]
+        names = list(dict.fromkeys(excerpt(each.worker) for each in workers))
+        about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
+        text = _lost_with(sum(each.lost for each in workers), names)
+        yield WARNING, text, f"/workers/gone?{urlencode({'vhost': vhost})}", about
+    # Workers of earlier versions do not tell the shards their names.
+    told = [each for signs in seen.signs.values() for each in signs.lost_workers]
+    named = {each.worker for each in gone_workers(seen.tasks)}
+    others = [each for each in told if each.lost and each.worker not in named]
+    count = sum(signs.tasks_lost for signs in seen.signs.values())
+    if count and not gone and (others or not named):
+        others.sort(key=lambda worker: -worker.at_ms)
+        yield WARNING, _lost_with(count, list(dict.fromkeys(w.worker for w in others))), "/status"
+
+
+def _lost_with(count: int, workers: Sequence[str]) -> str:
+    whose = list_text("worker", workers) if workers else "their workers"
+    tasks = "1 running task was" if count == 1 else f"{count:,} running tasks were"
+    return f"{tasks} lost with {whose} in the last hour."
+
+
+@rule(
+    "runbook.md#workers-die",
+    "Look at the log of the machine. If a deploy has killed it, give it more time to stop.",
+    "RaftMQWorkerDied",
+    "max by (job, vhost, worker) (raftmq_worker_gone)",
+    "> 0",
+    "A worker went away without a goodbye in the last hour: {{ $labels.worker }}.",
+)
+def _workers_died(seen: Evidence) -> Found:
+    """Those that lost tasks have the finding before this one."""
+    gone = [each for each in gone_workers(seen.tasks) if not each.goodbye and not each.lost]
+    for vhost in dict.fromkeys(each.vhost for each in gone):
+        workers = [each for each in gone if each.vhost == vhost]
+        who = list_text("Worker", list(dict.fromkeys(excerpt(each.worker) for each in workers)))
+        text = f"{who} went away without a goodbye in the last hour"
+        if returned := sum(each.returned for each in workers):
+            text += f"; {count_text(returned, 'task')} went back"
+        yield WARNING, f"{text}.", f"/workers/gone?{urlencode({'vhost': vhost})}"

@@ -1,0 +1,38 @@
+"""Formats counts and names for the text of findings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from urllib.parse import quote
+
+from broker.findings.rules import NAMED
+from broker.wire.status import QueueStatus
+
+
+def count_text(number: int, what: str) -> str:
+    return f"{number:,} {what}" if number == 1 else f"{number:,} {what}s"
+
+
+def is_or_are(count: str) -> str:
+    return "is" if count.startswith("1 ") else "are"
+
+
+def list_text(what: str, names: Sequence[str]) -> str:
+    """Return `shard 3`, or `shards 1, 2, 3 and 4 more`."""
+    shown = ", ".join(names[:NAMED])
+    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
+    return f"{what} {shown}" if len(names) == 1 else f"{what}s {shown}{more}"
+
+
+def queue_names(queues: Sequence[QueueStatus]) -> str:
+    names = [
+        f"'{queue.name}'" + (f" of virtual host '{queue.vhost}'" if queue.vhost != "/" else "")
+        for queue in queues
+    ]
+    return list_text("queue", names)
+
+
+def queue_link(queues: Sequence[QueueStatus]) -> str:
+    if len(queues) > 1:
+        return "/queues"
+    return f"/queues/{quote(queues[0].vhost, safe='')}/{quote(queues[0].name, safe='')}"

@@ -1,0 +1,163 @@
+"""Rules about sessions, security, snapshots, limits, locks and caches."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.findings.rules import (
+    CERTIFICATE_DAYS,
+    CRITICAL,
+    LAPSES,
+    LOST,
+    NEAR,
+    SNAPSHOTS,
+    WAITERS,
+    WARNING,
+    Evidence,
+    Found,
+    rule,
+)
+from broker.findings.text import count_text
+from broker.wire.status import NodeStatus, age_text
+
+
+@rule(
+    "runbook.md#a-task-ran-twice",
+    "Check the network between the clients and the nodes.",
+    "RaftMQClientsLost",
+    'sum by (job) (raftmq_sessions{state="lost"}) / sum by (job) (raftmq_sessions)',
+    f'> {LOST:g} and on (job) sum by (job) (raftmq_sessions{{state="lost"}}) > 1',
+    "Many clients of {{ $labels.job }} have lost their connection.",
+    lasts="5m",
+)
+def _lost(seen: Evidence) -> Found:
+    sessions = seen.status.sessions
+    lost = sum(not session.connected for session in sessions)
+    if lost > 1 and lost > LOST * len(sessions) and not seen.is_outdated:
+        text = f"{lost} of {count_text(len(sessions), 'client')} have lost their connection."
+        yield WARNING, text, "/sessions"
+
+
+@rule(
+    "security.md#renew-a-certificate",
+    "Renew it.",
+    "RaftMQCertificateExpires",
+    "raftmq_certificate_expires_seconds",
+    f"< {CERTIFICATE_DAYS} * 86400",
+    "The certificate of {{ $labels.instance }} expires in less than two weeks.",
+)
+def _certificates(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        left_s = signs.certificate_left_s
+        if left_s is not None and left_s < CERTIFICATE_DAYS * 86_400:
+            when = f"expires in {age_text(left_s)}" if left_s > 0 else "has expired"
+            severity = WARNING if left_s > 0 else CRITICAL
+            yield severity, f"The certificate of node {node} {when}.", "/cluster/members"
+
+
+@rule(
+    "security.md#nodes-that-are-open-to-everybody",
+    "Switch security on, or let the node listen only on its own machine.",
+    "RaftMQOpenToEverybody",
+    "raftmq_open_to_everybody",
+    "== 1",
+    "Anyone who can reach {{ $labels.instance }} can use it.",
+)
+def _open(seen: Evidence) -> Found:
+    if seen.status.open_to_everybody:
+        text = f"Security is off on node {seen.status.node}: {seen.status.open_to_everybody}."
+        yield WARNING, text, "/cluster/members"
+
+
+@rule(
+    "runbook.md#a-node-does-not-catch-up",
+    "Check the network between the nodes.",
+    "RaftMQSnapshotsFail",
+    "increase(raftmq_snapshots_failed_total[1h])",
+    f">= {SNAPSHOTS}",
+    "Copies of data from {{ $labels.instance }} do not arrive.",
+)
+def _snapshots(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        if signs.snapshots_failed >= SNAPSHOTS:
+            count = count_text(signs.snapshots_failed, "snapshot")
+            yield WARNING, f"{count} of node {node} did not arrive within the hour.", "/status"
+
+
+_LIMITED: Final = {
+    "results_per_shard_max": ("results", "max by (job) (raftmq_results)"),
+    "locks_per_shard_max": ("locks", "max by (job) (raftmq_locks)"),
+    "cache_keys_per_shard_max": ("cached keys", "max by (job) (raftmq_cache_keys)"),
+    "queues_max": ("queues", "max by (job) (raftmq_queues)"),
+    "sessions_max": ("sessions", "sum by (job) (raftmq_sessions)"),
+}
+"""Limit -> (the things that it limits, the Prometheus expression of their number)"""
+
+
+def used_of_limits(status: NodeStatus) -> dict[str, int]:
+    """Return how much is used of each limit; for limits of a shard, in the fullest shard."""
+    return {
+        "results_per_shard_max": max((shard.results for shard in status.shards), default=0),
+        "locks_per_shard_max": max((shard.locks for shard in status.shards), default=0),
+        "cache_keys_per_shard_max": max((shard.cached for shard in status.shards), default=0),
+        "queues_max": len(status.queues),
+        "sessions_max": len(status.sessions),
+    }
+
+
+def _used_limits() -> str:
+    """Return the Prometheus expression of the used share of each limit, with the label `limit`."""
+    return " or ".join(
+        f'{count} / on (job) group_right max by (job, limit) (raftmq_limit{{limit="{name}"}})'
+        for name, (_, count) in _LIMITED.items()
+    )
+
+
+@rule(
+    "operate.md#limits",
+    "Use shorter times to live, or raise it with `raftmq cluster limits`.",
+    "RaftMQLimitNear",
+    f"({_used_limits()})",
+    f">= {NEAR:g}",
+    "{{ $labels.job }} has nearly reached the limit {{ $labels.limit }}.",
+    lasts="5m",
+)
+def _limits(seen: Evidence) -> Found:
+    status, used = seen.status, used_of_limits(seen.status)
+    for name, (what, _) in _LIMITED.items():
+        limit, most = status.limits.get(name, 0), used[name]
+        if limit and most >= NEAR * limit:
+            where = " in one shard" if "shard" in name else ""
+            text = f"There are {most:,} {what}{where}, and {name} is {limit:,}."
+            yield WARNING, text, "/cluster/limits"
+
+
+@rule(
+    "runbook.md#a-lock-is-not-released",
+    "See who has the locks with `raftmq lock list --waiting`.",
+    "RaftMQLocksWait",
+    "sum by (job) (raftmq_lock_waiters) - sum by (job) (raftmq_lock_waiters offset 5m)",
+    f">= {WAITERS}",
+    "More and more callers wait for locks of {{ $labels.job }}.",
+)
+def _lock_waits(seen: Evidence) -> Found:
+    more = sum(signs.lock_waiters_more for signs in seen.signs.values())
+    if more >= WAITERS:
+        yield WARNING, f"{more} more callers wait for locks than 5 minutes ago.", "/locks/waits"
+
+
+@rule(
+    "runbook.md#writes-to-the-cache-are-slow",
+    "Look for programs that stop without closing their client.",
+    "RaftMQCacheWritesWait",
+    "sum by (job) (increase(raftmq_cache_lapses_total[5m]))",
+    f">= {LAPSES}",
+    "Writes to caches of {{ $labels.job }} wait for clients that do not answer.",
+)
+def _cache_lapses(seen: Evidence) -> Found:
+    count = sum(signs.cache_lapses for signs in seen.signs.values())
+    if count >= LAPSES:
+        text = (
+            f"Writes to caches waited {count} times in 5 minutes for clients that did not answer."
+        )
+        yield WARNING, text, "/caches"
