@@ -5,7 +5,7 @@
     --> the last three rounds  settled | least | until: see `take`
     --> verified, and only then called by its name
 
-The source is a running cluster (`node_source.py`), or the disks that are left of one
+The source is a running cluster (`backup_source.py`), or the disks that are left of one
 (`surviving_disks.py`).
 """
 

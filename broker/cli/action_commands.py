@@ -20,7 +20,7 @@ from broker.actions.action import Action, Arguments, Definition, ReadAction, Set
 from broker.actions.catalogue import actions_of
 from broker.actions.fields import parts_of
 from broker.actions.progress import told_to
-from broker.cli.completion import exchange_names, node_names, queue_names
+from broker.cli.commands.completion import exchange_names, node_names, queue_names
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, tell, url_option
 from broker.cli.named_values import arguments_from, settings_from

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import click
 
-from broker.cli.env_file import NO_SETTING, EnvFile, Misread, read_env_file
-from broker.cli.setting_names import (
+from broker.cli.settings.env_file import NO_SETTING, EnvFile, Misread, read_env_file
+from broker.cli.settings.names import (
     ELSEWHERE,
     FOUNDING,
     JOINING,

@@ -6,10 +6,10 @@ import click
 import msgspec
 
 from broker.cli.addresses import NodeSearch
+from broker.cli.commands.status import ADDRESSES_HELP, DEFAULT_URLS
 from broker.cli.connection import NoAnswer
 from broker.cli.contexts import address_option
 from broker.cli.progress import ProgressLine
-from broker.cli.status import ADDRESSES_HELP, DEFAULT_URLS
 
 DEFAULT_URL = ",".join(DEFAULT_URLS)
 ANSWER_S = 15.0

@@ -1,6 +1,6 @@
 """Finds the tasks that fail or have become slow, and the workers that died, and says so.
 
-`findings.py` makes rules of these. The metrics for their alarms come from the same functions.
+`findings/` makes rules of these. The metrics for their alarms come from the same functions.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from broker.cli import python_build
+from broker.cli.node import python_build
 from tests.cluster import ROOT
 
 FOLDER = ROOT / "build" / "optimized-python"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.settings import make_config
+from broker.cli.settings.node_options import make_config
 from broker.errors import ConfigError
 from broker.security import certificate_files
 from broker.security.credentials import read_password

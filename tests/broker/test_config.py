@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker import config as module
-from broker.cli.settings import make_config
+from broker.cli.settings.node_options import make_config
 from broker.config import Config, Peer, parse_addresses, parse_cluster_nodes, raft_id
 from broker.errors import ConfigError
 

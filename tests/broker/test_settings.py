@@ -18,9 +18,9 @@ import pytest
 import yaml
 
 from broker.cli import cli, main
-from broker.cli.env_file import read_env_file
-from broker.cli.local_cluster import free_ports
-from broker.cli.setting_names import ELSEWHERE, is_of_a_service, names_of, nearest
+from broker.cli.dev.local_cluster import free_ports
+from broker.cli.settings.env_file import read_env_file
+from broker.cli.settings.names import ELSEWHERE, is_of_a_service, names_of, nearest
 from broker.cluster.members.identity import encode_charter, founding_charter
 from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, option

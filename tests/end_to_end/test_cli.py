@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from broker.cli.dev.local_cluster import LocalCluster, free_ports, port_is_free
 from broker.cli.http_view import status_of
-from broker.cli.local_cluster import LocalCluster, free_ports, port_is_free
 from kombu_transport.errors import ResourceExhausted
 from raftlog.store import store as lmdb_store
 from tests.cluster import (

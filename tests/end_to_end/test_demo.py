@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.demo import Pauses
+from broker.cli.dev.demo import Pauses
 from tests.cluster import python_environment
 
 TASKS = 300

@@ -11,7 +11,7 @@ import click
 import pytest
 
 from broker.cli import cli
-from broker.cli.completion import node_names
+from broker.cli.commands.completion import node_names
 from broker.cli.node_requests import ask
 from broker.wire.status import ClusterStatus, decode_cluster
 from tests.cluster import NODES, READY_S, Cluster, ClusterNode, eventually, python_environment

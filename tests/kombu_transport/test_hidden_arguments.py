@@ -16,7 +16,7 @@ from celery import Celery
 from broker.actions.tasks.retry import Again, send_again
 from broker.actions.tasks.revoke import RESULT_KEY
 from broker.actions.tasks.show import show_task
-from broker.cli.task_as_text import task_text
+from broker.cli.commands.task_as_text import task_text
 from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import Content, decode_content
 from kombu_transport.message import encode_message

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from broker.cli.dev.local_cluster import free_ports, port_is_free
 from broker.cli.http_view import status_of
-from broker.cli.local_cluster import free_ports, port_is_free
 from tests.cluster import eventually
 from tests.platforms.disguise import LIMIT_S, assert_workers_run_tasks, run, started
 

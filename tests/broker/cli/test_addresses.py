@@ -28,10 +28,10 @@ from broker.cli.addresses import (
     http_url_of,
     split_urls,
 )
+from broker.cli.commands.status import DEFAULT_URLS
 from broker.cli.connection import NoAnswer
 from broker.cli.http_view import fetch
 from broker.cli.node_requests import DEFAULT_URL
-from broker.cli.status import DEFAULT_URLS
 from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from broker.system.host_names import Names

@@ -18,7 +18,7 @@ from broker.backup.create import checked, made
 from broker.backup.file_format import Backup, BackupBroken, BackupHeader, NewBackup
 from broker.backup.restore import write_shards
 from broker.backup.restored_state import restored
-from broker.cli.restore import restore
+from broker.cli.commands.restore import restore
 from broker.cluster.backup import (
     BackupAnswer,
     BackupPart,

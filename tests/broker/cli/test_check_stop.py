@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from broker.cli import check_stop
-from broker.cli.check_stop import LAG_MAX, StopCheck, checked, describe
+from broker.cli.commands import check_stop
+from broker.cli.commands.check_stop import LAG_MAX, StopCheck, checked, describe
 from broker.cli.connection import NoAnswer
 from broker.wire.status import ClusterStatus, MemberStatus, NodeStatus, ShardStatus
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 
-from broker.cli.child_program import child_program, lifeline
+from broker.cli.dev.child_program import child_program, lifeline
 
 
 def test_nothing_is_said_beside_what_the_program_says() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from broker.cli import main
-from broker.cli.completion import COMPLETE
+from broker.cli.commands.completion import COMPLETE
 
 
 def said(capsys: pytest.CaptureFixture[str]) -> str:

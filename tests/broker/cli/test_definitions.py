@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.cli.definitions import lasting, planned, with_vhost
+from broker.cli.commands.definitions import lasting, planned, with_vhost
 from broker.client import parse_url
 from broker.definitions.file_format import (
     BindingDefinition,

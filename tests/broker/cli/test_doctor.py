@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from broker.cli.doctor import Examined, describe, pairs_of
+from broker.cli.commands.doctor import Examined, describe, pairs_of
 from broker.findings import Measured, Pair, findings
 from broker.wire.status import NodeStatus, PeerStatus
 from tests.broker.test_findings import WELL

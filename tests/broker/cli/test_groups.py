@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from broker.cli import _IN_RABBITMQ, cli, main
 from broker.cli.early_options import move_options
+from broker.cli.root import _IN_RABBITMQ, cli, main
 
 NOT_LOADED = ("broker.server", "broker.shard", "broker.client", "prometheus_client", "celery")
 GROUPS = [name for name, command in cli.commands.items() if hasattr(command, "commands")]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from broker.cli.cluster import _change
+from broker.cli.commands.cluster import _change
 
 
 def test_a_large_number_may_have_commas() -> None:

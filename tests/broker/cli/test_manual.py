@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from broker.cli.manual import files, manual
+from broker.cli.commands.manual import files, manual
 from broker.findings import ALARMS
 
 

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli import node_recover, progress
+from broker.cli import progress
 from broker.cli.confirmation import confirm
+from broker.cli.node import recover as node_recover
 from broker.cli.progress import ProgressLine
 
 

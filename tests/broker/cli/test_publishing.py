@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 import pytest
 
+from broker.cli.commands.publishing import for_terminal
 from broker.cli.named_values import arguments_from
-from broker.cli.publishing import for_terminal
 from broker.client.session.login import program_name
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cli.python_build import is_slow
+from broker.cli.node.python_build import is_slow
 
 
 @pytest.mark.parametrize(

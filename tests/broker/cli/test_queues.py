@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from broker.cli import main
-from broker.cli.queues import KEPT, QUEUES, _hidden_text
+from broker.cli.commands.queues import KEPT, QUEUES, _hidden_text
 from broker.tables import table_of
 from tests.broker.cli.test_policies import queue
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from broker.cli.security import describe
+from broker.cli.commands.security import describe
 from broker.wire.access import SecurityView
 
 WHY = "it does not log in: give it a user"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from broker import protocol as p
 from broker.backup.surviving_disks import Disk, copies_of, has_majority
-from broker.cli.node_recover import save
+from broker.cli.node.recover import save
 from broker.cluster.members.identity import founding_charter
 from broker.wire.placement import shard_of
 from tests.broker.cli.test_backup import SHARDS, consumed, new_cluster

@@ -8,7 +8,7 @@ import tty
 import click
 import pytest
 
-from broker.cli.top import _ORDER, TopView, describe, loads, top
+from broker.cli.commands.top import _ORDER, TopView, describe, loads, top
 from broker.http.overview import OverviewView, Sums
 from broker.wire.status import NodeStatus, PeerStatus, QueueStatus, SessionStatus, ShardStatus
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.cli.node_repair import heal, runs
+from broker.cli.node.repair import heal, runs
 from broker.wire.commands import Batch, Enqueue, command_id, decode
 from broker.wire.peers import (
     EntryPart,

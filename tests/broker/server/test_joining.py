@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import zmq
 
-from broker.cli.repair_link import RepairLink
+from broker.cli.node.repair_link import RepairLink
 from broker.cluster.members.identity import JoinAnswer, decode_ask, encode_join, founding_charter
 from broker.cluster.peers import Head
 from broker.config import Config, Peer

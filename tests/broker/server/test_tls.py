@@ -20,7 +20,7 @@ import pytest
 import uvloop
 import zmq
 
-from broker.cli.repair_link import RepairLink
+from broker.cli.node.repair_link import RepairLink
 from broker.client import Client
 from broker.client.session.link import Link
 from broker.client.session.tls_link import TlsLink

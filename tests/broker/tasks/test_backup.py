@@ -12,7 +12,7 @@ from broker.backup.file_format import Backup
 from broker.backup.restore import write_shards
 from broker.backup.restored_state import WHY_CLOSED, restored
 from broker.backup.surviving_disks import Disk, copies_of
-from broker.cli.node_recover import save
+from broker.cli.node.recover import save
 from broker.cluster.backup import BackupTicket
 from broker.cluster.members.identity import founding_charter
 from broker.config import Config

@@ -17,7 +17,7 @@ from typing import Any
 from celery import chord, states
 from click.testing import CliRunner
 
-from broker.cli.tasks import task as task_commands
+from broker.cli.commands.tasks import task as task_commands
 from broker.client import Client, TaskFilter
 from kombu_transport import task_state
 from tests.cluster import ClusterError, eventually

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from broker.cli.confirmation import prompt
-from broker.cli.directory import directory, directory_errors
+from broker.cli.node.data_directory import directory, directory_errors
 from broker.cli.progress import ProgressLine
 from broker.errors import ConfigError, RaftMQError
 from broker.tables import table

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from broker.cli.completion import queue_names
+from broker.cli.commands.completion import queue_names
 from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
 from broker.wire.settings import PRIORITY_MAX
 

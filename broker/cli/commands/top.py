@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 QUEUES_LEAST: Final = 5
 QUEUES_PIPED: Final = 20
 FINDINGS: Final = 3
-_ORDER: Final = "broker.cli.top.order"
+_ORDER: Final = "broker.cli.commands.top.order"
 
 ORDERS: Final[dict[str, Callable[[QueueStatus], float]]] = {
     "busy": lambda queue: queue.publish_rate + queue.deliver_rate,

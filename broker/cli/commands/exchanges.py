@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from broker.cli.action_commands import add_actions
-from broker.cli.completion import exchange_names
+from broker.cli.commands.completion import exchange_names
 from broker.cli.connection import connected, json_option, options, tell, url_option
 from broker.cli.output import Group, RepeatableCommand
 from broker.errors import NotFound

@@ -26,9 +26,9 @@ from typing import Any, TypeVar
 
 import click
 
-from broker.cli.child_program import child_program, lifeline
-from broker.cli.local_cluster import LocalCluster, LocalNode, free_ports
-from broker.cli.node_system import refuse_windows
+from broker.cli.dev.child_program import child_program, lifeline
+from broker.cli.dev.local_cluster import LocalCluster, LocalNode, free_ports
+from broker.cli.node.platform_check import refuse_windows
 from broker.tables import table
 
 QUEUE = "celery"
@@ -146,7 +146,7 @@ class _Demo:
         os.environ["RAFTMQ_DEMO_FILE"] = str(self.file)
         # Imported here, because the module reads these variables, and importing Celery takes a
         # second.
-        app_module: Any = importlib.import_module("broker.cli.demo_app")
+        app_module: Any = importlib.import_module("broker.cli.dev.demo_app")
         step = max(1, self.tasks // 8)
 
         def send(number: int) -> None:
@@ -158,7 +158,7 @@ class _Demo:
         return send
 
     def _start_worker(self) -> None:
-        application = ("-A", "broker.cli.demo_app")
+        application = ("-A", "broker.cli.dev.demo_app")
         options = ("--pool", "prefork", "--concurrency", "2", "--loglevel", "INFO")
         with self.worker_log.open("wb") as log:
             self.worker = subprocess.Popen(

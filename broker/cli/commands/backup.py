@@ -1,6 +1,6 @@
 """`raftmq backup FILE`: copies a running cluster into one file, while it works.
 
-`broker/cli/node_source.py` asks the nodes, and `broker/backup/create.py` writes the file.
+`backup_source.py` asks the nodes, and `broker/backup/create.py` writes the file.
 Without exit code 0 there is no new file.
 """
 
@@ -35,7 +35,7 @@ def backup(file: Path, verify: bool, url: str) -> None:
     """
     # Late: the other commands start without loading the node.
     from broker.backup.create import checked, described, made
-    from broker.cli.node_source import NodeSource
+    from broker.cli.commands.backup_source import NodeSource
 
     say = ProgressLine()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # it removes its file as for Ctrl-C

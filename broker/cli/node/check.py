@@ -16,11 +16,11 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from broker.cli.dev.local_cluster import port_fault
 from broker.cli.environment import DATA_FILE, Settled
-from broker.cli.exposed_files import exposed_files
-from broker.cli.local_cluster import port_fault
-from broker.cli.python_build import tell_slow_build
-from broker.cli.settings import make_config
+from broker.cli.node.python_build import tell_slow_build
+from broker.cli.settings.exposed_files import exposed_files
+from broker.cli.settings.node_options import make_config
 from broker.config import (
     PORTS,
     SECRETS,

@@ -18,16 +18,16 @@ from typing import Any
 
 import click
 
+from broker.cli.dev.local_cluster import port_fault
 from broker.cli.environment import Settled
-from broker.cli.local_cluster import port_fault
-from broker.cli.node_check import check
-from broker.cli.node_compact import compact
-from broker.cli.node_recover import recover
-from broker.cli.node_repair import repair
-from broker.cli.node_system import refuse_windows
-from broker.cli.node_verify import verify
+from broker.cli.node.check import check
+from broker.cli.node.compact import compact
+from broker.cli.node.platform_check import refuse_windows
+from broker.cli.node.recover import recover
+from broker.cli.node.repair import repair
+from broker.cli.node.verify import verify
 from broker.cli.output import Group
-from broker.cli.settings import given_of, make_config, node_options
+from broker.cli.settings.node_options import given_of, make_config, node_options
 from broker.config import Config
 from broker.errors import ConfigError, FormatTooNew, StateDiffered
 from raftlog.store_errors import (

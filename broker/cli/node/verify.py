@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from broker.cli.directory import data_dir_option, directory_errors
+from broker.cli.node.data_directory import data_dir_option, directory_errors
 from broker.cli.progress import ProgressLine
 from raftlog.store_errors import StoreCorrupt
 

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
-from broker.cli.directory import directory_errors
-from broker.cli.node_verify import as_text, shown, verified
-from broker.cli.settings import given_of, make_config, node_options
+from broker.cli.node.data_directory import directory_errors
+from broker.cli.node.verify import as_text, shown, verified
+from broker.cli.settings.node_options import given_of, make_config, node_options
 from broker.config import Config
 from broker.errors import ConfigError
 from broker.wire.peers import EntryPart
@@ -67,7 +67,7 @@ def repair(**settings: Any) -> None:
 def repair_node(config: Config, say: Callable[[str], None]) -> int:
     """The command's exit code; `say` gets one line for each thing that happened."""
     # Late: neither LMDB nor ZeroMQ is needed by the other commands.
-    from broker.cli.repair_link import RepairLink
+    from broker.cli.node.repair_link import RepairLink
     from raftlog.store.repair import open_repair
     from raftlog.store.verify import verify_directory
 

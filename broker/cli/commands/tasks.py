@@ -14,11 +14,11 @@ from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.revoke import RESULT_KEY
 from broker.actions.tasks.show_timeline import TellStory
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
+from broker.cli.commands.task_as_text import loss_text, task_text
 from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, seconds, tell, url_option
 from broker.cli.json_input import decode_json
 from broker.cli.output import Group, RepeatableCommand
-from broker.cli.task_as_text import loss_text, task_text
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused, ConfigError, NotFound, Refused
 from broker.tables import table

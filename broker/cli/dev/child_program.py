@@ -2,7 +2,7 @@
 
 this process --a pipe, which the system closes at its end--> a thread there --SIGTERM--> program
 
-`python -m broker.cli.child_program MODULE WORDS` runs `python -m MODULE WORDS`, and a thread that
+Run with MODULE WORDS, this module runs `python -m MODULE WORDS`, and a thread that
 reads the pipe.
 """
 

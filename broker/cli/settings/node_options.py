@@ -15,7 +15,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from broker.cli.directory import directory
+from broker.cli.node.data_directory import directory
 from broker.config import (
     PEER_PORT,
     SECRETS,

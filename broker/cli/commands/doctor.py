@@ -24,12 +24,12 @@ from msgspec.structs import replace
 
 from broker.actions.policy_effects import current_conflicts
 from broker.cli.addresses import NodeSearch, at_nodes, client_url
+from broker.cli.commands.status import line
 from broker.cli.connection import NoAnswer, connected, json_option, tell, url_option
 from broker.cli.http_view import TIMEOUT_S, refusal_of
+from broker.cli.node.python_build import tell_slow_build
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
-from broker.cli.python_build import tell_slow_build
-from broker.cli.status import line
 from broker.errors import AccessRefused, ResourceExhausted
 from broker.findings import Finding, Measured, Pair, findings
 from broker.metadata.policy_conflicts import PolicyConflict

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from broker.cli.child_program import child_program, lifeline
+from broker.cli.dev.child_program import child_program, lifeline
 from broker.cli.http_view import status_of
 from broker.config import join_address
 from broker.errors import ConfigError

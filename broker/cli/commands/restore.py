@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from broker.cli.directory import directory_errors
-from broker.cli.node_system import refuse_windows
+from broker.cli.node.data_directory import directory_errors
+from broker.cli.node.platform_check import refuse_windows
 from broker.cli.progress import ProgressLine
-from broker.cli.settings import given_of, make_config, node_options
+from broker.cli.settings.node_options import given_of, make_config, node_options
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.wire.status import moment_text, printable

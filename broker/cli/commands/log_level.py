@@ -8,9 +8,9 @@ import click
 import msgspec
 
 from broker.cli.addresses import NodeSearch, at_nodes, client_url
-from broker.cli.completion import node_names
+from broker.cli.commands.completion import node_names
+from broker.cli.commands.doctor import nodes_at
 from broker.cli.connection import NoAnswer, url_option
-from broker.cli.doctor import nodes_at
 from broker.cli.http_view import TIMEOUT_S, refusal_of
 from broker.tables import table
 

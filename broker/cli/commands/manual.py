@@ -17,7 +17,7 @@ from click.shell_completion import CompletionItem
 
 from broker.tables import table
 
-_PACKAGE: Final = Path(__file__).resolve().parents[1]
+_PACKAGE: Final = Path(__file__).resolve().parents[2]
 _FOLDERS: Final = ("docs", "deploy")
 _PRIVATE: Final = frozenset({".env", "secrets", "wheels"})  #: an operator's own files in `deploy`
 _HEADING: Final = re.compile(r"(#+) +(.+)")

@@ -26,11 +26,11 @@ from types import FrameType
 import click
 from click.core import ParameterSource
 
-from broker.cli.directory import directory
+from broker.cli.dev.local_cluster import LocalCluster, LocalNode
 from broker.cli.environment import DATA_FILE, Settled
-from broker.cli.local_cluster import LocalCluster, LocalNode
-from broker.cli.node_system import refuse_windows
-from broker.cli.setting_names import FOUNDING
+from broker.cli.node.data_directory import directory
+from broker.cli.node.platform_check import refuse_windows
+from broker.cli.settings.names import FOUNDING
 from broker.errors import ConfigError
 
 NODES_MAX = 9

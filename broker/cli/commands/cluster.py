@@ -9,8 +9,8 @@ import click
 import msgspec
 
 from broker.actions.nodes_as_text import describe
-from broker.cli.check_stop import check_stop
-from broker.cli.log_level import log_level
+from broker.cli.commands.check_stop import check_stop
+from broker.cli.commands.log_level import log_level
 from broker.cli.node_commands import add_node_actions
 from broker.cli.node_requests import ask, url_option
 from broker.cli.output import Group, RepeatableCommand, is_repeated, json_option, tell

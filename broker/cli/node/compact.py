@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from broker.cli.directory import data_dir_option, directory_errors
+from broker.cli.node.data_directory import data_dir_option, directory_errors
 from broker.cli.progress import ProgressLine
 
 

@@ -25,13 +25,13 @@ from broker.cli.choosing import (
     selection,
     state_option,
 )
-from broker.cli.completion import queue_names
-from broker.cli.confirmation import confirm, dry_run_option, yes_option
-from broker.cli.connection import connected, json_option, options, tell, url_option
-from broker.cli.exchanges import (
+from broker.cli.commands.completion import queue_names
+from broker.cli.commands.exchanges import (
     all_bindings_option,
     show_bindings,
 )
+from broker.cli.confirmation import confirm, dry_run_option, yes_option
+from broker.cli.connection import connected, json_option, options, tell, url_option
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.tables import Columns, kind_text, table_of

@@ -14,9 +14,9 @@ import click
 import msgspec
 
 from broker.cli.addresses import client_url
-from broker.cli.completion import node_names
+from broker.cli.commands.completion import node_names
+from broker.cli.commands.doctor import members_at, nodes_at
 from broker.cli.connection import NoAnswer, json_option, options, seconds, tell, url_option
-from broker.cli.doctor import members_at, nodes_at
 from broker.cli.output import RepeatableCommand, is_repeated
 from broker.cli.progress import ProgressLine
 from broker.tables import ranges_text

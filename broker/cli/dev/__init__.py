@@ -1,0 +1,1 @@
+"""`raftmq dev` and `raftmq demo`: a whole cluster on this machine."""

@@ -1,0 +1,1 @@
+"""`raftmq node`: runs a node, and maintains the data directory of a stopped one."""

@@ -1,0 +1,227 @@
+"""The top-level command group, and the entry point that turns errors into exit codes."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from pathlib import Path
+from typing import Final, NoReturn
+
+import click
+
+from broker.cli.commands.backup import backup
+from broker.cli.commands.bench import bench
+from broker.cli.commands.cache import cache
+from broker.cli.commands.cluster import cluster
+from broker.cli.commands.completion import COMPLETE, completion, serve_bash
+from broker.cli.commands.definitions import definitions
+from broker.cli.commands.deploys import deploy
+from broker.cli.commands.doctor import doctor
+from broker.cli.commands.exchanges import exchange
+from broker.cli.commands.keys import key
+from broker.cli.commands.locks import lock
+from broker.cli.commands.manual import manual
+from broker.cli.commands.policies import policy
+from broker.cli.commands.publishing import get, publish
+from broker.cli.commands.queues import message, queue
+from broker.cli.commands.restore import restore
+from broker.cli.commands.schedules import schedule
+from broker.cli.commands.security import security
+from broker.cli.commands.sessions import session
+from broker.cli.commands.status import status
+from broker.cli.commands.tasks import task
+from broker.cli.commands.top import top
+from broker.cli.commands.users import user
+from broker.cli.commands.workers import worker
+from broker.cli.contexts import context
+from broker.cli.dev.command import dev
+from broker.cli.dev.demo import demo
+from broker.cli.early_options import OPTIONS, move_options
+from broker.cli.environment import ENV_FILE, load_env_file, load_settings
+from broker.cli.node.run import node
+from broker.cli.output import Group
+from broker.cli.terminal import echo
+from broker.errors import ConfigError
+from broker.version import __version__
+
+_NO_COMMAND: tuple[type[click.UsageError], ...] = tuple(
+    filter(None, [getattr(click.exceptions, "NoArgsIsHelpError", None)])
+)
+"""Raised from click 8.2 on for a group without a command. Its message is the group's help, which
+click 8.1 prints with exit code 0."""
+
+
+_IN_RABBITMQ: Final = {
+    "add_user": "user add",
+    "await_online_quorum_plus_one": "cluster check-stop",
+    "change_password": "user password",
+    "check_if_node_is_quorum_critical": "cluster check-stop",
+    "check_local_alarms": "status",
+    "check_running": "status",
+    "clear_permissions": "user revoke",
+    "clear_policy": "policy delete",
+    "close_connection": "session end",
+    "cluster_status": "cluster members",
+    "delete_queue": "queue delete",
+    "delete_user": "user delete",
+    "environment": "node --check",
+    "export_definitions": "definitions export",
+    "forget_cluster_node": "cluster remove",
+    "import_definitions": "definitions import",
+    "join_cluster": "cluster add",
+    "list_bindings": "exchange bindings",
+    "list_channels": "session list",
+    "list_connections": "session list",
+    "list_consumers": "session list",
+    "list_exchanges": "exchange list",
+    "list_permissions": "user list",
+    "list_policies": "policy list",
+    "list_queues": "queue list",
+    "list_user_permissions": "user show",
+    "list_users": "user list",
+    "node_health_check": "doctor",
+    "ping": "status",
+    "purge_queue": "queue purge",
+    "set_log_level": "cluster log-level",
+    "set_permissions": "user grant",
+    "set_policy": "policy set",
+    "set_user_tags": "user grant",
+}
+"""Command of rabbitmqctl or rabbitmq-diagnostics -> command of RaftMQ."""
+
+
+class _Root(Group):
+    """Suggests the right command for names of RabbitMQ's tools, and accepts common options before
+    the command."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Move common options behind the command, and parse the arguments as click does."""
+        return super().parse_args(ctx, move_options(self, args))
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args and args[0] in _IN_RABBITMQ:
+            ctx.fail(f"RabbitMQ's {args[0]} is `raftmq {_IN_RABBITMQ[args[0]]}` here")
+        if args and args[0] not in self.commands:
+            groups = [
+                name
+                for name, command in self.commands.items()
+                if isinstance(command, click.Group) and args[0] in command.commands
+            ]
+            if groups:
+                full = " or ".join(f"`raftmq {name} {args[0]}`" for name in sorted(groups))
+                ctx.fail(f"No such command {args[0]!r}. Did you mean {full}?")
+        return super().resolve_command(ctx, args)
+
+
+@click.group(cls=_Root, params=[*OPTIONS], context_settings={"help_option_names": ["-h", "--help"]})
+@click.version_option(__version__, prog_name="raftmq")
+def cli(**_: object) -> None:
+    """RaftMQ, a replicated message broker.
+
+    \b
+    Questions:
+      What fails since the deploy?       raftmq task failures --since deploy
+      How do I run those again?          raftmq task again --since deploy:NAME
+      What became of order 4711?         raftmq task history 4711
+      Which tasks are slow?              raftmq task numbers --sort slow
+      Why does my chord not finish?      raftmq task story ID
+      What runs next?                    raftmq schedule list
+      Which worker died, and with what?  raftmq worker gone
+      Which workers are connected?       raftmq session list
+      Whose tasks fill the queue?        raftmq queue keys QUEUE
+      Why does nothing arrive?           raftmq queue show QUEUE
+      Who holds this message?            raftmq queue browse QUEUE --state checked_out
+      Is it safe to stop this node?      raftmq cluster check-stop NODE
+      How do I move to bigger machines?  raftmq cluster --help
+      What is wrong with the cluster?    raftmq doctor
+
+    \b
+    Exit codes: 0 done
+                1 refused, or something was found
+                2 wrong usage, or no node answers
+    """
+
+
+for _command in (
+    *(
+        node,
+        dev,
+        status,
+        top,
+        doctor,
+        bench,
+        queue,
+        publish,
+        get,
+        message,
+        task,
+        worker,
+        deploy,
+        schedule,
+        session,
+        exchange,
+        lock,
+        cache,
+        key,
+        policy,
+        definitions,
+        user,
+        security,
+        cluster,
+        context,
+        backup,
+        restore,
+        demo,
+        manual,
+        completion,
+    ),
+):
+    cli.add_command(_command)
+
+
+def main() -> None:
+    """Run the `raftmq` command. Print each error as one sentence. Wrong usage has exit code 2."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")  # names may not fit the locale's encoding
+    try:
+        if COMPLETE in os.environ:
+            load_env_file(Path(ENV_FILE))  # it may have the address of the cluster
+            serve_bash()
+        settled = load_settings(cli, move_options(cli, sys.argv[1:]))
+        sys.exit(cli.main(prog_name="raftmq", standalone_mode=False, obj=settled))
+    except click.UsageError as error:
+        if isinstance(error, _NO_COMMAND):
+            click.echo(error.format_message())
+            sys.exit(0)
+        more = f" (see {error.ctx.command_path} --help)" if error.ctx is not None else ""
+        _fail(f"{error.format_message()}{more}", 2)
+    except ConfigError as error:
+        _fail(str(error), 2)
+    except click.ClickException as error:
+        _fail(error.format_message(), error.exit_code)
+    except (click.Abort, KeyboardInterrupt):
+        _fail("interrupted", 130)
+    except UnicodeEncodeError as error:
+        _fail(_encoding_error(error), 2)
+
+
+def _encoding_error(error: UnicodeEncodeError) -> str:
+    """Explain an argument or setting that the locale cannot represent.
+
+    The message omits the value, because it may be a password.
+    """
+    encoding = sys.getfilesystemencoding()
+    if encoding != "utf-8":
+        return (
+            f"an argument or setting has characters that this locale ({encoding}) cannot "
+            "represent: set PYTHONUTF8=1, or use a UTF-8 locale"
+        )
+    return f"an argument or setting is not valid UTF-8 ({error.reason})"
+
+
+def _fail(sentence: str, code: int) -> NoReturn:
+    echo(f"raftmq: {sentence}", err=True)
+    sys.exit(code)

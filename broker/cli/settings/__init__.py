@@ -1,0 +1,1 @@
+"""Settings from options, environment variables and `.env` files."""
