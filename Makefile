@@ -20,7 +20,8 @@ QUICK := not slow and $(REGULAR)
 TESTS ?= tests
 LOWEST := $(VENV)/lowest
 LOWEST_TESTS := tests/kombu_transport tests/broker/cli tests/broker/http/test_app.py \
-	tests/broker/server/test_router_socket.py tests/broker/entry_points
+	tests/broker/server/test_router_socket.py tests/broker/entry_points \
+	tests/broker/backup tests/broker/definitions tests/broker/system
 LOWEST_SLOW_TESTS := tests/kombu_transport/test_results.py tests/kombu_transport/test_celery.py
 OLDEST ?= python3.10
 TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml
@@ -132,7 +133,7 @@ test: $(STAMP)
 # installed. They have wheels for Python up to 3.12.
 test-lowest: $(STAMP)
 	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
-	$(BIN)/python tests/lowest_versions.py django dogpile > $(LOWEST)/versions.txt
+	$(BIN)/python tests/support/lowest_versions.py django dogpile > $(LOWEST)/versions.txt
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
 		--requirement $(LOWEST)/versions.txt $(TEST_TOOLS)
 	$(LOWEST)/bin/python $(PYTEST) -m "$(QUICK) and not timing" $(LOWEST_TESTS)
@@ -177,14 +178,14 @@ mutants: $(STAMP)
 
 # In an environment of their own, with what pip fetches; see docs/internals/testing.md.
 peer-suites: $(STAMP)
-	$(BIN)/python -m tests.peer_suites kombu celery django --work $(VENV)/peer-suites
+	$(BIN)/python -m tests.third_party.libraries kombu celery django --work $(VENV)/peer-suites
 
 peer-slice: $(STAMP)
-	$(BIN)/python -m tests.peer_suites kombu celery django --slice --work $(VENV)/peer-suites
+	$(BIN)/python -m tests.third_party.libraries kombu celery django --slice --work $(VENV)/peer-suites
 
 # APPLICATIONS=pretalx runs one of them.
 application-suites: $(STAMP)
-	$(BIN)/python -m tests.application_suites $(or $(APPLICATIONS),pretalx airflow) \
+	$(BIN)/python -m tests.third_party.applications $(or $(APPLICATIONS),pretalx airflow) \
 		--work $(VENV)/application-suites
 
 bench: $(STAMP)

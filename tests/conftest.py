@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.warm_start import Starter
+from tests.support.warm_start import Starter
 
 # Hypothesis has no deadline, because pytest-timeout already catches a test that hangs. Every run
 # generates the same examples, unless `--hypothesis-profile explore` asks for new ones.

@@ -13,7 +13,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 PACKAGES = ("broker", "raftlog", "kombu_transport")
 SOURCES = (*PACKAGES, "docs", "deploy", "tests/test_distribution.py")

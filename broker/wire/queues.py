@@ -493,7 +493,7 @@ class Transferred(Command, frozen=True, tag=35):
     unroutable: tuple[int, ...] = ()
 
 
-# --- tasks that need an end: see queues/unended.py ------------------------------------------
+# --- tasks that await finalization: see queues/finalize/ ----------------------------------
 
 
 class EndsBegin(Command, frozen=True, tag=38):

@@ -29,7 +29,7 @@ from tests.bench.fairness import fairness
 from tests.bench.meter import Meter, Sample, resident_mb
 from tests.bench.quiet_cluster import pids_of
 from tests.bench.workloads import IN_MEMORY, WORKLOADS, Target
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 IDLE_S = 10.0
 SETTLE_S = 1.0

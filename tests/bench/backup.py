@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from broker.client import Client
-from tests.cluster import ROOT, Cluster, python_environment
+from tests.support.cluster import ROOT, Cluster, python_environment
 
 QUEUES = 8
 PAGE = 1000

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.bench.optimized_python import described
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 PAGE = ROOT / "docs" / "performance.md"
 

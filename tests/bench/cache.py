@@ -37,7 +37,7 @@ from broker.client import Client
 from tests.bench.contest import alternating, beside_redis, redis_client, show
 from tests.bench.depth import memory
 from tests.bench.meter import Latencies
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 PARTS = ("hits", "calls", "told", "counter", "sharers", "silent", "trace", "keys")
 HITS = 20_000

@@ -18,7 +18,7 @@ from pathlib import Path
 from broker.client import Client
 from broker.wire.placement import preferred_leader, replicas_of
 from tests.bench.meter import process_cpu_s
-from tests.cluster import Cluster, ClusterNode, eventually
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 QUEUE = "backlog"
 BODY_BYTES = 1024

@@ -46,7 +46,7 @@ from tests.bench.peers import Peer
 from tests.bench.results_app import application
 from tests.bench.workers import APPLICATION, worker
 from tests.bench.workloads import WORKLOADS
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 PROGRAM = "python -m tests.bench.comparison"
 README = ROOT / "README.md"

@@ -12,7 +12,7 @@ from typing import Any
 
 from tests.bench.meter import Latencies
 from tests.bench.redis_server import redis_is_here, redis_server
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 
 def alternating(

@@ -26,8 +26,8 @@ from broker.server.file_limit import raise_limit
 from tests.bench.meter import Meter
 from tests.bench.optimized_python import described, run_optimized
 from tests.bench.quiet_cluster import pids_of, quietly_running
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import Cluster, ClusterError, ClusterNode, die_with_parent
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import Cluster, ClusterError, ClusterNode, die_with_parent
 
 PROCESSES = 4
 CONNECTING = 25

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from broker.client import Client, Delivery
 from tests.bench.meter import process_cpu_s
-from tests.cluster import Cluster, ClusterNode, eventually
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 QUEUE = "deep"
 STEPS = 20

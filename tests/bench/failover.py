@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from kombu import Connection, Exchange, Producer, Queue
 
 import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
-from tests.cluster import Cluster, ClusterNode, eventually
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 STEADY = 10
 """Confirms of each publisher before a kill, and after it, that make a round."""

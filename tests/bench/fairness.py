@@ -16,8 +16,8 @@ import zmq
 
 from broker import protocol
 from tests.bench.meter import Latencies
-from tests.cluster import Cluster
 from tests.end_to_end.raw_client import RawClient
+from tests.support.cluster import Cluster
 
 QUEUE = "bench-fairness"
 BODY = b"x" * 1024

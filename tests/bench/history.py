@@ -23,7 +23,7 @@ from broker.client import Client, Delivery, EndState, Outcome, TaskFilter
 from broker.wire.task_ends import KeptMessage, TaskEnd, encode_end
 from tests.bench.depth import disk_mb, memory
 from tests.bench.optimized_python import described, run_optimized
-from tests.cluster import Cluster, ClusterNode
+from tests.support.cluster import Cluster, ClusterNode
 
 QUEUE = "celery"
 BATCH = 500

@@ -33,7 +33,7 @@ from broker.protocol import AcquireLock, AnyOperation, OpenLease
 from tests.bench.contest import alternating, beside_redis, redis_client, show
 from tests.bench.depth import memory
 from tests.bench.meter import Latencies, process_cpu_s
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 PARTS = ("pairs", "handover", "crowd", "deadlock")
 CONTENDERS = 8

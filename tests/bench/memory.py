@@ -27,8 +27,8 @@ from tests.bench.optimized_python import check_same_python, run_optimized
 from tests.bench.probed_node import Reading
 from tests.bench.quiet_cluster import pids_of, quietly_running
 from tests.bench.steady_load import DESCRIBED, TASKS, steady_load
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import Cluster, ClusterNode, eventually
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 MINUTES = 60
 ROWS = 6

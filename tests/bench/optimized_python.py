@@ -19,7 +19,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from broker.cli.node import python_build
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 FOLDER = ROOT / "build" / "optimized-python"
 ADDED = ROOT / "build" / "optimized-python-packages"

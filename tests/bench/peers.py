@@ -13,7 +13,7 @@ from tests.bench.quiet_cluster import pids_of
 from tests.bench.rabbitmq_server import rabbitmq_is_here, rabbitmq_server
 from tests.bench.redis_server import redis_is_here, redis_server
 from tests.bench.workloads import Target
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 SHARDS = 8
 

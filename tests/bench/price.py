@@ -17,7 +17,7 @@ from kombu import Producer
 
 from tests.bench.meter import process_cpu_s
 from tests.bench.workloads import BATCH, Target, body, new_queue
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 SETTLE_S = 12.0
 """After so long the client has moved to the node that leads the queue's shard."""

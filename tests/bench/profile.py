@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.cluster import Cluster, ClusterNode
+from tests.support.cluster import Cluster, ClusterNode
 
 LINES = 25
 RATE_HZ = 250

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
 from typing import TypeVar
 
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 AnyCluster = TypeVar("AnyCluster", bound=Cluster)
 

@@ -12,8 +12,8 @@ from functools import partial
 from pathlib import Path
 
 from tests.bench.redis_server import listens
-from tests.cluster import eventually
-from tests.ports import free_port
+from tests.support.cluster import eventually
+from tests.support.ports import free_port
 
 START_S = 180.0
 LOOPBACK = "-kernel inet_dist_use_interface {127,0,0,1}"

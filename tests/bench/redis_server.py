@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.cluster import eventually, free_port
+from tests.support.cluster import eventually, free_port
 
 
 def redis_is_here() -> bool:

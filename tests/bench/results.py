@@ -24,7 +24,7 @@ from celery import Celery, chord, group
 
 from tests.bench.redis_server import redis_is_here, redis_server
 from tests.bench.results_app import URL, application
-from tests.cluster import Cluster, eventually, python_environment
+from tests.support.cluster import Cluster, eventually, python_environment
 
 WARM_UP = 20
 WAIT_S = 120.0

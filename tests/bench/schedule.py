@@ -20,7 +20,7 @@ from broker.client import Client, Delivery
 from tests.bench.depth import memory
 from tests.bench.meter import Meter
 from tests.bench.quiet_cluster import pids_of
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 DEEP, DUE, BUSY = "deep", "due", "busy"
 MONTH_MS = 30 * 86_400_000

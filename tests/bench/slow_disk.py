@@ -24,8 +24,8 @@ from broker.client import Client
 from tests.bench import blocks, plots
 from tests.bench.optimized_python import check_same_python, run_optimized
 from tests.bench.quiet_cluster import pids_of, quietly_running
-from tests.cluster import ClusterNode, eventually
 from tests.end_to_end.stalls import c_compiler, slow_down, stalling_cluster
+from tests.support.cluster import ClusterNode, eventually
 
 SYNC_MS = 300
 PACE_S = 0.02

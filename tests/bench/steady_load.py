@@ -15,7 +15,7 @@ from pathlib import Path
 from broker.client import Client, Delivery, Outcome
 from tests.bench.results_app import application
 from tests.bench.workers import APPLICATION, WAIT_S, Version, worker
-from tests.cluster import ROOT, Cluster, ClusterNode
+from tests.support.cluster import ROOT, Cluster, ClusterNode
 
 KEPT_S = 60
 TASKS = 8

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.bench.optimized_python import check_same_python, environment_of, lacking
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 
 def test_it_borrows_the_packages(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from broker.security.tls import CA_VARIABLE
-from tests.certificates import Authority, settings_of
-from tests.cluster import ROOT, Cluster, die_with_parent, python_environment
+from tests.support.certificates import Authority, settings_of
+from tests.support.cluster import ROOT, Cluster, die_with_parent, python_environment
 
 WORK = {"publish": "confirmed publish", "lock": "acquire and release a lock"}
 MORE_WORK = {

@@ -29,7 +29,7 @@ from celery import Celery, Signature, chord, group
 from tests.bench import results_app
 from tests.bench.optimized_python import check_same_python
 from tests.bench.results_app import CONFIRM, KEPT, LATE, RESULTS, URL, application
-from tests.cluster import ROOT, Cluster, die_with_parent, eventually, python_environment
+from tests.support.cluster import ROOT, Cluster, die_with_parent, eventually, python_environment
 
 WAIT_S = 120.0
 START_S = 120.0

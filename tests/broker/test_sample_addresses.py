@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 HARMLESS = [
     *map(IPv4Network, ("127.0.0.0/8", "0.0.0.0/32")),

@@ -25,8 +25,8 @@ from broker.cluster.members.identity import encode_charter, founding_charter
 from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, option
 from raftlog.store.store import Identity, LmdbStore
-from tests.certificates import Authority, settings_of
-from tests.ports import free_port
+from tests.support.certificates import Authority, settings_of
+from tests.support.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 

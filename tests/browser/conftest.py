@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.cluster import Cluster, ClusterNode
+from tests.support.cluster import Cluster, ClusterNode
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="Playwright is not installed")
 

@@ -8,8 +8,8 @@ from typing import Any
 from celery import Celery
 
 from broker.client import Client
-from tests.celery_worker import Worker
-from tests.cluster import eventually
+from tests.support.celery_worker import Worker
+from tests.support.cluster import eventually
 
 
 class Shop:

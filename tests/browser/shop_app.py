@@ -8,7 +8,7 @@ from pathlib import Path
 
 from celery import Celery
 
-from tests.celery_app import URL
+from tests.support.celery_app import URL
 
 app = Celery("shop", broker=os.environ.get(URL), backend=os.environ.get(URL))
 app.conf.update(broker_connection_retry_on_startup=True, worker_prefetch_multiplier=1)

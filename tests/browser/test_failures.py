@@ -12,8 +12,8 @@ import pytest
 from broker.client import Client
 from tests.browser.conftest import Open
 from tests.browser.test_page import hide, settle
-from tests.cluster import Cluster
 from tests.end_to_end.test_looking import publish
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser
 

@@ -12,7 +12,7 @@ from tests.browser.conftest import Open
 from tests.browser.shop import Shop
 from tests.browser.shop_app import ODD
 from tests.browser.test_history import expect, rows
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser
 

@@ -19,7 +19,7 @@ from tests.browser.conftest import Open, sync_api
 from tests.browser.shop import Shop
 from tests.browser.shop_app import ODD
 from tests.browser.test_page import confirm, go, serious_faults, settle
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.browser
 

@@ -6,8 +6,8 @@ import pytest
 
 from broker.client import Client
 from tests.browser.conftest import Open
-from tests.cluster import Cluster
 from tests.end_to_end.test_keys import fill
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser
 

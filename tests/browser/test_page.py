@@ -12,8 +12,8 @@ import pytest
 from broker.client import Client, Outcome
 from broker.errors import NotFound
 from tests.browser.conftest import Open, sync_api
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_looking import TASK, publish
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.browser
 

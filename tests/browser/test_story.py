@@ -12,9 +12,9 @@ from celery.schedules import crontab
 
 from kombu_transport.beat import RaftMQScheduler
 from tests.browser.conftest import Open
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process
 from tests.kombu_transport.test_story import Shop
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process
 
 pytestmark = pytest.mark.browser
 

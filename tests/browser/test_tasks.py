@@ -10,10 +10,10 @@ import pytest
 from broker.client import Client, Outcome
 from broker.client.queues.deliveries import Delivery
 from tests.browser.conftest import Open
-from tests.celery_worker import Worker
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_looking import TASK, publish
-from tests.results_app import app
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.results_app import app
 
 pytestmark = pytest.mark.browser
 
@@ -51,15 +51,19 @@ def test_three_clicks_lead_to_the_traceback(look: Open, cluster: Cluster, tmp_pa
         )
     app.conf.update(broker_url=cluster.url, result_backend=cluster.url)
     settings = {"task_acks_on_failure_or_timeout": False, "result_backend": cluster.url}
-    options = {"application": "tests.results_app", "queue": "bills", "configuration": settings}
+    options = {
+        "application": "tests.support.results_app",
+        "queue": "bills",
+        "configuration": settings,
+    }
     with Worker(cluster.url, tmp_path, **options) as worker:
         worker.wait_ready()
-        task = app.send_task("tests.results_app.fail", ("no <b>money</b>",), queue="bills")
+        task = app.send_task("tests.support.results_app.fail", ("no <b>money</b>",), queue="bills")
         page = look()
         clicks = Clicks(page)
         clicks.on("link", "Dead letters")
-        clicks.on("link", "tests.results_app.fail")
-        clicks.on("link", "tests.results_app.fail")
+        clicks.on("link", "tests.support.results_app.fail")
+        clicks.on("link", "tests.support.results_app.fail")
         page.locator(".error").get_by_text("OwnError: ('no <b>money</b>', 7)").wait_for()
         assert clicks.count == 3
         page.get_by_role("link", name=task.id).click()

@@ -9,7 +9,7 @@ import pytest
 from broker.actions.tasks.new_task import NewTask, message_of
 from broker.client import Client
 from tests.browser.conftest import Open
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser
 

@@ -13,10 +13,10 @@ from broker.client import Client
 from tests.browser.conftest import Open
 from tests.browser.shop import Shop
 from tests.browser.test_page import confirm
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import Cluster
 from tests.end_to_end.test_looking import TASK, publish
 from tests.end_to_end.test_web_users import client_of
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser
 

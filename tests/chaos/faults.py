@@ -21,7 +21,7 @@ from typing import TypeAlias
 
 from tests.chaos.log import now_ms
 from tests.chaos.processes import AnyProcess
-from tests.cluster import Cluster, ClusterError, ClusterNode
+from tests.support.cluster import Cluster, ClusterError, ClusterNode
 
 EVERY_S = (0.5, 3.0)
 NODE_DOWN_S = (0.2, 4.0)

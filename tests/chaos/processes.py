@@ -14,8 +14,8 @@ import msgspec
 from broker.errors import RaftMQError
 from tests.chaos import stacks
 from tests.chaos.log import now_ms
-from tests.cluster import ROOT, python_environment
-from tests.warm_start import Process, Starter
+from tests.support.cluster import ROOT, python_environment
+from tests.support.warm_start import Process, Starter
 
 CLIENTS = Starter("broker.client", "tests.chaos.log", "tests.chaos.stacks")
 AnyProcess: TypeAlias = "Process | subprocess.Popen[bytes]"

@@ -18,8 +18,8 @@ from tests.chaos.log import now_ms
 from tests.chaos.processes import Processes
 from tests.chaos.report import Report
 from tests.chaos.resource import Resource
-from tests.cluster import Cluster, ClusterError, eventually
 from tests.histories.check import check
+from tests.support.cluster import Cluster, ClusterError, eventually
 
 DOMAINS = ("", "orders", "stock")
 LOCKS_PER_DOMAIN = 4

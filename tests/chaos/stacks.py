@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from broker.client import Client
 from broker.client.locks.requests import LockRequests
-from tests.cluster import ClusterError, eventually
+from tests.support.cluster import ClusterError, eventually
 
 if TYPE_CHECKING:
     from tests.chaos.processes import AnyProcess

@@ -17,7 +17,7 @@ from tests.chaos.cache import run as cache_run
 from tests.chaos.log import now_ms
 from tests.chaos.processes import Processes
 from tests.chaos.resource import Resource
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 HOUR_MS = 3_600_000

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 SCRIPT = ROOT / "deploy" / "certificates.sh"
 NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")

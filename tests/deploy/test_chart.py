@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import ROOT, Cluster, python_environment
 from tests.end_to_end.test_generated_clients import run
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import ROOT, Cluster, python_environment
 
 pytestmark = pytest.mark.long
 

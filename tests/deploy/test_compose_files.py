@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 ADAPT = re.compile(r"^# +(sed .* >deploy/compose\.old\.yaml)$", re.MULTILINE)
 

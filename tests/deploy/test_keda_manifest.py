@@ -19,8 +19,8 @@ import pytest
 import yaml
 
 from broker.client import Client
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import ROOT, Cluster, eventually, python_environment
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 
 TEXT = (ROOT / "deploy" / "keda.yaml").read_text()
 OBJECTS: dict[str, dict[str, Any]] = {each["kind"]: each for each in yaml.safe_load_all(TEXT)}

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 TEXT = (ROOT / "deploy" / "kubernetes.yaml").read_text()
 

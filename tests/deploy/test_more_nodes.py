@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import Cluster, eventually, python_environment
 from tests.end_to_end.test_members import done, wait_settled
+from tests.support.cluster import Cluster, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 UNIT = ROOT / "deploy" / "raftmq.service"
 

@@ -8,8 +8,8 @@ import urllib.request
 from typing import Any
 from urllib.parse import quote
 
-from tests.cluster import Cluster, ClusterNode
 from tests.end_to_end import test_cli
+from tests.support.cluster import Cluster, ClusterNode
 
 LIMIT_S = 20.0
 

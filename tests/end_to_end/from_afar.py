@@ -15,8 +15,8 @@ from pathlib import Path
 
 from celery import Celery
 
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import Cluster
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import Cluster
 
 ALONE = ("unshare", "--user", "--map-root-user", "--net")
 NETWORK = """
@@ -33,7 +33,7 @@ def main(folder: Path) -> None:
         cluster.wait_ready()
         url = cluster.url.replace("//", f"//admin:{PASSWORD}@", 1)
         try:
-            Celery("tests", broker=url).send_task("tests.celery_app.add", (1, 2))
+            Celery("tests", broker=url).send_task("tests.support.celery_app.add", (1, 2))
         except Exception:  # noqa: BLE001 - the test reads it
             traceback.print_exc()
         print(cluster.nodes[0].http("/status"))

@@ -20,7 +20,7 @@ import traceback
 from typing import Any
 
 from broker.client import Client, Lock
-from tests.cluster import NODES, ROOT, python_environment
+from tests.support.cluster import NODES, ROOT, python_environment
 
 ANSWER_S = 40.0
 

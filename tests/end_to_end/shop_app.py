@@ -11,7 +11,7 @@ from pathlib import Path
 
 from celery.exceptions import TaskRevokedError
 
-from tests.results_app import app
+from tests.support.results_app import app
 
 FOLDER = "SHOP_FOLDER"
 

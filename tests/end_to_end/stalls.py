@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import Cluster, ClusterNode
+from tests.support.cluster import Cluster, ClusterNode
 
 SOURCE = Path(__file__).with_name("stalling_disk.c")
 

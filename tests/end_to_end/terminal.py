@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 
-from tests.cluster import die_with_parent
+from tests.support.cluster import die_with_parent
 
 LIMIT_S = 20.0
 CLEAR = "\x15"

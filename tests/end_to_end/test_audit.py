@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import ROOT, Cluster, ClusterNode, eventually
 from tests.end_to_end.traffic import Publisher, assert_each_once, publish, receive
+from tests.support.cluster import ROOT, Cluster, ClusterNode, eventually
 
 pytestmark = pytest.mark.slow
 

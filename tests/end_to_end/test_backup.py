@@ -13,9 +13,9 @@ import pytest
 from celery import Celery
 
 from broker.client import Client
-from tests.cluster import Cluster, ClusterNode, eventually, python_environment
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher, receive
+from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
 
 COUNT = 3000
 PAGE = 1000

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.celery_worker import Worker
-from tests.cluster import Cluster, eventually, python_environment
 from tests.end_to_end.terminal import Terminal
 from tests.end_to_end.test_cli import raftmq
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +47,7 @@ def test_a_worker_runs_a_task_that_was_sent_by_hand(calm_cluster: Cluster, tmp_p
     with Worker(url, tmp_path) as worker:
         worker.wait_ready()
         arguments = json.dumps([str(lines), 7, str(until)])
-        sent = ask("task", "send", "tests.celery_app.hold", "--args", arguments)
+        sent = ask("task", "send", "tests.support.celery_app.hold", "--args", arguments)
         assert sent.returncode == 0, sent.stderr
         eventually(lambda: lines.exists() and "7 begins" in lines.read_text(), 20, "it begins")
 

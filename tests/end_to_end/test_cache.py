@@ -17,7 +17,7 @@ import pytest
 from broker.client import Cache, Client
 from broker.client.aio_cache import AsyncCache
 from broker.errors import ContentTooLarge, PreconditionFailed
-from tests.cluster import Cluster, die_with_parent, eventually, python_environment
+from tests.support.cluster import Cluster, die_with_parent, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ import pytest
 from broker.client import Client
 from broker.errors import InvalidArgument
 from broker.wire.placement import preferred_leader, replicas_of
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.asking import LIMIT_S, raftmq, read, total
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

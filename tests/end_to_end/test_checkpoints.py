@@ -12,7 +12,7 @@ from broker.config import Config, Peer
 from broker.shard.opening import voters
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store.verify import verify_directory
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 MESSAGES = 3000
 BODY = 700

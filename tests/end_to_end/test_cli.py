@@ -18,7 +18,8 @@ from broker.cli.dev.local_cluster import LocalCluster, free_ports, port_is_free
 from broker.cli.http_view import status_of
 from kombu_transport.errors import ResourceExhausted
 from raftlog.store import store as lmdb_store
-from tests.cluster import (
+from tests.end_to_end.traffic import assert_each_once, publish, receive
+from tests.support.cluster import (
     NODES,
     Cluster,
     ClusterNode,
@@ -27,7 +28,6 @@ from tests.cluster import (
     free_port,
     python_environment,
 )
-from tests.end_to_end.traffic import assert_each_once, publish, receive
 
 LIMIT_S = 20.0
 

@@ -14,9 +14,9 @@ import pytest
 from kombu import Connection
 
 from raftlog.record import group_key, seal, turn_bytes
-from tests.cluster import NODES, ROOT, Cluster, ClusterNode, eventually, python_environment
 from tests.end_to_end.test_cache_operation import is_settled
 from tests.end_to_end.traffic import queue_named, receive
+from tests.support.cluster import NODES, ROOT, Cluster, ClusterNode, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 

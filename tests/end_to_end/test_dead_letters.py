@@ -13,7 +13,7 @@ from broker.client import Client
 from broker.client.queues.deliveries import Delivery
 from broker.errors import NotFound
 from broker.protocol import Content
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from tests.cluster import ROOT, Cluster
 from tests.end_to_end.test_cli import raftmq
+from tests.support.cluster import ROOT, Cluster
 
 pytestmark = pytest.mark.slow
 
-RABBITMQ = ROOT / "tests/broker/cli/definitions-rabbitmq.json"
+RABBITMQ = ROOT / "tests/broker/definitions/definitions-rabbitmq.json"
 
 
 def test_definitions_of_rabbitmq_work_and_are_exported(

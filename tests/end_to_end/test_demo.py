@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from broker.cli.dev.demo import Pauses
-from tests.cluster import python_environment
+from tests.support.cluster import python_environment
 
 TASKS = 300
 

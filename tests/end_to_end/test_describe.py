@@ -8,7 +8,7 @@ import pytest
 
 from broker.client import Client
 from broker.errors import InvalidArgument
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

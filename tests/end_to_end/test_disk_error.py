@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.stalls import c_compiler
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -15,9 +15,9 @@ from kombu import Connection
 import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
 from broker.client import Client
 from broker.errors import ResourceExhausted
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import queue_named
+from tests.support.cluster import Cluster, eventually
 
 DISK_BYTES = 8 << 20
 DISK_OF_ONE_BYTES = 64 << 20

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from tests.celery_worker import WORKERS, Worker
-from tests.cluster import ROOT, Cluster, eventually, python_environment
-from tests.entry_points import python_path
-from tests.warm_start import Process
+from tests.support.celery_worker import WORKERS, Worker
+from tests.support.cluster import ROOT, Cluster, eventually, python_environment
+from tests.support.entry_points import python_path
+from tests.support.warm_start import Process
 
 LIMIT_S = 30.0
 

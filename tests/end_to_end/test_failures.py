@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from tests.celery_app import hang_once, record
-from tests.celery_worker import Worker, lines_of, send
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.traffic import Publisher, assert_each_once, publish, receive
+from tests.support.celery_app import hang_once, record
+from tests.support.celery_worker import Worker, lines_of, send
+from tests.support.cluster import Cluster, eventually
 
 LEAVE_S = 20.0
 """How long a node may take for handing over: so much that nothing else takes as long."""

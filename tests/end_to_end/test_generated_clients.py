@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import Cluster, python_environment
+from tests.support.cluster import Cluster, python_environment
 
 pytestmark = [
     pytest.mark.long,

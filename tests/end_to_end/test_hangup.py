@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import die_with_parent, eventually, python_environment
-from tests.ports import free_port
+from tests.support.cluster import die_with_parent, eventually, python_environment
+from tests.support.ports import free_port
 
 WAIT_S = 30.0
 

@@ -18,12 +18,12 @@ from kombu import Queue
 from broker.client import Client, TaskFilter, TaskRun, run_again
 from broker.client.tasks import again
 from broker.wire.queues import FAILED_TASKS
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.asking import LIMIT_S, raftmq
 from tests.end_to_end.shop_app import FOLDER
 from tests.end_to_end.test_http_programs import call, done
-from tests.entry_points import found_in_this_process, python_path
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 

@@ -29,8 +29,8 @@ from broker.wire.peers import (
     encode_peer_frame,
 )
 from raftlog.record import unseal
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.raw_client import RawClient, hello, round_trip
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 SEED = 7650
 STRANGE_TERM = 1 << 60

@@ -19,9 +19,9 @@ import pytest
 
 from broker.actions.tasks.new_task import NewTask, message_of
 from broker.client import Client
-from tests.celery_worker import Worker
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.asking import total
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -187,7 +187,7 @@ def test_a_celery_worker_runs_tasks_and_their_results_are_told(
     node, queue = calm_cluster.nodes[0], f"web-{uuid.uuid4().hex[:8]}"
     status, answer = call(node, "POST", "/tasks", {"task": "a", "queue": queue})
     assert (status, "no queue takes" in answer["error"]) == (404, True)
-    application = "tests.results_app"
+    application = "tests.support.results_app"
     with Worker(
         calm_cluster.url,
         tmp_path,

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from broker.client import Client, Content, Delivery
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.asking import raftmq, read
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

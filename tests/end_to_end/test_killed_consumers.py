@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from broker.client import Client, Delivery
-from tests.cluster import Cluster, eventually, python_environment
 from tests.end_to_end.test_looking import raftmq
+from tests.support.cluster import Cluster, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 

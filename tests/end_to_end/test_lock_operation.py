@@ -19,8 +19,8 @@ from broker.config import Config
 from broker.errors import Deadlock, LockLost, RaftMQError
 from broker.locks.routes import lock_shard
 from broker.protocol import AcquireLock, AnyOperation, OpenLease
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.asking import LIMIT_S, http, raftmq, read, total
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -25,9 +25,9 @@ from broker.errors import (
     NotHolder,
     PreconditionFailed,
 )
-from tests.cluster import NODES, ROOT, Cluster, eventually, python_environment
 from tests.end_to_end.lock_party import Failed, Party
-from tests.warm_start import Process
+from tests.support.cluster import NODES, ROOT, Cluster, eventually, python_environment
+from tests.support.warm_start import Process
 
 pytestmark = pytest.mark.slow
 

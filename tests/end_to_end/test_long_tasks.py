@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from broker.wire.status import SessionStatus
-from tests.celery_worker import Worker, lines_of, send
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.kombu_transport.application import hold, note
-from tests.link import Link
+from tests.support.celery_worker import Worker, lines_of, send
+from tests.support.cluster import Cluster, ClusterNode, eventually
+from tests.support.link import Link
 
 GRACE_S = 5.0  # what the transport wishes for that is not told otherwise
 APPLICATION = "tests.kombu_transport.application"

@@ -19,9 +19,9 @@ import pytest
 
 from broker.client import Client, Content, Outcome
 from broker.protocol import encode_content, task_key
-from tests.cluster import Cluster, ClusterNode, eventually, python_environment
 from tests.end_to_end import test_cli
 from tests.end_to_end.terminal import CLEAR, Terminal
+from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 

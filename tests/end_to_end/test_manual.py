@@ -20,8 +20,8 @@ import pytest
 from celery import Celery
 
 from broker.client import Client
-from tests.cluster import ROOT, Cluster, free_port, python_environment
 from tests.end_to_end.test_cli import raftmq
+from tests.support.cluster import ROOT, Cluster, free_port, python_environment
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)

@@ -14,9 +14,16 @@ from broker.cli import cli
 from broker.cli.commands.completion import node_names
 from broker.cli.node_requests import ask
 from broker.wire.status import ClusterStatus, decode_cluster
-from tests.cluster import NODES, READY_S, Cluster, ClusterNode, eventually, python_environment
 from tests.end_to_end import test_cli
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
+from tests.support.cluster import (
+    NODES,
+    READY_S,
+    Cluster,
+    ClusterNode,
+    eventually,
+    python_environment,
+)
 
 pytestmark = pytest.mark.slow
 MOVED_S = 40.0

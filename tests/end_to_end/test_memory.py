@@ -17,7 +17,7 @@ from broker.client import Client
 from broker.errors import AccessRefused
 from tests.bench.memory import ProbedCluster
 from tests.bench.steady_load import PAGE, visit
-from tests.certificates import PASSWORD
+from tests.support.certificates import PASSWORD
 
 
 @pytest.fixture(scope="module")

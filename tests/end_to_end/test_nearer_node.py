@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.client import Client, Delivery
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.test_http_programs import done
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis.errors import Unsatisfiable
 
-from tests.cluster import Cluster
 from tests.end_to_end.test_http_programs import done
+from tests.support.cluster import Cluster
 
 schemathesis = pytest.importorskip("schemathesis", reason="it is for development, as in `[dev]`")
 

@@ -16,8 +16,8 @@ from broker.actions.catalogue import OF_CLIENTS
 from broker.cli import cli
 from broker.client import Client, TaskFilter
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd, encode_end
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_http_programs import call, done
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ import pytest
 
 from broker.client import Client, Content
 from broker.errors import InvalidArgument, NoRoute, NotFound, PreconditionFailed, ResourceExhausted
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_cli import assert_refused, raftmq
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from broker.cli import cli
 from broker.client import Client
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ import pytest
 from broker.client import Client, Results
 from broker.client.results import ASKED_MAX
 from broker.errors import InvalidArgument, PreconditionFailed, Unavailable
-from tests.cluster import Cluster, eventually, python_environment
+from tests.support.cluster import Cluster, eventually, python_environment
 
 _T = TypeVar("_T")
 

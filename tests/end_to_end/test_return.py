@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import ROOT, Cluster, python_environment
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import ROOT, Cluster, python_environment
 
 CLIENTS = 500
 

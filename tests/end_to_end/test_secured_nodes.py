@@ -18,8 +18,8 @@ from broker.client import Client
 from broker.errors import AccessRefused
 from broker.security.tls import Tls, Trust, client_context
 from broker.wire.zmtp import framed, opening
-from tests.certificates import Authority, settings_of
-from tests.cluster import NODES, Cluster, ClusterNode, eventually, python_environment
+from tests.support.certificates import Authority, settings_of
+from tests.support.cluster import NODES, Cluster, ClusterNode, eventually, python_environment
 
 PASSWORD = "password-of-admin"
 FIRST, SECOND = "the-first-secret-of-nodes", "the-second-secret-of-nodes"

@@ -12,7 +12,7 @@ from celery import Celery
 
 from broker.client import Client
 from broker.errors import AccessRefused
-from tests.cluster import ROOT, Cluster, python_environment
+from tests.support.cluster import ROOT, Cluster, python_environment
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 

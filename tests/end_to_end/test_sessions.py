@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from broker.client import Channel, Client, Delivery
-from tests.cluster import Cluster, ClusterNode, eventually
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 HELD = 20
 COUNT = 60

@@ -10,10 +10,10 @@ import pytest
 
 from broker.client import Client, Pending
 from broker.errors import NO_ROOM, ConnectFailed, ResourceExhausted
-from tests.cluster import ClusterNode, eventually
 from tests.end_to_end.stalls import slow_down, stall, stalling_cluster, unstall
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
+from tests.support.cluster import ClusterNode, eventually
 
 SYNC_MS = 400
 STALLED = "raftmq_disk_stalled_seconds"

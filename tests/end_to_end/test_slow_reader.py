@@ -10,8 +10,8 @@ import pytest
 
 from broker import protocol
 from broker.client import Client, Delivery
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.raw_client import RawClient
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 BODY = b"x" * (32 << 10)
 COUNT = 6000

@@ -11,9 +11,9 @@ import pytest
 
 from broker.client import Client, Delivery
 from broker.wire.placement import preferred_leader, replicas_of
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.test_members import add, done, wait_settled
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 BODY_BYTES = 3000
 BACKLOG = 3000

@@ -16,10 +16,10 @@ import pytest
 from broker import protocol
 from broker.client import Client
 from broker.wire.zmtp import framed, opening
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.raw_client import RawClient, hello
 from tests.end_to_end.stalls import stall, stalling_cluster, unstall
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 STILL_S = 10.0
 ELECTED_S = 5.0

@@ -18,9 +18,9 @@ from kombu import Connection
 
 from broker.client import Client
 from broker.security.tls import Trust
-from tests.celery_worker import Worker
-from tests.certificates import Authority, settings_of
-from tests.cluster import ROOT, Cluster, eventually, python_environment
+from tests.support.celery_worker import Worker
+from tests.support.certificates import Authority, settings_of
+from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 from tests.upgrade.earlier import NoHistory, Versions, check_out
 
 TASKS = 30
@@ -86,13 +86,14 @@ def test_a_worker_goes_on_when_its_node_is_killed(
         worker.wait_ready()
         path = str(tmp_path / "lines")
         results = [
-            app.send_task("tests.celery_app.record", (path, number)) for number in range(TASKS // 2)
+            app.send_task("tests.support.celery_app.record", (path, number))
+            for number in range(TASKS // 2)
         ]
         results[0].get(timeout=WAIT_S)
         victim = cluster.leader_of_queue("celery")
         cluster.kill(victim)
         results += [
-            app.send_task("tests.celery_app.record", (path, number))
+            app.send_task("tests.support.celery_app.record", (path, number))
             for number in range(TASKS // 2, TASKS)
         ]
         for result in results:

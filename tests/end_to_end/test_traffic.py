@@ -8,10 +8,10 @@ import pytest
 
 from broker.client import Client, Delivery
 from broker.errors import NoRoute
-from tests.celery_app import app, record, record_size
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.traffic import assert_each_once, publish, receive
+from tests.support.celery_app import app, record, record_size
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
 
 BODY_BYTES = 5 << 20
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from broker.client import Client
-from tests.cluster import Cluster, python_environment
 from tests.end_to_end import test_cli
 from tests.end_to_end.asking import read
 from tests.end_to_end.terminal import Terminal
+from tests.support.cluster import Cluster, python_environment
 
 NAME = "a\x1b]0;title\x07\x9b\u202eb"
 ESCAPED = "a\\x1b]0;title\\x07\\x9b\\u202eb"

@@ -23,11 +23,11 @@ from broker.client import Client
 from broker.errors import AccessRefused, ConnectFailed, NotFound, SessionExpired
 from broker.security.tls import Trust, server_context
 from tests.broker.server.test_tls import NAMES, Echo
-from tests.celery_app import URL
-from tests.celery_worker import Worker
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import ROOT, Cluster, eventually, python_environment
 from tests.end_to_end.from_afar import ALONE, NETWORK
+from tests.support.celery_app import URL
+from tests.support.celery_worker import Worker
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 
@@ -156,7 +156,7 @@ def sent(url: str, timeout_s: float = 1.5) -> str:
     app = Celery("tests", broker=url, set_as_current=False)
     app.conf.update(task_publish_retry=False, broker_connection_timeout=timeout_s)
     with pytest.raises((amqp.AccessRefused, OperationalError)) as caught:
-        app.send_task("tests.celery_app.add", (1, 2))
+        app.send_task("tests.support.celery_app.add", (1, 2))
     return "".join(traceback.format_exception(caught.value))
 
 
@@ -258,10 +258,10 @@ def test_who_is_removed_is_told_why_in_the_program(
     cluster: Cluster, admin: Client, shop: str, url: Urls
 ) -> None:
     app = Celery("tests", broker=url(shop), backend=url(shop), set_as_current=False)
-    result = app.send_task("tests.celery_app.add", (1, 2))
+    result = app.send_task("tests.support.celery_app.add", (1, 2))
     admin.delete_user("shop")
     for call in (
-        lambda: app.send_task("tests.celery_app.add", (1, 2)),
+        lambda: app.send_task("tests.support.celery_app.add", (1, 2)),
         lambda: result.get(timeout=WAIT_S),
     ):
         with pytest.raises(Exception, match="user 'shop' does not exist, or the password is"):
@@ -278,7 +278,7 @@ def test_a_worker_ends_when_it_may_not_log_in(url: Urls, tmp_path: Path) -> None
 
 def test_beat_ends_when_it_may_not_log_in(url: Urls, tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "celery", "-A", "tests.celery_app", "beat", "-S", "raftmq"],
+        [sys.executable, "-m", "celery", "-A", "tests.support.celery_app", "beat", "-S", "raftmq"],
         capture_output=True,
         text=True,
         timeout=60,
@@ -318,7 +318,7 @@ def test_a_worker_goes_on_after_its_password_was_changed(
         admin.set_user("shop", password="another one")  # the old one is over
         own = next(each["node"] for each in admin.inspect("sessions") if each["user"] == "shop")
         cluster.kill(own)
-        app.send_task("tests.celery_app.record", (str(lines), 1))
+        app.send_task("tests.support.celery_app.record", (str(lines), 1))
         eventually(lines.exists, WAIT_S, "the task to run")
         cluster.restart(own)
         cluster.wait_ready()

@@ -20,10 +20,10 @@ import pytest
 
 from tests.bench.rabbitmq_server import rabbitmq_is_here, rabbitmq_server
 from tests.bench.redis_server import redis_is_here, redis_server
-from tests.celery_app import URL, app, record
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import ROOT, Cluster, eventually, python_environment
 from tests.end_to_end.test_cli import raftmq
+from tests.support.celery_app import URL, app, record
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 
 READY = 40
 SCHEDULED = 5
@@ -87,7 +87,7 @@ def run_commands(old: str, new: str, folder: Path, *programs: str) -> None:
     assert [line.split()[0] for line in lines] == ["raftmq", "celery"]
     for line in lines:
         program, *words = shlex.split(
-            local(line, old, new).replace("-A shop", "-A tests.celery_app")
+            local(line, old, new).replace("-A shop", "-A tests.support.celery_app")
         )
         if program not in programs:
             continue
@@ -103,7 +103,7 @@ def run_program(old: str, new: str) -> None:
     (block,) = re.findall(r"^( *)```python\n(.*?)^\1```", passage(), re.MULTILINE | re.DOTALL)
     run(
         "-c",
-        "from tests.celery_app import app\n" + local(textwrap.dedent(block[1]), old, new),
+        "from tests.support.celery_app import app\n" + local(textwrap.dedent(block[1]), old, new),
         url=old,
     )
 

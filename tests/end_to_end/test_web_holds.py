@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.certificates import Authority, secured_by
-from tests.cluster import Cluster, ClusterNode, eventually
 from tests.end_to_end.test_web_users import ADMIN, ask, basic, client_of
+from tests.support.certificates import Authority, secured_by
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 JOBS, LOCK = "/queues/shop/jobs", "/locks/shop/nightly"
 

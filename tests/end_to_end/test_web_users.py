@@ -18,8 +18,8 @@ from broker.client import Client
 from broker.protocol import headers_of
 from broker.security.tls import Trust
 from broker.wire.task_ends import EndState, encode_end, end_of
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import Cluster, ClusterNode, eventually
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import Cluster, ClusterNode, eventually
 
 SECRET = "only the application may see this"
 WAIT_S = 30.0

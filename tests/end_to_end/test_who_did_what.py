@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from broker.client.queues import selection
-from tests.certificates import PASSWORD, Authority, secured_by
-from tests.cluster import Cluster, ClusterNode
 from tests.end_to_end.test_web_users import client_of
+from tests.support.certificates import PASSWORD, Authority, secured_by
+from tests.support.cluster import Cluster, ClusterNode
 
 FAR = "127.0.0.9"
 LOGIN = b64encode(f"admin:{PASSWORD}".encode()).decode()

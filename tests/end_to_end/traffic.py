@@ -11,7 +11,7 @@ from typing import Any
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 
 import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
-from tests.cluster import ClusterError, eventually
+from tests.support.cluster import ClusterError, eventually
 
 SOCKET_TIMEOUT_S = 0.5
 BUSY_S = 0.5

@@ -13,9 +13,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.cluster import ROOT
 from tests.evidence.kinds import KINDS, Found
 from tests.evidence.page import duration, write
+from tests.support.cluster import ROOT
 
 MINUTES = 8.0
 RUN_S_MAX = 120.0

@@ -20,15 +20,15 @@ from amqp.exceptions import AMQPError
 from kombu import Producer
 from kombu.exceptions import KombuError
 
-from tests.celery_app import app
-from tests.celery_worker import Worker, lines_of
 from tests.chaos.faults import Fault, Faults
 from tests.chaos.log import now_ms
 from tests.chaos.processes import AnyProcess
-from tests.cluster import Cluster, ClusterError, eventually
 from tests.evidence.small_disk import SmallDisk
 from tests.kombu_transport.application import note
-from tests.link import Link
+from tests.support.celery_app import app
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, ClusterError, eventually
+from tests.support.link import Link
 
 APPLICATION = "tests.kombu_transport.application"
 LINKS_HOST = "127.0.0.2"

@@ -8,11 +8,11 @@ from typing import Any
 import edn_format
 import pytest
 
-from tests.cluster import ROOT
 from tests.histories.call_search import CallSearch
 from tests.histories.calls import Call, Did
 from tests.histories.history import NEVER
 from tests.histories.jepsen import NOTHING, written
+from tests.support.cluster import ROOT
 
 PUBLISHED = sorted((ROOT / "docs" / "evidence").glob("*.edn"))
 

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.celery_app import app, append, delivery_info
+from tests.support.celery_app import app, append, delivery_info
 
 __all__ = ["app", "hold", "note", "retry_later"]
 

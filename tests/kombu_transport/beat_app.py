@@ -8,7 +8,7 @@ from typing import Any
 
 from celery import Celery
 
-from tests.celery_app import CONFIGURATION, URL, append
+from tests.support.celery_app import CONFIGURATION, URL, append
 
 LINES = "RAFTMQ_TEST_LINES"
 

@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.celery_app import CONFIGURATION, URL
-from tests.celery_worker import WORKERS
-from tests.cluster import ROOT, python_environment
-from tests.entry_points import python_path
 from tests.kombu_transport.beat_app import LINES
+from tests.support.celery_app import CONFIGURATION, URL
+from tests.support.celery_worker import WORKERS
+from tests.support.cluster import ROOT, python_environment
+from tests.support.entry_points import python_path
 
 
 class BeatProcess:

@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from kombu_transport import app_cache
-from tests.celery_app import app, append
+from tests.support.celery_app import app, append
 
 LEASE_S = 60.0
 """A writer that has to wait for one shows."""

@@ -13,8 +13,8 @@ import pytest
 from kombu import Connection, Queue
 
 import kombu_transport  # noqa: F401  (registers the scheme)
-from tests.cluster import Cluster
 from tests.kombu_transport.remote import Remote
+from tests.support.cluster import Cluster
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ import time
 
 from celery.exceptions import Ignore, Reject
 
-from tests.results_app import app
+from tests.support.results_app import app
 
 
 class ApiError(Exception):

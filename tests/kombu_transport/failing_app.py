@@ -11,7 +11,7 @@ from typing import Any
 from celery import Celery
 
 from kombu_transport import safe_defaults
-from tests.celery_app import URL, append
+from tests.support.celery_app import URL, append
 
 app = Celery("failing", broker=os.environ.get(URL), backend=os.environ.get(URL))
 safe_defaults(app, keep_failed=True)

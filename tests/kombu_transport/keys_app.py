@@ -11,7 +11,7 @@ from urllib.request import urlopen
 from celery import Celery
 
 from kombu_transport import Hold
-from tests.celery_app import CONFIGURATION, URL, append
+from tests.support.celery_app import CONFIGURATION, URL, append
 
 app = Celery("keys", broker=os.environ.get(URL), backend=os.environ.get(URL))
 app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.cluster import die_with_parent, python_environment
+from tests.support.cluster import die_with_parent, python_environment
 
 
 class Party:

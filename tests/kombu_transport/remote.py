@@ -13,8 +13,8 @@ from celery.bin.celery import celery
 from celery.worker.control import Panel
 from click.testing import CliRunner
 
-from tests.celery_worker import Worker
-from tests.cluster import Cluster
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster
 
 TIMEOUT_S = 10
 SETTINGS = {"worker_pool_restarts": True, "worker_prefetch_multiplier": 4}

@@ -6,7 +6,7 @@ import os
 import signal
 from typing import Any
 
-from tests.results_app import app
+from tests.support.results_app import app
 
 
 @app.task(bind=True, name="pay", max_retries=1, default_retry_delay=0, autoretry_for=(OSError,))  # type: ignore[untyped-decorator]

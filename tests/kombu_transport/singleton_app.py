@@ -12,7 +12,7 @@ from typing import Any
 from celery import Celery
 
 from kombu_transport import SingletonTask, singleton
-from tests.celery_app import CONFIGURATION, URL, append
+from tests.support.celery_app import CONFIGURATION, URL, append
 
 app = Celery("singleton", broker=os.environ.get(URL), backend=os.environ.get(URL))
 app.conf.update(

@@ -9,7 +9,7 @@ from typing import Any
 from celery import group
 from celery.exceptions import Ignore
 
-from tests.results_app import app
+from tests.support.results_app import app
 
 
 @app.task(bind=True, name="shop.part", max_retries=1)

@@ -11,10 +11,10 @@ from celery import Celery
 from broker.client import Client
 from broker.errors import ConfigError
 from kombu_transport import app_cache
-from tests.celery_worker import Worker, lines_of, send
-from tests.cluster import Cluster, eventually
-from tests.entry_points import python_path
 from tests.kombu_transport.cache_app import LEASE_S, compute, read
+from tests.support.celery_worker import Worker, lines_of, send
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import python_path
 
 SOON_S = 30.0
 

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
 from tests.kombu_transport.beat_app import LINES
 from tests.kombu_transport.beats import BeatProcess
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,7 @@ from broker.errors import ConfigError, DeadlineExceeded
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
 from kombu_transport.beat.records import Record, Records
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 SOON_S = 20.0
 

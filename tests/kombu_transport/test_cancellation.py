@@ -18,12 +18,12 @@ from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.cancellation import REMEMBERED, note_keys, note_revoked
-from tests import results_app as tasks
-from tests.celery_worker import lines_of
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process
 from tests.kombu_transport.test_results import at
 from tests.kombu_transport.test_results_kill import early
+from tests.support import results_app as tasks
+from tests.support.celery_worker import lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process
 
 
 @pytest.fixture(scope="module")

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from tests.celery_app import app as tasks
-from tests.celery_app import record
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import ROOT, Cluster, eventually
+from tests.support.celery_app import app as tasks
+from tests.support.celery_app import record
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import ROOT, Cluster, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ TASKS = 60
 """More than a worker with eight greenlets has at a time: its window moves on."""
 
 PATIENT_APP = """
-from tests.celery_app import app
+from tests.support.celery_app import app
 
 inspect = app.control.inspect
 app.control.inspect = lambda **options: inspect(**{**options, "timeout": 30, "limit": 1})

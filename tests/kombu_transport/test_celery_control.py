@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from tests.celery_app import hold, record
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
 from tests.kombu_transport.remote import Remote, commands
+from tests.support.celery_app import hold, record
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.celery_app import hold, record
-from tests.celery_worker import lines_of
-from tests.cluster import eventually
 from tests.kombu_transport.remote import Remote, commands
+from tests.support.celery_app import hold, record
+from tests.support.celery_worker import lines_of
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

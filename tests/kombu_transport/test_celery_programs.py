@@ -17,9 +17,10 @@ from typing import Any
 import pytest
 from celery import Celery, group
 
-from tests.celery_app import CONFIGURATION, URL, add, fail, record
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import (
+from tests.kombu_transport.versions import needs_batches
+from tests.support.celery_app import CONFIGURATION, URL, add, fail, record
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import (
     ROOT,
     Cluster,
     die_with_parent,
@@ -27,7 +28,6 @@ from tests.cluster import (
     free_port,
     python_environment,
 )
-from tests.kombu_transport.versions import needs_batches
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ class Program:
         settings = {URL: url, CONFIGURATION: json.dumps(configuration or {})}
         with self.log_path.open("wb") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "celery", "-A", "tests.celery_app", *words],
+                [sys.executable, "-m", "celery", "-A", "tests.support.celery_app", *words],
                 cwd=ROOT,
                 env=python_environment(**settings, **(environment or {})),
                 stdin=subprocess.PIPE,

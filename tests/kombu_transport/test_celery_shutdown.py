@@ -11,9 +11,9 @@ import pytest
 from celery import Celery
 from celery.contrib.testing.worker import start_worker
 
-from tests.celery_app import hold, record
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
+from tests.support.celery_app import hold, record
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from kombu import Connection, Consumer, Exchange, Message, Producer, Queue
 
 from kombu_transport.channel import Channel
 from kombu_transport.declaring import MANY, declare_for_worker, declare_queues
-from tests.cluster import Cluster
 from tests.kombu_transport.versions import needs_batches
+from tests.support.cluster import Cluster
 
 Connect = Callable[..., Connection]
 

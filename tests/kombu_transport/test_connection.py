@@ -19,7 +19,7 @@ from kombu.exceptions import OperationalError
 
 from broker.errors import ConfigError
 from kombu_transport import transport
-from tests.cluster import Cluster, eventually, free_port, python_environment
+from tests.support.cluster import Cluster, eventually, free_port, python_environment
 
 Connect = Callable[..., Connection]
 

@@ -13,7 +13,7 @@ from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from kombu import Exchange, Queue
 
 from kombu_transport.publishing import quorum_queues as delays
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 COUNTDOWN_S = 3.0
 

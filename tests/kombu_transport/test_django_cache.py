@@ -1,5 +1,5 @@
 """Django's cache framework on a real cluster. Its own class of tests for backends runs in
-`tests.peer_suites`."""
+`tests.third_party.libraries`."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from django.core.exceptions import ImproperlyConfigured
 from broker.client import Client
 from broker.errors import InvalidArgument, LockLost, LockTimeout, NotHolder
 from kombu_transport.django_cache import RaftMQCache
-from tests.cluster import Cluster, eventually
 from tests.kombu_transport.party import Party, party
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import ROOT, python_environment
-from tests.entry_points import python_path
+from tests.support.cluster import ROOT, python_environment
+from tests.support.entry_points import python_path
 
 PROJECT = "tests/kombu_transport/django_project"
 

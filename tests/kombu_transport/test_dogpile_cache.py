@@ -20,9 +20,9 @@ from dogpile.testing.fixtures import (
 
 from broker.errors import ConfigError
 from kombu_transport.dogpile_cache import RaftMQBackend, SharedInvalidation
-from tests.cluster import Cluster
-from tests.entry_points import found_in_this_process, python_path
 from tests.kombu_transport.party import Party, party
+from tests.support.cluster import Cluster
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from celery import Celery
 from kombu import Queue
 
 from broker.client import Client
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
 from tests.kombu_transport import application
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
 
 LEAD_S = 5.0  # the default of `eta_lead`
 PRECISION_S = LEAD_S / 2

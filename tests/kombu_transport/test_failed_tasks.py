@@ -18,9 +18,9 @@ from broker.findings import findings
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
 from kombu_transport.worker.keep_failed import KeepFailedTasks
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
 from tests.kombu_transport import failing_app as tasks
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
 
 SOON_S = 30.0
 slow = pytest.mark.slow

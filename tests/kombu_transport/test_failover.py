@@ -10,7 +10,7 @@ import pytest
 from kombu import Connection, Consumer, Message, Producer, Queue
 
 import kombu_transport  # noqa: F401  (registers the scheme)
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

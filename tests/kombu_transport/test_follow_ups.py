@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from celery import Celery, chain, states
 
-from tests import results_app as tasks
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_disk_full import DISK_OF_ONE_BYTES, small
-from tests.entry_points import found_in_this_process
 from tests.kombu_transport.test_results import Request, at, worker_of
+from tests.support import results_app as tasks
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process
 
 pytestmark = pytest.mark.slow
 

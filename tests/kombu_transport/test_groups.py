@@ -12,7 +12,7 @@ from celery import Celery, group
 from kombu import Connection
 from kombu.exceptions import OperationalError
 
-from tests.cluster import Cluster, eventually, python_environment
+from tests.support.cluster import Cluster, eventually, python_environment
 
 TASKS = 300
 

@@ -20,10 +20,10 @@ from broker.cli.commands.task_as_text import task_text
 from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import Content, decode_content
 from kombu_transport.message import encode_message
-from tests.celery_worker import Worker
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.asking import read
-from tests.entry_points import found_in_this_process, python_path
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 

@@ -19,11 +19,11 @@ from broker.errors import InvalidArgument
 from broker.protocol import task_key
 from kombu_transport import Hold, publish_together
 from kombu_transport.app.settings import SAFE
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process, python_path
 from tests.kombu_transport import keys_app as tasks
 from tests.kombu_transport.counting_api import counting_api, fullest, share_used
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from kombu.exceptions import OperationalError
 
 from broker.errors import Code
 from kombu_transport.errors import BrokerRefused, PublishFailed
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

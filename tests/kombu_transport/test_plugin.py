@@ -18,10 +18,10 @@ from kombu.pools import reset
 
 from broker.client import Client
 from kombu_transport import safe_defaults
-from tests.celery_app import hang_once, record, record_size
-from tests.celery_worker import URL, WORKERS, Worker, lines_of
-from tests.cluster import ROOT, Cluster, eventually, python_environment
-from tests.entry_points import python_path
+from tests.support.celery_app import hang_once, record, record_size
+from tests.support.celery_worker import URL, WORKERS, Worker, lines_of
+from tests.support.cluster import ROOT, Cluster, eventually, python_environment
+from tests.support.entry_points import python_path
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +40,15 @@ def raftmq(triple: Cluster, tmp_path: Path) -> Callable[..., subprocess.Complete
 
     def run(*arguments: str, typed: str = "") -> subprocess.CompletedProcess[str]:
         return WORKERS.run(
-            [sys.executable, "-m", "celery", "-A", "tests.celery_app", "raftmq", *arguments],
+            [
+                sys.executable,
+                "-m",
+                "celery",
+                "-A",
+                "tests.support.celery_app",
+                "raftmq",
+                *arguments,
+            ],
             cwd=ROOT,
             env=python_environment(**{URL: triple.url}, **python_path(tmp_path / "installed")),
             timeout=60,
@@ -227,7 +235,7 @@ def test_the_readiness_file_grows_old_while_no_node_serves(tmp_path: Path) -> No
             cluster.url,
             tmp_path,
             pool="solo",
-            application="tests.reporting_app",
+            application="tests.support.reporting_app",
             environment={"RAFTMQ_TEST_READY": str(ready)},
         ) as worker:
             worker.wait_ready()

@@ -16,7 +16,7 @@ from broker.errors import DeadlineExceeded
 from kombu_transport.install import Moment, install
 from kombu_transport.publishing.stream import Stream
 from kombu_transport.worker import follow_ups
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 
 def app_at(broker: str) -> Celery:

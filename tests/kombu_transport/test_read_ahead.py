@@ -9,7 +9,7 @@ from celery import Celery
 from kombu import Connection, Consumer, Producer, Queue
 
 from kombu_transport.worker.startup import enable_read_ahead
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import pytest
 
 from kombu_transport.register import SCHEME, TRANSPORT, register, serializer
 from tests.broker.client.loopback import Loopback
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 
 def run(program: str) -> str:

@@ -15,13 +15,13 @@ from kombu import Queue
 from broker.client import Client
 from broker.wire.tasks import TaskFilter
 from kombu_transport import task_state
-from tests import results_app as tasks
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process
 from tests.kombu_transport.lifecycle.support import lose_next_task
 from tests.kombu_transport.test_results import at
 from tests.kombu_transport.test_results_kill import early
+from tests.support import results_app as tasks
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process
 
 pytestmark = pytest.mark.slow
 

@@ -21,10 +21,10 @@ from kombu.pools import reset
 
 from broker.errors import ConfigError, InvalidArgument
 from kombu_transport.results.backend import RaftMQBackend
-from tests import results_app as tasks
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process, python_path
+from tests.support import results_app as tasks
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 
@@ -77,7 +77,7 @@ def worker_of(url: str, folder: Path, queue: str, **more: Any) -> Worker:
         url,
         folder,
         queue=queue,
-        application="tests.results_app",
+        application="tests.support.results_app",
         configuration={"task_default_queue": queue, **more.pop("configuration", {})},
         environment=python_path(folder / "installed"),
         **more,

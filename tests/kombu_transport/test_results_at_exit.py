@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.broker.client.loopback import Loopback
-from tests.cluster import ROOT, python_environment
+from tests.support.cluster import ROOT, python_environment
 
 PROGRAM = """
 import atexit, sys, threading, time

@@ -17,8 +17,8 @@ from celery.exceptions import Reject
 from broker.errors import DeadlineExceeded
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.worker import shared_memory, shutdown
-from tests.cluster import Cluster
-from tests.ports import free_port
+from tests.support.cluster import Cluster
+from tests.support.ports import free_port
 
 SOON_S = 8.0
 """The default patience, of 20 more attempts, took above 40 s."""

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from celery import chord
 
-from tests import results_app as tasks
-from tests.celery_worker import URL
-from tests.cluster import ROOT, Cluster, python_environment
-from tests.entry_points import found_in_this_process, python_path
 from tests.kombu_transport.test_results import at, worker_of
+from tests.support import results_app as tasks
+from tests.support.celery_worker import URL
+from tests.support.cluster import ROOT, Cluster, python_environment
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from tests.kombu_transport.test_results_away import app_at
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 @pytest.mark.parametrize("id", [None, "", 7, ["a"], "x" * 600])

@@ -17,11 +17,11 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, group
 
-from tests import results_app as tasks
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process
 from tests.kombu_transport.test_results import at, worker_of
+from tests.support import results_app as tasks
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process
 
 pytestmark = pytest.mark.slow
 

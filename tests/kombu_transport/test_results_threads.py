@@ -13,7 +13,7 @@ import pytest
 from celery import Celery, states
 from celery.result import GroupResult, ResultSet
 
-from tests.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from celery.signals import task_success, worker_process_shutdown
 from broker.errors import SessionExpired
 from kombu_transport.results import unconfirmed as results_unconfirmed
 from tests.broker.client.loopback import Loopback
-from tests.cluster import eventually
+from tests.support.cluster import eventually
 
 BLOCKED_S = 0.3
 """A thread that has not ended by then waits."""

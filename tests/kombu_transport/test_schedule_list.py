@@ -24,10 +24,10 @@ from broker.client import Client
 from broker.client.schedules import DOMAIN, record_key
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat.descriptions import schedule_text
-from tests.celery_worker import Worker
-from tests.cluster import Cluster, eventually
-from tests.entry_points import python_path
 from tests.kombu_transport.beats import BeatProcess
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import python_path
 
 
 @pytest.fixture

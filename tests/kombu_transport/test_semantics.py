@@ -14,8 +14,8 @@ from kombu import Connection, Consumer, Exchange, Message, Producer, Queue
 from broker.client import Client
 from broker.errors import DeadlineExceeded
 from kombu_transport.errors import BrokerRefused
-from tests.cluster import Cluster, eventually
 from tests.kombu_transport.versions import needs_batches
+from tests.support.cluster import Cluster, eventually
 
 Connect = Callable[..., Connection]
 

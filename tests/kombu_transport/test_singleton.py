@@ -19,10 +19,10 @@ from broker.client import Client
 from broker.errors import ConfigError, LockLost
 from kombu_transport import SingletonTask, singleton
 from kombu_transport.app.locks import locks_of
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process, python_path
 from tests.kombu_transport import singleton_app as tasks
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
 
 SOON_S = 30.0
 slow = pytest.mark.slow

@@ -20,9 +20,9 @@ from broker.cli import cli
 from broker.client import Client
 from broker.errors import NotFound
 from broker.wire.queues import Outcome
-from tests.celery_worker import Worker
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process, python_path
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 

@@ -13,12 +13,12 @@ from billiard.exceptions import WorkerLostError
 from celery import Celery
 
 from broker.client import Client
-from tests import results_app as tasks
-from tests.celery_worker import lines_of
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process
 from tests.kombu_transport.test_results import at, worker_of
 from tests.kombu_transport.test_results_kill import EARLY, early
+from tests.support import results_app as tasks
+from tests.support.celery_worker import lines_of
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process
 
 pytestmark = pytest.mark.slow
 

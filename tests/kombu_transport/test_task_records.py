@@ -15,9 +15,9 @@ from broker.protocol import decode_content
 from broker.wire.task_ends import EndState
 from kombu_transport import task_state
 from kombu_transport.worker.records import record_run
-from tests.celery_worker import Worker
-from tests.cluster import Cluster, eventually
-from tests.entry_points import found_in_this_process, python_path
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process, python_path
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError
 
 from kombu_transport import publish_together
 from kombu_transport.together import TogetherMiddleware, django_middleware, together_in_flask
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

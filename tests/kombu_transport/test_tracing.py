@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.cluster import Cluster
+from tests.support.cluster import Cluster
 
 PROGRAM = """
 import sys

@@ -18,7 +18,7 @@ from kombu_transport.app.client import address_of_app
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.results import link as results_link
 from kombu_transport.worker.startup import is_raftmq_app
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 ADAPTER = "kombu_transport.results:RaftMQBackend+"
 

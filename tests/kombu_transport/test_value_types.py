@@ -16,8 +16,8 @@ from broker.protocol import decode_content
 from broker.wire.placement import cache_shard
 from kombu_transport.errors import Unsendable
 from kombu_transport.message import encode_message, to_content
-from tests.cluster import Cluster
-from tests.subclassed_values import VARIANTS, Variant
+from tests.support.cluster import Cluster
+from tests.support.subclassed_values import VARIANTS, Variant
 
 variants = pytest.mark.parametrize("variant", VARIANTS)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import ROOT, Cluster, python_environment
+from tests.support.cluster import ROOT, Cluster, python_environment
 
 FILES = [str(Path(__file__).with_name(name)) for name in ("locustfile.py", "enough.py")]
 RUN_S = 180

@@ -9,14 +9,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.celery_app import CONFIGURATION, URL
-from tests.cluster import ROOT, die_with_parent, python_environment
+from tests.support.celery_app import CONFIGURATION, URL
+from tests.support.cluster import ROOT, die_with_parent, python_environment
 
 LIMIT_S = 60.0
 _FOLDER = Path(__file__).parent
 _SENDS = """
 import sys
-from tests.celery_app import add
+from tests.support.celery_app import add
 
 for sent in [add.apply_async((2, 3), queue=queue) for queue in sys.argv[1:]]:
     print(sent.get(timeout=45))
@@ -66,7 +66,7 @@ def assert_workers_run_tasks(system: str, folder: Path, url: str, *pools: str) -
         workers = {}
         for pool in pools:
             options = ("--pool", pool, "--queues", pool, "-n", pool, "-c", "1", "-l", "INFO")
-            words = ("-m", "celery", "-A", "tests.celery_app", "worker", *options)
+            words = ("-m", "celery", "-A", "tests.support.celery_app", "worker", *options)
             log = folder / f"{pool}.log"
             workers[log] = stack.enter_context(started(system, log, *words, **told))
         sender = run(system, "-c", _SENDS, *pools, **told)

@@ -8,8 +8,8 @@ import pytest
 
 from broker.cli.dev.local_cluster import free_ports, port_is_free
 from broker.cli.http_view import status_of
-from tests.cluster import eventually
 from tests.platforms.disguise import LIMIT_S, assert_workers_run_tasks, run, started
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import Cluster
 from tests.platforms.disguise import assert_workers_run_tasks, run
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

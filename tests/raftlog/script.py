@@ -50,8 +50,8 @@ from raftlog.messages import (
     encode_message,
 )
 from raftlog.node import Ready
-from tests.datadriven import Command
 from tests.raftlog.host import Host
+from tests.support.datadriven import Command
 
 KINDS: dict[type[Message], str] = {
     AppendRequest: "append",

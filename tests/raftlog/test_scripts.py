@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import datadriven
 from tests.raftlog.script import Script
+from tests.support import datadriven
 
 SCRIPTS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 

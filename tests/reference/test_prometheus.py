@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.cluster import Cluster, die_with_parent, eventually
-from tests.ports import free_port
+from tests.support.cluster import Cluster, die_with_parent, eventually
+from tests.support.ports import free_port
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 TESTS = Path(__file__).with_name("testdata") / "alarms.yml"

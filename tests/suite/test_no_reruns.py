@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.cluster import ROOT, python_environment
+from tests.support.cluster import ROOT, python_environment
 
 WORKFLOWS = ROOT / ".github" / "workflows"
 FAILS_ONCE = """

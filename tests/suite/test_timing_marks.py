@@ -12,7 +12,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 HANG_GUARD_S = 10
 """A bound of at least this many seconds only detects a hang, and needs no mark."""

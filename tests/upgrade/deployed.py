@@ -22,10 +22,10 @@ from typing import Any
 
 import yaml
 
-from tests import celery_app
-from tests.cluster import NODES, READY_S, ROOT, ClusterNode, eventually, python_environment
+from tests.support import celery_app
+from tests.support.cluster import NODES, READY_S, ROOT, ClusterNode, eventually, python_environment
+from tests.support.warm_start import Process
 from tests.upgrade.earlier import Versions
-from tests.warm_start import Process
 
 DEPLOY = ROOT / "deploy"
 PROGRAM = "/opt/raftmq/bin/raftmq"
@@ -132,9 +132,9 @@ class Deployed(Versions):
             eventually(lambda path=path: node.http(path)[0] == 200, READY_S, f"{node.id} {path}")
 
     def start_worker(self, log: Path) -> Process | subprocess.Popen[bytes]:
-        """A Celery worker of the earlier version, on the tasks of `tests.celery_app`."""
-        shutil.copy(celery_app.__file__, self._code / "tests")
-        words = ["-m", "celery", "-A", "tests.celery_app", "-b", self.url, "worker"]
+        """A Celery worker of the earlier version, on the tasks of `tests.support.celery_app`."""
+        shutil.copy(celery_app.__file__, self._code / "tests" / "support")
+        words = ["-m", "celery", "-A", "tests.support.celery_app", "-b", self.url, "worker"]
         with log.open("wb") as output:
             return self.run_earlier([sys.executable, *words, "-l", "INFO"], self._code, output)
 

@@ -9,10 +9,10 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests import warm_start
-from tests.archives import open_archive
-from tests.cluster import ROOT, Cluster, ClusterNode, python_environment
-from tests.warm_start import Process, Starter
+from tests.support import warm_start
+from tests.support.archives import open_archive
+from tests.support.cluster import ROOT, Cluster, ClusterNode, python_environment
+from tests.support.warm_start import Process, Starter
 
 RELEASES = FIRST, SECOND, THIRD, LATEST = "70b00d3", "fee275f9", "e932b954", "ea1ab1a6"
 PACKAGES = ("broker", "kombu_transport", "raftlog")
@@ -33,8 +33,8 @@ def check_out(folder: Path, commit: str = FIRST) -> Path:
         raise NoHistory(f"no {commit} in the history, as in a shallow clone: {done.stderr.strip()}")
     with open_archive(f"{folder}.tar") as archive:
         archive.extractall(folder)
-    (folder / "tests").mkdir()
-    shutil.copy(warm_start.__file__, folder / "tests")  # it starts that version, too
+    (support := folder / "tests" / "support").mkdir(parents=True)
+    shutil.copy(warm_start.__file__, support)  # it starts that version, too
     return folder
 
 

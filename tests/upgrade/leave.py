@@ -13,7 +13,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.cluster import eventually
+from tests.support.cluster import eventually
 from tests.upgrade import leftovers
 from tests.upgrade.earlier import Versions, check_out
 

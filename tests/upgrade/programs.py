@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from broker.client import Client
-from tests.cluster import NODES, eventually, python_environment
+from tests.support.cluster import NODES, eventually, python_environment
+from tests.support.warm_start import Process
 from tests.upgrade import traffic
 from tests.upgrade.earlier import Versions
-from tests.warm_start import Process
 
 ENDS_S = 90.0
 

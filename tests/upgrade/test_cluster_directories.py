@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import ConfigError, NotFound, ResourceLocked
-from tests.archives import open_archive
-from tests.cluster import Cluster, eventually
+from tests.support.archives import open_archive
+from tests.support.cluster import Cluster, eventually
 from tests.upgrade import leftovers
 from tests.upgrade.leftovers import MOVED, SETTLED, TASK, YEAR_2100_MS
 

@@ -8,7 +8,7 @@ import pytest
 
 from broker.client import Client, Content
 from broker.errors import PreconditionFailed
-from tests.cluster import READY_S, eventually
+from tests.support.cluster import READY_S, eventually
 from tests.upgrade.earlier import THIRD, NoHistory, Versions, check_out
 from tests.upgrade.test_rolling import replace
 

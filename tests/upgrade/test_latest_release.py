@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused
-from tests.cluster import NODES, READY_S, eventually, python_environment
+from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
 from tests.upgrade.earlier import LATEST, NoHistory, Versions, check_out
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD

@@ -11,9 +11,9 @@ import pytest
 from broker.backup.file_format import Backup
 from broker.client import Client
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
-from tests.archives import open_archive
-from tests.cluster import Cluster, eventually
 from tests.end_to_end.test_cli import raftmq
+from tests.support.archives import open_archive
+from tests.support.cluster import Cluster, eventually
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 
 HERE = Path(__file__).parent

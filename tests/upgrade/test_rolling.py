@@ -17,11 +17,11 @@ from kombu import Producer
 from broker.backup.create import checked
 from broker.cli import cli
 from broker.client import Client
-from tests.celery_app import record
-from tests.celery_worker import lines_of
-from tests.cluster import READY_S, ROOT, eventually
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher
+from tests.support.celery_app import record
+from tests.support.celery_worker import lines_of
+from tests.support.cluster import READY_S, ROOT, eventually
 from tests.upgrade import traffic
 from tests.upgrade.deployed import Deployed
 from tests.upgrade.earlier import LATEST, RELEASES, SECOND, NoHistory, Versions, check_out

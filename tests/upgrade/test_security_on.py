@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused
-from tests.certificates import PASSWORD, Authority, secured_by
+from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.upgrade.earlier import NoHistory, Versions, check_out
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
 

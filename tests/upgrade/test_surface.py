@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from broker.client.old_paths import OLD_PATHS
-from tests.cluster import ROOT, python_environment
+from tests.support.cluster import ROOT, python_environment
 from tests.upgrade.growth import faults
 
 HERE = Path(__file__).parent

@@ -15,10 +15,10 @@ from celery import Celery
 
 from broker.client import Client
 from broker.wire.tasks import TaskFilter
-from tests.celery_worker import lines_of
-from tests.cluster import READY_S, ROOT, eventually, python_environment
-from tests.entry_points import found_in_this_process
 from tests.kombu_transport.lifecycle.support import lose_next_task
+from tests.support.celery_worker import lines_of
+from tests.support.cluster import READY_S, ROOT, eventually, python_environment
+from tests.support.entry_points import found_in_this_process
 from tests.upgrade.earlier import SECOND, THIRD, NoHistory, Versions, check_out
 from tests.upgrade.test_rolling import replace
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 from tests.upgrade.texts import texts
 
 RELEASED = sorted(Path(__file__).parent.glob("texts-*.txt"))

@@ -22,7 +22,7 @@ from broker.wire import effects as e
 from broker.wire.cache import OwnedChange
 from broker.wire.commands import command_id
 from broker.wire.placement import cache_key
-from tests.at_length import at_length
+from tests.support.at_length import at_length
 
 LIMITS = Limits(
     cache_keys_per_shard_max=5, cache_sessions_per_shard_max=2, cache_rights_per_session_max=3

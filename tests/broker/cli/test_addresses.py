@@ -36,7 +36,7 @@ from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from broker.system.host_names import Names
 from broker.wire.status import NodeStatus, PeerStatus, encode_status
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 DOCKERFILE = Path(__file__).parents[3] / "deploy" / "Dockerfile"
 STATUS = NodeStatus(

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from broker.cli.commands.doctor import Examined, describe, pairs_of
 from broker.findings import Measured, Pair, findings
 from broker.wire.status import NodeStatus, PeerStatus
-from tests.broker.test_findings import WELL
+from tests.broker.findings.test_findings import WELL
 from tests.broker.three_nodes import ThreeNodes
 
 

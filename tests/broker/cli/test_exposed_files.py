@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.broker.test_settings import Run, check, run
-from tests.certificates import Authority
+from tests.support.certificates import Authority
 
 __all__ = ["check", "run"]
 

@@ -41,7 +41,7 @@ from broker.protocol import (
     join_answers,
 )
 from broker.wire.commands import Outcome
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 class Loopback:

@@ -33,7 +33,7 @@ from broker.errors import (
 from broker.protocol import encode_content
 from tests.broker.client.loopback import Loopback
 from tests.broker.client.session.test_link import give_up_after
-from tests.cluster import eventually
+from tests.support.cluster import eventually
 
 ROOT = Path(__file__).resolve().parents[3]
 SECONDS = 10.0

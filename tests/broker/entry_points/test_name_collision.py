@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from broker.system.python_command import python_command
-from tests.cluster import ROOT, python_environment
-from tests.entry_points import installed_in
+from tests.support.cluster import ROOT, python_environment
+from tests.support.entry_points import installed_in
 from tests.upgrade.surface.python_names import MODULES
 
 SHOP = """

@@ -13,7 +13,7 @@ from broker.cli import cli
 from broker.config import Config
 from broker.http.aiohttp_version import FIXED_IN, aiohttp_warning
 from broker.server.node import _faults_of_system
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 
 @pytest.mark.parametrize(

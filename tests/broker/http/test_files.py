@@ -20,7 +20,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from broker.http.app import application
 from broker.http.web_page import POLICY, read_files
 from tests.broker.http.test_app import CLUSTER, View
-from tests.cluster import ROOT
+from tests.support.cluster import ROOT
 
 FOLDER = ROOT / "broker" / "page"
 FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file())

@@ -18,7 +18,7 @@ from broker.http.page_clients import EVERYBODY, Asker, PageClient
 from broker.sessions.combined_status import GatheredStatus, Known
 from broker.wire.status import BindingStatus, Hour, NodeStatus, Signs
 from tests.broker.cli.test_policies import queue
-from tests.broker.test_findings import QUEUE, WELL
+from tests.broker.findings.test_findings import QUEUE, WELL
 
 
 class Asked:

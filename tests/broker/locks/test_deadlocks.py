@@ -26,7 +26,7 @@ from broker.wire.locks import LockOutcome
 from tests.broker.locks.lock_model import P, S, X
 from tests.broker.locks.lock_walk import LockWalk, machine
 from tests.simulation.slices import SLICES
-from tests.traced import events_of
+from tests.support.traced import events_of
 
 ROOT = Path(__file__).resolve().parents[3]
 HELD_BYTES_MAX = 500

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from broker.locks.graph import circles, deadlock_text, graph_dot, graph_text
 from broker.wire.locks import CycleStep, DeadlockView, Party, WaitEdge, Waits
-from tests.traced import events_of
+from tests.support.traced import events_of
 
 NASTY = 'a"]; n9 -> n8 [label="\\N\n\x1b[2J\u202e→ö\\'
 

@@ -14,9 +14,9 @@ import pytest
 from broker import protocol as p
 from broker.locks.machine import LockMachine
 from broker.server.engine import Engine
-from tests.at_length import further
 from tests.broker.parties import SHARD, Locking, Party
 from tests.broker.three_nodes import NODES
+from tests.support.at_length import further
 
 TICK_MS = 50
 TTL_MS = 1500

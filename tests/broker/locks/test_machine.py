@@ -19,8 +19,8 @@ from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.locks import LockOutcome, LocksQuestion, LockView
-from tests.at_length import at_length
 from tests.broker.locks.lock_model import Lock, Model, P, S, X
+from tests.support.at_length import at_length
 
 MODES = {"a": (S, X), "b": (S, X), "c": (S, X), "p": (P,), "q": (P,)}
 LIMITS = {"p": 1, "q": 2}

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.metadata.pattern import PATTERN_BYTES_MAX, Pattern, PatternFault
-from tests.traced import events_of
+from tests.support.traced import events_of
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.metadata.topics import Words, matches, words_of
-from tests.traced import events_of
+from tests.support.traced import events_of
 
 
 def by_definition(pattern: Words, key: Words) -> bool:

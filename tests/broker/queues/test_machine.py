@@ -20,7 +20,7 @@ from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
 from broker.wire.queues import Ending
-from tests.at_length import at_length
+from tests.support.at_length import at_length
 
 QUEUES = (1, 2)
 SESSIONS = (8, 9, 10)

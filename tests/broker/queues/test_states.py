@@ -21,8 +21,8 @@ from broker.wire.commands import command_id
 from broker.wire.queues import ENDS_TASKS_LOGGED, Reason, Transfer
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import Overflow, QueueSettings
-from tests.at_length import at_length
 from tests.broker.queues.states_model import Consumer, Message, Model
+from tests.support.at_length import at_length
 
 SESSIONS = (8, 9)
 PUBLISHER = 7

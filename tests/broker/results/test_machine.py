@@ -21,7 +21,7 @@ from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
-from tests.at_length import at_length
+from tests.support.at_length import at_length
 
 LIMITS = Limits(results_per_shard_max=12, parts_per_chord_max=3)
 NAMES = st.sampled_from("abc")

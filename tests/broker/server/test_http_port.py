@@ -23,7 +23,7 @@ from tests.broker.http.test_app import View
 from tests.broker.server.test_router_socket import until
 from tests.broker.server.test_tls import NAMES, authority, trust
 from tests.broker.server.test_unknown_connections import few_files
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 __all__ = ["authority", "trust"]
 

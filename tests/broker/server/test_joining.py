@@ -15,7 +15,7 @@ from broker.cluster.peers import Head
 from broker.config import Config, Peer
 from broker.server.joining import join
 from broker.wire.peers import EntryPart, decode_peer_frame, encode_peer_frame
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from broker.wire.peers import PeerFrame, encode_peer_frame
 from broker.wire.status import excerpt
 from tests.broker.http.test_app import View
 from tests.broker.three_nodes import ThreeNodes
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 FORGED = "a\n2026-12-21 13:00:00 ERROR raftmq.node: forged\x1b[2J\u2028"
 

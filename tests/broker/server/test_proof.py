@@ -22,7 +22,7 @@ from broker.server.net.router_socket import Port
 from broker.server.net.watch import Watch
 from tests.broker.server.test_router_socket import until
 from tests.broker.server.test_tls import NAMES, authority, nothing_said, trust
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 __all__ = ["authority", "nothing_said", "trust"]
 

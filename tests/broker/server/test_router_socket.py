@@ -21,7 +21,7 @@ from broker.server.net.router_socket import RECEIVE_BUFFER_BYTES, WAITING_BYTES_
 from broker.server.net.watch import Watch
 from broker.system.host_names import Names, find_addresses
 from broker.wire.zmtp import PING, framed, opening
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 WAIT_S = 5.0
 FRAMES_MAX = 10

@@ -17,7 +17,7 @@ from broker.errors import ConfigError
 from broker.server import exposure
 from broker.server.exposure import OFF, ON, SECURED, Exposure, is_local, refuse_open
 from tests.broker.test_settings import Run, check, run
-from tests.cluster import python_environment
+from tests.support.cluster import python_environment
 
 __all__ = ["check", "run"]
 

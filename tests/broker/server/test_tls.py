@@ -39,9 +39,9 @@ from broker.server.net.router_socket import Port
 from broker.server.net.watch import Watch
 from broker.system.host_names import Names
 from broker.wire.peers import EntryPart, decode_peer_frame, encode_peer_frame
-from tests.certificates import Authority
-from tests.cluster import eventually
-from tests.ports import free_port
+from tests.support.certificates import Authority
+from tests.support.cluster import eventually
+from tests.support.ports import free_port
 
 WAIT_S = 10.0
 NAMES = Trust("--tls-ca", "--tls-cert", "--tls-key")

@@ -16,7 +16,7 @@ from broker.server.net.watch import Watch
 from broker.wire.zmtp import framed, opening
 from tests.broker.server.test_router_socket import until
 from tests.broker.server.test_tls import NAMES, authority, trust
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 __all__ = ["authority", "trust"]
 

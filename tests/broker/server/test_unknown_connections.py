@@ -25,7 +25,7 @@ from broker.server.net.watch import Watch
 from broker.wire.zmtp import STRANGER_BYTES_MAX, framed, opening
 from tests.broker.server.test_router_socket import names, until
 from tests.broker.server.test_tls import NAMES, authority, resident_bytes, trust
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 __all__ = ["authority", "trust"]
 

@@ -23,7 +23,7 @@ from kombu_transport.options import Options
 from kombu_transport.results.chords import CLAIM_BEYOND_S
 from tests.broker.parties import Locking
 from tests.broker.three_nodes import NODES
-from tests.traced import events_of
+from tests.support.traced import events_of
 
 GRACE_MS = 2000
 PAUSE_MS_MAX = 6000

@@ -17,8 +17,8 @@ from broker.metadata.machine import MetadataMachine
 from broker.queues.checkpoint import QueueState
 from broker.server.engine import Engine
 from broker.shard.contract import MachineState
-from tests.at_length import further
 from tests.broker.three_nodes import NODES, ThreeNodes
+from tests.support.at_length import further
 
 GRACE_MS = 2_000
 AT_A_TIME = 20

@@ -23,7 +23,7 @@ from broker.wire.queues import ENDS_REMOVED, Ending
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, TaskFilter
 from raftlog.memory_store import MemoryStore
-from tests.broker.cli.test_backup import Engines
+from tests.broker.backup.test_backup import Engines
 from tests.broker.tasks.test_machine import agree
 from tests.broker.tasks.working import Worker, Working, end
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import eventually, python_environment
-from tests.entry_points import python_path
+from tests.support.cluster import eventually, python_environment
+from tests.support.entry_points import python_path
 
 SHOP = """
 from celery import Celery

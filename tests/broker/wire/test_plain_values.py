@@ -13,7 +13,7 @@ from broker.protocol import Content
 from broker.wire.plain_values import plain
 from broker.wire.redaction import redact
 from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
-from tests.subclassed_values import VARIANTS, Variant
+from tests.support.subclassed_values import VARIANTS, Variant
 
 
 @pytest.mark.parametrize("variant", VARIANTS)

@@ -19,10 +19,10 @@ from tests.chaos.cache.report import CacheReport
 from tests.chaos.faults import Faults
 from tests.chaos.log import now_ms, read_from
 from tests.chaos.processes import Processes
-from tests.cluster import Cluster, ClusterError, eventually
 from tests.histories.call_search import check_calls, from_nowhere
 from tests.histories.calls import Call, Did
 from tests.histories.history import NEVER
+from tests.support.cluster import Cluster, ClusterError, eventually
 
 SHARDS = 4
 CALM_S = 10.0

@@ -8,7 +8,7 @@ import time
 from celery import Celery
 
 import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
-from tests.celery_app import URL, append
+from tests.support.celery_app import URL, append
 
 app = Celery("chaos", broker=os.environ.get(URL), backend=os.environ.get(URL))
 app.conf.update(

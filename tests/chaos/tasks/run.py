@@ -36,13 +36,13 @@ from kombu.exceptions import KombuError
 
 from broker.client import Client
 from broker.errors import RaftMQError
-from tests.celery_worker import Worker, lines_of
 from tests.chaos.faults import Faults
 from tests.chaos.log import now_ms
 from tests.chaos.report import counts
 from tests.chaos.tasks import app as tasks
-from tests.cluster import Cluster
-from tests.entry_points import found_in_this_process, python_path
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import Cluster
+from tests.support.entry_points import found_in_this_process, python_path
 
 POOLS = (("prefork", 2), ("solo", 1), ("threads", 3), ("gevent", 4))
 SHARDS = 4

@@ -24,11 +24,11 @@ from kombu_transport.django_tasks import (
     task_finished,
     task_started,
 )
-from tests.celery_app import URL
-from tests.cluster import eventually
 from tests.kombu_transport.django_project import jobs
 from tests.kombu_transport.django_project.celery_app import app
 from tests.kombu_transport.lifecycle.support import lose_next_task
+from tests.support.celery_app import URL
+from tests.support.cluster import eventually
 
 SOON_S = 30.0
 

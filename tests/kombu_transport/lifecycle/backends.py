@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import eventually
-from tests.peer_suites.redis_server import serving
-from tests.ports import free_port
+from tests.support.cluster import eventually
+from tests.support.ports import free_port
+from tests.third_party.libraries.redis_server import serving
 
 
 @contextmanager

@@ -20,11 +20,11 @@ from click.testing import CliRunner
 from broker.cli.commands.tasks import task as task_commands
 from broker.client import Client, TaskFilter
 from kombu_transport import task_state
-from tests.cluster import ClusterError, eventually
 from tests.kombu_transport.lifecycle.app import SETTINGS, TASKS, app, errback, events_in, note, step
 from tests.kombu_transport.lifecycle.expected import expected_for
 from tests.kombu_transport.lifecycle.matrix import Cell
 from tests.kombu_transport.lifecycle.workers import MatrixWorker
+from tests.support.cluster import ClusterError, eventually
 
 WAIT_S = 40.0
 SECOND_SIGNAL_S = 2.0

@@ -8,7 +8,7 @@ import sys
 
 from celery.exceptions import Reject
 
-from tests.results_app import app, append
+from tests.support.results_app import app, append
 
 
 @app.task(name="crash")

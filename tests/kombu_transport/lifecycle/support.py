@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker.client import Client, TaskFilter
-from tests.cluster import eventually
+from tests.support.cluster import eventually
 
 WAIT_S = 30.0
 

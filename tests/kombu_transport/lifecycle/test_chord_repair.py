@@ -10,8 +10,8 @@ from broker.client import TaskFilter
 from broker.client.tasks.again import run_again
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
-from tests.cluster import eventually
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

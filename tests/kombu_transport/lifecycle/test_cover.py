@@ -1,7 +1,7 @@
 """The cells that CI runs are a pairwise cover, and the manual lists the impossible ones."""
 
-from tests.cluster import ROOT
 from tests.kombu_transport.lifecycle.matrix import IMPOSSIBLE, all_cells, pairs_in, pairwise_cover
+from tests.support.cluster import ROOT
 
 
 def test_cover_has_every_possible_pair():

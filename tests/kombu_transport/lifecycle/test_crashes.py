@@ -8,9 +8,9 @@ from celery.exceptions import TaskRevokedError
 
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport.options import Options
-from tests.celery_worker import Worker, lines_of
-from tests.cluster import eventually
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -94,7 +94,7 @@ def test_spawned_process_sees_a_revocation(app, url, tmp_path):
     if not app.conf.get("worker_pool_start_method"):
         pytest.skip("needs Celery 5.7")
     path = tmp_path / "lines"
-    result = app.send_task("tests.results_app.run_until_cancelled", (str(path),))
+    result = app.send_task("tests.support.results_app.run_until_cancelled", (str(path),))
     with worker_for(url, tmp_path, "prefork", worker_pool_start_method="spawn"):
         eventually(lambda: lines_of(path), 60, "the task to start")
         result.revoke()

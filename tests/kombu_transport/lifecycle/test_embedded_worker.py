@@ -11,8 +11,8 @@ from celery import signals
 from celery.exceptions import TaskRevokedError
 
 from broker.client import Client
-from tests.cluster import eventually
 from tests.kombu_transport.lifecycle.support import WAIT_S, lose_next_task
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from broker.client import TaskFilter
 from broker.errors import AccessRefused
 from broker.wire.queues import ENDS_TASKS, WORKER
 from kombu_transport import install, task_state
-from tests.cluster import eventually
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from celery.exceptions import TaskRevokedError
 
 from kombu_transport import task_state
 from kombu_transport.results.removed_tasks import removed_among
-from tests.cluster import eventually
 from tests.kombu_transport.lifecycle.support import WAIT_S
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 

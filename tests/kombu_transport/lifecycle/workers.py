@@ -12,8 +12,8 @@ import uuid
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.cluster import ROOT, python_environment
 from tests.kombu_transport.lifecycle.matrix import Setup
+from tests.support.cluster import ROOT, python_environment
 
 PACKAGE = "tests.kombu_transport.lifecycle"
 ISOLATED = {"without_mingle": True, "without_gossip": True, "without_heartbeat": True}

@@ -26,9 +26,9 @@ from raftlog.store.journal_record import PAGE_BYTES
 from raftlog.store.store import LmdbStore
 from raftlog.store.verify import verify_directory
 from raftlog.write import GroupWrite, Mark
-from tests.at_length import at_length
 from tests.raftlog.store.crash import crashed
 from tests.raftlog.store.store_view import ALL, view
+from tests.support.at_length import at_length
 
 GROUPS = (0, 1, 300)
 SIZES = st.sampled_from([0, 1, 50, PART_BYTES - 19, PART_BYTES - 18, PART_BYTES - 5, 9000])

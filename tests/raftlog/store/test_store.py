@@ -37,10 +37,10 @@ from raftlog.store_errors import (
     StoreUnusable,
 )
 from raftlog.write import GroupWrite
-from tests.at_length import at_length
 from tests.raftlog.store import store_writer
 from tests.raftlog.store.crash import crashed
 from tests.raftlog.store.store_view import view
+from tests.support.at_length import at_length
 
 IDENTITY = Identity("cluster", "n1")
 GROUPS: dict[int, tuple[int, ...]] = {0: (1, 2, 3), 7: (3, 1, 2)}

@@ -36,8 +36,8 @@ from broker.protocol import (
     Welcome,
 )
 from broker.wire.cache import Read
-from tests.at_length import further
 from tests.broker.client.cache.cache_house import CacheHouse, Key
+from tests.support.at_length import further
 
 KEYS = ("a", "ab", "b")
 LEASE_MS = 500

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from broker.client.locks.owners import FIRST_GENERATED, current_agent, new_agent
-from tests.cluster import python_environment
+from tests.support.cluster import python_environment
 
 
 def in_thread() -> int:

@@ -21,7 +21,7 @@ from broker.client.locks.lock import Lock
 from broker.errors import DeadlineExceeded, LockLost, LockTimeout, NotHolder, ResourceExhausted
 from broker.wire.locks import Mode
 from tests.broker.client.locks.simulated_lock_clients import SESSION, SimulatedLockClients, command
-from tests.cluster import eventually
+from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 """An interrupt may come between a coroutine's making and its first step."""

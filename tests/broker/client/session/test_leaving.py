@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 from tests.broker.client.loopback import Loopback
-from tests.cluster import ROOT, eventually, python_environment
+from tests.support.cluster import ROOT, eventually, python_environment
 
 KILLED = 20
 

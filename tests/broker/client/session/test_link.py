@@ -18,8 +18,8 @@ from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.protocol import AnyAnswer, Denied
 from broker.wire.zmtp import opening
 from tests.broker.client.loopback import Loopback
-from tests.certificates import Authority, settings_of
-from tests.cluster import Cluster, eventually
+from tests.support.certificates import Authority, settings_of
+from tests.support.cluster import Cluster, eventually
 
 WAIT_S = 20.0
 

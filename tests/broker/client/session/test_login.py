@@ -14,7 +14,7 @@ from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from broker.protocol import Beat, Hello, encode_answer, join_answers
 from tests.broker.client.loopback import Loopback
-from tests.cluster import eventually
+from tests.support.cluster import eventually
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from broker.errors import ConnectFailed
 from broker.system.host_names import Names, find_addresses, numeric
 from tests.broker.client.loopback import Loopback
 from tests.broker.client.session.test_link import give_up_after
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 SECONDS = 5.0
 

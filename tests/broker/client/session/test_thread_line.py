@@ -10,7 +10,7 @@ from broker.client import Client
 from broker.client.session import io_thread
 from broker.client.session.thread_line import AT_ONCE, FEW, Place, ThreadLine
 from tests.broker.client.loopback import Loopback
-from tests.cluster import eventually
+from tests.support.cluster import eventually
 
 WAIT_S = 20.0
 

@@ -10,7 +10,7 @@ import pytest
 
 from broker.client import Client
 from tests.broker.client.loopback import Loopback
-from tests.cluster import eventually, python_environment
+from tests.support.cluster import eventually, python_environment
 
 
 def test_who_calls_just_before_the_thread_sleeps_is_not_overheard() -> None:

@@ -21,9 +21,9 @@ from broker.wire.key_limits import NO_LIMITS, KeyLimits, Rate
 from broker.wire.keys import KEY_LOGGED, KeySettings
 from broker.wire.queues import AWAITED
 from broker.wire.settings import QueueSettings
-from tests.at_length import at_length
 from tests.broker.queues.keys.model import Message, Model
 from tests.broker.queues.test_machine import machine
+from tests.support.at_length import at_length
 
 QUEUE, PUBLISHER = 1, 7
 

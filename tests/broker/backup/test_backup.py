@@ -1,0 +1,302 @@
+"""A backup of three engines under traffic, and a new cluster that is made of it."""
+
+from __future__ import annotations
+
+import random
+import resource
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from broker import protocol as p
+from broker.backup.create import checked, made
+from broker.backup.file_format import Backup, BackupBroken, BackupHeader, NewBackup
+from broker.backup.restore import write_shards
+from broker.backup.restored_state import restored
+from broker.cli.commands.restore import restore
+from broker.cluster.backup import (
+    BackupAnswer,
+    BackupPart,
+    BackupProgress,
+    BackupRequest,
+    BackupTicket,
+    BodiesPart,
+    CheckpointPart,
+    EntriesPart,
+)
+from broker.config import Config
+from broker.errors import ConfigError
+from broker.shard.contract import Refusal
+from broker.shard.opening import voters
+from broker.wire.peers import TransferAnswers
+from broker.wire.placement import shard_of
+from raftlog.memory_store import MemoryStore
+from raftlog.messages import Entry
+from tests.broker.parties import Locking, Party
+from tests.broker.three_nodes import NODES, without
+from tests.support.cluster import python_environment
+
+SHARDS = 4
+TTL_MS = 1000
+DEAD = {"x-message-ttl": 1, "x-dead-letter-exchange": ""}
+
+
+class Engines:
+    """The source of a backup: each part is asked of another node.
+
+    between: what happens before each part.
+    """
+
+    def __init__(self, old: Locking, between: Callable[[], object] = lambda: None) -> None:
+        self.old, self.between, self.asked = old, between, 0
+        self.info = BackupTicket("shop", SHARDS, "1", "")
+
+    def part(self, shard: int, wish: BackupRequest) -> BackupAnswer:
+        self.asked += 1
+        self.between()
+        told: list[msgspec.Raw | Refusal] = []
+        nodes = sorted(self.old.engines)
+        self.old.engines[nodes[self.asked % len(nodes)]].backups.ask(shard, wish, told.append)
+        self.old.run_until(lambda: bool(told))
+        assert isinstance(told[0], msgspec.Raw), told
+        return msgspec.msgpack.decode(told[0], type=BackupAnswer)
+
+
+def taken(old: Locking, file: Path, between: Callable[[], object] = lambda: None) -> None:
+    made(Engines(old, between), file, lambda text: None)
+
+
+def new_cluster(file: Path) -> Locking:
+    """Three new engines, on disks that are made of a backup."""
+
+    def disk(config: Config) -> MemoryStore:
+        store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
+        with Backup(file) as backup:
+            write_shards(store, config, backup, restored(backup), lambda text: None)
+        return store
+
+    return Locking(shards=SHARDS, disks=disk)
+
+
+def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+    file = tmp_path / "shop.backup"
+    taken(Locking(shards=SHARDS), file)
+    where = file / "n1"
+    words = [str(file), "--shards", str(SHARDS), "--data-dir", str(where)]
+    done = CliRunner().invoke(restore, words, env={"RAFTMQ_ENV_FILE": ""})
+    assert done.exit_code == 1
+    assert f"Error: {where}: Not a directory" in done.output
+
+
+def consumed(party: Party, *queues: str) -> dict[str, list[tuple[bytes, int]]]:
+    """All messages of some queues: (payload, deliveries with this one)."""
+    found = {}
+    for queue in queues:
+        number = party.next()
+        party.ask(p.Consume(party.next(), number, queue, 10_000))
+        party.three_nodes.run(2)
+        found[queue] = [
+            (answer.payload, answer.count)
+            for answer in party.heard
+            if isinstance(answer, p.MessageDelivery) and answer.consumer == number
+        ]
+    return found
+
+
+def test_a_new_cluster_has_all_that_the_old_one_had(tmp_path: Path) -> None:
+    old = Locking(shards=SHARDS, replay_commands_max=80)
+    ann, bob = old.join("n1"), old.join("n2")
+    confirmed: list[bytes] = []
+
+    def publish() -> None:
+        body = b"%d" % len(confirmed)
+        ann.ask(p.Publish(ann.next(), "", f"q{len(confirmed) % 3}", False, 0, None, body))
+        old.run(1)
+        assert isinstance(ann.answers[ann.seq], p.Confirmed)
+        confirmed.append(body)
+
+    for number in range(4):
+        ann.ask(p.DeclareQueue(ann.next(), f"q{number}"))
+    ann.ask(p.DeclareQueue(ann.next(), "own", exclusive=True))
+    for _ in range(90):
+        publish()
+    ann.ask(p.Publish(ann.next(), "", "q3", False, 0, None, b"held"))
+    bob.ask(p.Consume(bob.next(), 1, "q3", 10))
+    ann.ask(p.PutResult(ann.next(), "task 7", b"done"))
+    ann.ask(p.PutCached(ann.next(), "prices", "tea", b"4"))
+    ann.ask(p.SetPolicy(ann.next(), "short", "^q", "queues", 0, {"max-length": 9_999}))
+    bob.open(TTL_MS)
+    outcome, token, *_ = bob.acquire("stock")
+    before = len(confirmed)
+
+    file = tmp_path / "shop"
+    taken(old, file, lambda: (publish(), bob.renew()))
+    assert any(shard.storage.checkpoint for shard in old.engines["n1"].shards.values())
+
+    new = new_cluster(file)
+    cat = new.join("n3")
+    assert not any(new.engines["n1"]._cluster.registry.get(old.session) for old in (ann, bob))
+    assert [node.name for node in new.engines["n1"]._cluster.members] == [*NODES]
+    topology = new.engines["n1"]._cluster.topology
+    for engine in new.engines.values():
+        for shard in engine.shards.values():
+            shard.machine.check()
+    found = consumed(cat, "q0", "q1", "q2", "q3")
+    assert found.pop("q3") == [(b"held", 2)]
+    bodies = sorted(int(body) for messages in found.values() for body, _ in messages)
+    assert before <= len(bodies) < len(confirmed)
+    assert bodies == list(range(len(bodies)))
+    assert cat.ask(p.GetResults(cat.next(), ("task 7",))) == [b"done"]
+    assert [policy.name for policy in topology.policies("/")] == ["short"]
+    cat.open()
+    waits = cat.acquire("stock")
+    assert waits[0] != outcome
+    new.run_until(lambda: bool(cat.news))
+    assert cat.news[0][1] == outcome and cat.news[0][2] > token
+    assert new.engines["n1"].counters.audits_equal and not new.ended
+
+
+@pytest.mark.parametrize("seed", [14, 21, 34])
+def test_a_message_that_moves_between_shards_is_never_lost(seed: int, tmp_path: Path) -> None:
+    """Reports of arrivals get lost, and no two leaders have the same time."""
+    chance = random.Random(seed)
+    old = Locking(shards=SHARDS, replay_commands_max=chance.choice((40, 4000)))
+    old.clocks = {name: chance.randrange(-200, 200) for name in NODES}
+    old.on_frame = lambda source, target, frame: without(
+        frame, lambda record: isinstance(record, TransferAnswers) and chance.random() < 0.5
+    )
+    ann = old.join("n1")
+    # Of each shard a queue in which messages die, and one for those of the shard before.
+    sources, targets = (
+        {shard_of("/", f"{kind}{n}", SHARDS - 1): f"{kind}{n}" for n in range(30)}
+        for kind in ("source", "target")
+    )
+    pairs = [(sources[at], targets[(at + 1) % 3]) for at in range(3)]
+    for source, target in pairs:
+        ann.ask(p.DeclareQueue(ann.next(), target))
+        to = {"x-dead-letter-routing-key": target}
+        ann.ask(p.DeclareQueue(ann.next(), source, arguments=DEAD | to))
+    confirmed = 0
+
+    def publish() -> None:
+        nonlocal confirmed
+        for _ in range(chance.randrange(4)):
+            queue = pairs[confirmed % 3][0]
+            ann.ask(p.Publish(ann.next(), "", queue, False, 0, None, b"%d" % confirmed))
+            confirmed += 1
+        old.run(chance.randrange(3))
+
+    for _ in range(20):
+        publish()
+    before = confirmed
+    taken(old, tmp_path / "shop", publish)
+
+    new = new_cluster(tmp_path / "shop")
+    bob = new.join("n1")
+    for source, _ in pairs:
+        for _ in range(8):  # the shards number them like some that the old cluster had sent
+            bob.ask(p.Publish(bob.next(), "", source, False, 0, None, b"-1"))
+    new.run((old.now_ms - new.now_ms) // 50 + 60)  # its clock began at 0, and shards do not go back
+    found = consumed(bob, *(target for _, target in pairs))
+    for at, (_, target) in enumerate(pairs):
+        assert [body for body, _ in found[target]].count(b"-1") == 8
+        numbers = {int(body) for body, _ in found[target]} - {-1}
+        published = range(at, confirmed, 3)
+        assert numbers == set(published[: len(numbers)])  # the first ones, without a gap
+        assert numbers >= set(range(at, before, 3))
+    sizes = [shard.machine.sizes() for shard in new.engines["n1"].shards.values()]
+    assert not any(size["departures"] for size in sizes)
+
+
+def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
+    old = Locking(shards=SHARDS)
+    ann = old.join("n1")
+    ann.ask(p.DeclareQueue(ann.next(), "q"))
+    ann.ask(p.Publish(ann.next(), "", "q", False, 0, None, b"body"))
+    file = tmp_path / "shop"
+    taken(old, file)
+    whole = file.read_bytes()
+    assert checked(file, lambda text: None).bodies == 1
+    assert file.stat().st_mode & 0o777 == 0o600
+    chance = random.Random(1)
+    for at in [0, 20, len(whole) - 1, *chance.sample(range(len(whole)), 40)]:
+        file.write_bytes(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :])
+        with pytest.raises(BackupBroken):
+            checked(file, lambda text: None)
+        file.write_bytes(whole[:at])
+        with pytest.raises(BackupBroken):
+            checked(file, lambda text: None)
+
+
+def test_nodes_of_earlier_releases_give_and_take_the_same_parts() -> None:
+    parts: list[tuple[BackupPart, list[object]]] = [
+        (CheckpointPart(1, 8, 2, 0, b"state"), [1, 1, 8, 2, 0, b"state"]),
+        (BodiesPart(1, [(5, b"body")]), [2, 1, [[5, b"body"]]]),
+        (EntriesPart(1, [Entry(9, 2, 0, b"data")]), [3, 1, [[9, 2, 0, b"data"]]]),
+    ]
+    for part, plain in parts:
+        answer = BackupAnswer(BackupProgress(5, 8, 1, True, 9), 9, 1000, 0, part)
+        data = msgspec.msgpack.encode([[5, 8, 1, True, 9], 9, 1000, 0, plain])
+        assert msgspec.msgpack.encode(answer) == data
+        assert msgspec.msgpack.decode(data, type=BackupAnswer) == answer
+
+
+def test_a_file_of_a_later_format_says_so(tmp_path: Path) -> None:
+    with NewBackup(tmp_path / "later", BackupHeader(2, "shop", 4, "9.0", 0)) as new:
+        new._file.flush()
+        with pytest.raises(BackupBroken, match="has format 2, and this version knows 1"):
+            Backup(new.partial)
+
+
+def test_what_ends_a_backup_leaves_the_last_one(tmp_path: Path) -> None:
+    old = Locking(shards=SHARDS)
+    file = tmp_path / "shop"
+    taken(old, file)
+    whole = file.read_bytes()
+
+    def interrupt() -> None:
+        assert len([*tmp_path.iterdir()]) == 2
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        taken(old, file, interrupt)
+    most, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # as on a disk that gets full
+    try:
+        with pytest.raises(OSError, match="File too large"):
+            taken(old, file)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (most, hard))
+    assert [*tmp_path.iterdir()] == [file] and file.read_bytes() == whole
+
+
+def test_what_a_killed_command_has_left_is_removed_by_the_next(tmp_path: Path) -> None:
+    path = tmp_path / "shop [1].backup"
+    begin = (
+        "import os, sys; from pathlib import Path\n"
+        "from broker.backup.file_format import BackupHeader, NewBackup\n"
+        "NewBackup(Path(sys.argv[1]), BackupHeader(1, 'shop', 4, '1.0', 0))\n"
+        "os.kill(os.getpid(), 9)"
+    )
+    environment = python_environment()
+    subprocess.run([sys.executable, "-c", begin, path], env=environment, check=False, timeout=60)
+    (left,) = tmp_path.iterdir()
+    with NewBackup(path, BackupHeader(1, "shop", 4, "1.0", 0)) as new:
+        assert not left.exists()
+        subprocess.run(
+            [sys.executable, "-c", begin, path], env=environment, check=False, timeout=60
+        )
+        assert new.partial.exists(), "it is still being written"
+
+
+def test_no_other_file_is_replaced(tmp_path: Path) -> None:
+    file = tmp_path / "orders.csv"
+    file.write_text("7,tea")
+    with pytest.raises(ConfigError, match="is no backup"):
+        taken(Locking(shards=SHARDS), file)
+    assert file.read_text() == "7,tea"

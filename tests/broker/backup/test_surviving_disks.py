@@ -1,0 +1,73 @@
+"""A backup of the disks that are left of a cluster, and a new cluster that is made of it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from broker import protocol as p
+from broker.backup.surviving_disks import Disk, copies_of, has_majority
+from broker.cli.node.recover import save
+from broker.cluster.members.identity import founding_charter
+from broker.wire.placement import shard_of
+from tests.broker.backup.test_backup import SHARDS, consumed, new_cluster
+from tests.broker.parties import Locking
+
+
+def test_what_is_left_is_the_best_copy_of_each_shard(tmp_path: Path) -> None:
+    """n1 is lost, n3 had been away, and no disk has shard 2."""
+    old = Locking(shards=SHARDS)
+    ann = old.join("n1")
+    queues = {shard_of("/", f"q{n}", SHARDS - 1): f"q{n}" for n in range(30)}
+    for queue in queues.values():
+        ann.ask(p.DeclareQueue(ann.next(), queue))
+    old.run(5)
+    old.cut_off("n3")
+    for queue in queues.values():
+        ann.ask(p.Publish(ann.next(), "", queue, False, 0, None, b"body"))
+    old.run(5)
+    charter = founding_charter(old.configs["n2"])
+    disks = [Disk(name, old.disks[name], charter) for name in ("n3", "n2")]
+    assert has_majority(disks, copies_of(disks))
+    assert not has_majority(disks[:1], copies_of(disks[:1]))
+    for disk in disks:
+        del disk.store.storages[2]
+    copies = copies_of(disks)
+    assert [[copy.node for copy in copies[n]] for n in (1, 2, 3)] == [
+        ["n2", "n3"],
+        [],
+        ["n2", "n3"],
+    ]
+    save(tmp_path / "left", disks, copies, "some", lambda text: None)
+
+    new = new_cluster(tmp_path / "left")
+    bob = new.join("n1")
+    new.run(30)  # the leader of shard 2 creates its queue anew
+    for shard, queue in queues.items():
+        bob.ask(p.Publish(bob.next(), "", queue, False, 0, None, b"new"))
+        bodies = [b"new"] if shard + 1 == 2 else [b"body", b"new"]
+        assert [body for body, _ in consumed(bob, queue)[queue]] == bodies
+    assert not new.ended
+
+
+def test_a_disk_with_a_checkpoint_gives_what_is_alive(tmp_path: Path) -> None:
+    """Some bodies are before the log, and a part of them belongs to consumed messages."""
+    old = Locking(shards=SHARDS, replay_commands_max=20, log_bytes_max=2000)
+    ann = old.join("n1")
+    ann.ask(p.DeclareQueue(ann.next(), "q"))
+    bodies = [b"%d" % number for number in range(90)]
+    for body in bodies:
+        ann.ask(p.Publish(ann.next(), "", "q", False, 0, None, body))
+    for _ in bodies[:30]:
+        ann.ask(p.Get(ann.next(), "q"))
+        message = ann.heard[-1]
+        assert isinstance(message, p.Fetched)
+        ann.ask(p.SettleMessages(ann.next(), message.shard, message.queue, 0, (message.id,)))
+    old.run(50)
+    disks = [Disk("n2", old.disks["n2"], founding_charter(old.configs["n2"]))]
+    group = disks[0].store.storages[1 + shard_of("/", "q", SHARDS - 1)]
+    assert group.checkpoint is not None and group.first_index() > 1
+    save(tmp_path / "left", disks, copies_of(disks), "some", lambda text: None)
+
+    new = new_cluster(tmp_path / "left")
+    found = consumed(new.join("n1"), "q")["q"]
+    assert [body for body, _ in found] == bodies[30:]

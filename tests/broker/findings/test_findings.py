@@ -1,0 +1,260 @@
+"""What is said of a cluster that is not well."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from broker.findings import ALARMS, Measured, Pair, Severity, findings
+from broker.server.file_limit import shortage
+from broker.wire.keys import KeyCount
+from broker.wire.status import (
+    LostWorker,
+    NodeStatus,
+    PeerStatus,
+    QueueStatus,
+    SessionStatus,
+    ShardStatus,
+    Signs,
+)
+
+QUEUE = QueueStatus(
+    vhost="/",
+    name="shop/pay",
+    shard=1,
+    durable=True,
+    exclusive=False,
+    auto_delete=False,
+    ready=0,
+    checked_out=0,
+    consumers=1,
+)
+SHARD = ShardStatus(shard=1, role="leader", leader="n1", term=3, commit=9, applied=9, last=9)
+SESSION = SessionStatus(id=5, vhost="/", user="", node="n1", epoch=1, client={}, connected=True)
+WELL = NodeStatus(
+    version="1.0",
+    node="n1",
+    boot=7,
+    cluster="test",
+    ready=True,
+    reason="",
+    peers=[PeerStatus(node="n2", connected=True)],
+    shards=[SHARD],
+    sessions=[SESSION] * 9,
+    queues=[QUEUE],
+    limits={"queues_max": 100, "results_per_shard_max": 1000},
+)
+
+
+GONE = LostWorker(worker="w1@web1", program="celery worker", pid="7", host="web1", at_ms=5, lost=3)
+
+
+def test_nothing_is_said_of_a_cluster_that_is_well() -> None:
+    assert findings(WELL) == []
+
+
+def with_queue(**changed: object) -> NodeStatus:
+    return replace(WELL, queues=[replace(QUEUE, **changed)])
+
+
+@pytest.mark.parametrize("key", [KeyCount("", 5000, 3), KeyCount("acme", 3000, 3)])
+def test_a_long_queue_is_no_flood_of_one_key(key: KeyCount) -> None:
+    assert findings(with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[key])) == []
+
+
+def with_peers(**silent_ms: int) -> NodeStatus:
+    peers = [PeerStatus(node=n, connected=not ms, last_heard_ms=ms) for n, ms in silent_ms.items()]
+    return replace(WELL, peers=peers)
+
+
+@pytest.mark.parametrize(
+    ("status", "said"),
+    [
+        (replace(WELL, ready=False, reason="no leader"), "Node n1 serves no clients: no leader."),
+        (replace(WELL, shards=[replace(SHARD, leader="")]), "No node leads shard 1."),
+        (
+            with_queue(ready=5000, oldest_age_s=60.0, largest_keys=[KeyCount("acme", 4600, 3)]),
+            "Key 'acme' has 92 % of the 5,000 ready messages in queue 'shop/pay'.",
+        ),
+        (
+            with_peers(n2=90_000, n3=0),
+            "One more failure stops the cluster: node n1 has received nothing from n",
+        ),
+        (
+            with_peers(n2=900_000, n3=0, n4=0, n5=0),
+            "Node n1 has received nothing from node n2 for 15m.",
+        ),
+        (with_queue(ready=2, oldest_age_s=7300.0), "for up to 2h in queue 'shop/pay'"),
+        (with_queue(ready=2, oldest_age_s=60.0, consumers=0), "No consumer takes the 2 messages"),
+        (
+            with_queue(ready=6, oldest_age_s=7300.0, consumers=0, settings={"paused": True}),
+            "6 messages have waited for up to 2h in queue 'shop/pay', which is paused.",
+        ),
+        (
+            with_queue(
+                ready=1,
+                oldest_age_s=60.0,
+                settings={"paused": True},
+                paused_since_ms=1_797_944_531_000,
+                paused_by="ann",
+            ),
+            "which is paused since 2026-12-22 13:02:11 UTC by ann.",
+        ),
+        (with_queue(parked=1), "There is 1 dead message in queue 'shop/pay'"),
+        (
+            replace(WELL, sessions=[replace(SESSION, connected=False)] * 2 + [SESSION] * 3),
+            "2 of 5 clients have lost",
+        ),
+        (replace(WELL, shards=[replace(SHARD, results=950)]), "There are 950 results in one shard"),
+        (replace(WELL, open_to_everybody="set a password"), "Security is off on node n1"),
+        (replace(WELL, signs=Signs(commit_ms=31.2)), "took 31 ms for a write, on average"),
+        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=2.0)), "took 31 ms for a write"),
+        (replace(WELL, signs=Signs(commit_ms=31.2, write_ms=25.0)), "takes 25 ms for a write."),
+        (replace(WELL, signs=Signs(commit_ms=6.0, write_ms=103.0)), "takes 103 ms for a write."),
+        (replace(WELL, signs=Signs(elections=9)), "changed their leader 9 times"),
+        (replace(WELL, signs=Signs(damaged_records=1)), "has found 1 damaged record."),
+        (replace(WELL, signs=Signs(audits_different=1)), "Replicas differ"),
+        (replace(WELL, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
+        (replace(WELL, signs=Signs(certificate_left_s=-1.0)), "has expired"),
+        (replace(WELL, signs=Signs(disk_free=0.125)), "has 12% free"),
+        (replace(WELL, signs=Signs(store_free=0.125)), "has 12% of store_bytes_max free"),
+        (replace(WELL, signs=Signs(store_free=0.0, no_room="node n1 is full")), "Node n1 is full"),
+        (
+            replace(WELL, signs=Signs(files_open=901, files_max=1024)),
+            "has 901 of at most 1,024 files",
+        ),
+        (replace(WELL, signs=Signs(snapshots_failed=3)), "3 snapshots of node n1"),
+        (replace(WELL, signs=Signs(lock_waiters_more=20)), "20 more callers wait for locks"),
+        (replace(WELL, signs=Signs(cache_lapses=10)), "waited 10 times in 5 minutes"),
+        (
+            replace(WELL, signs=Signs(tasks_lost=3, lost_workers=[GONE])),
+            "3 running tasks were lost with worker w1@web1 in the last hour.",
+        ),
+    ],
+)
+def test_each_fault_is_one_sentence(status: NodeStatus, said: str) -> None:
+    (finding,) = findings(status)
+    assert said in finding.text
+    assert finding.text.endswith(".")
+
+
+def test_a_worker_that_restarts_is_no_fault() -> None:
+    assert findings(with_queue(ready=2, oldest_age_s=5.0, consumers=0)) == []
+
+
+def test_many_queues_are_one_sentence_and_the_worst_comes_first() -> None:
+    queues = [replace(QUEUE, name=f"q{n}", parked=1) for n in range(50)]
+    status = replace(WELL, queues=queues, ready=False, reason="x")
+    first, second = findings(status)
+    assert first.severity is Severity.CRITICAL
+    assert second.text == "There are 50 dead messages in queues 'q0', 'q1', 'q2' and 47 more."
+
+
+def test_signs_of_all_nodes_count() -> None:
+    found = findings(WELL, {"n1": Signs(), "n2": Signs(disk_free=0.01)})
+    assert [(each.severity, each.text) for each in found] == [
+        (Severity.CRITICAL, "The disk of node n2 has 1% free.")
+    ]
+
+
+def test_a_few_long_writes_are_no_fault() -> None:
+    assert findings(replace(WELL, signs=Signs(commit_ms=2.0, write_ms=30.0))) == []
+
+
+@pytest.mark.parametrize(
+    ("addresses", "is_one_machine"),
+    [
+        (["192.0.2.1:7650"], True),
+        (["127.0.0.1:7650", "localhost:7651", "[::1]:7652"], True),
+        (["127.0.0.1:7650", "127.0.0.1:7651", ""], True),
+        (["127.0.0.1:7650", "192.0.2.2:7650", "192.0.2.3:7650"], False),
+        (["192.0.2.1:7650", "", ""], False),
+    ],
+)
+def test_a_disk_may_take_longer_if_all_nodes_run_on_one_machine(
+    addresses: list[str], is_one_machine: bool
+) -> None:
+    own, *others = addresses
+    peers = [PeerStatus(node=each, connected=True, client_address=each) for each in others]
+    status = replace(WELL, client_address=own, peers=peers)
+    for signs in (Signs(commit_ms=90.0), Signs(write_ms=90.0)):
+        assert bool(findings(status, {"n1": signs})) is not is_one_machine
+    for signs in (Signs(commit_ms=110.0), Signs(write_ms=110.0), Signs(slow_write_ms=60.0)):
+        assert findings(status, {"n1": signs})
+
+
+def test_a_node_whose_disk_hangs_names_no_other_cause() -> None:
+    hanging = Signs(stalled_s=7, write_ms=7000.0)
+    status = replace(
+        with_queue(departing=1),
+        ready=False,
+        reason="the disk of node n1 has not finished a write for 7 s",
+        signs=hanging,
+        shards=[replace(SHARD, role="follower", leader="")],
+        sessions=[replace(SESSION, connected=False)] * 9,
+    )
+    (own,) = findings(status)
+    assert "disk of node n1 has not finished a write for 7 s" in own.text
+    assert own.advice.startswith("Check the disk")
+    (other,) = findings(WELL, {"n1": Signs(), "n2": hanging})
+    assert "n2 has not finished a write for 7 s" in other.text and "kernel" in other.advice
+
+
+def test_a_link_leads_to_the_queue_whatever_its_name() -> None:
+    (finding,) = findings(with_queue(ready=2, oldest_age_s=7300.0))
+    assert finding.link == "/queues/%2F/shop%2Fpay"
+
+
+def test_each_finding_says_what_to_do_and_where_to_read_more() -> None:
+    docs = Path(__file__).parents[3] / "docs"
+    for alarm in ALARMS:
+        page, _, section = alarm.help.partition("#")
+        heads = re.findall(r"^#+ (.*)", (docs / page).read_text(), re.MULTILINE)
+        assert section in {head.lower().replace(" ", "-") for head in heads}
+        assert alarm.advice.endswith(".")
+    names = [alarm.name for alarm in ALARMS if alarm.name]
+    assert len(names) == len(set(names)) > 15
+
+
+MEMBERS = ("n1", "n2", "n3")
+
+
+@pytest.mark.parametrize(
+    ("measured", "said"),
+    [
+        (Measured(silent=["n4"]), "n4 does not answer"),
+        (Measured(members=["n1", "n2"]), "2 of 3 members: it does not survive any failure"),
+        (Measured(members=[*MEMBERS, "n4"]), "4 members survive no more failures than 3"),
+        (
+            Measured(pairs=[Pair(nodes=("n1", "n2"), round_trip_ms=2, clocks_apart_ms=-2000)]),
+            "clock of node n2 is 2,000 ms behind n1",
+        ),
+        (
+            Measured(pairs=[Pair(nodes=("n1", "n2"), round_trip_ms=80, clocks_apart_ms=9)]),
+            "Nodes n1 and n2 need 80 ms",
+        ),
+    ],
+)
+def test_what_was_measured_is_judged_too(measured: Measured, said: str) -> None:
+    (finding,) = findings(WELL, measured=measured)
+    assert said in finding.text and finding.advice
+
+
+def test_a_node_needs_a_file_for_each_client() -> None:
+    def said(files_max: int, **limits: int) -> list[str]:
+        node = replace(WELL, signs=Signs(files_max=files_max), limits=limits)
+        return [each.text for each in findings(node, measured=Measured(nodes={"n1": node}))]
+
+    (text,) = said(1024, sessions_max=10_000)
+    assert "may open 1,024" in text and "needs 10,200" in text
+    assert said(10_200, sessions_max=10_000) == said(0, sessions_max=10_000) == said(1024) == []
+    assert shortage(10_199, 10_000) and not shortage(10_200, 10_000), "the node warns of the same"
+
+
+def test_nodes_with_several_versions_are_named() -> None:
+    signs = {"n1": Signs(version="2"), "n2": Signs(version="1"), "n3": Signs()}
+    (finding,) = findings(WELL, signs)
+    assert "n1 runs 2, n2 runs 1." in finding.text

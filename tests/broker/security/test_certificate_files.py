@@ -1,0 +1,197 @@
+"""Certificates and keys are taken in the forms in which people have them, or the way is told."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from broker.cli.settings.node_options import make_config
+from broker.errors import ConfigError
+from broker.security import certificate_files
+from broker.security.credentials import read_password
+from broker.security.tls import Tls, TlsFault, Trust, client_context, context_for, server_context
+from tests.support.certificates import Authority
+
+NAMES = Trust("--tls-ca", "--tls-cert", "--tls-key")
+Change = Callable[[bytes], bytes]
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return Authority(tmp_path_factory.mktemp("tls") / "root")
+
+
+@pytest.fixture(scope="module")
+def issuing(root: Authority) -> Authority:
+    """As companies have it: the root signs the CA that signs."""
+    return Authority(root.folder.parent / "issuing", root)
+
+
+@pytest.fixture(scope="module")
+def trust(issuing: Authority) -> Trust:
+    return issuing.issue("n1", "127.0.0.1")
+
+
+@pytest.fixture
+def copy(tmp_path: Path) -> Callable[..., str]:
+    def write(name: str, *contents: str | bytes) -> str:
+        """The path of a new file. A text is the name of a file with a part of it."""
+        parts = [Path(each).read_bytes() if isinstance(each, str) else each for each in contents]
+        (tmp_path / name).write_bytes(b"".join(parts))
+        return str(tmp_path / name)
+
+    return write
+
+
+def chain_shown(trust: Trust, ca: str) -> None:
+    """Shake hands in memory. Raise `TlsFault` if the client does not believe the server."""
+    accepts = Tls(server_context(trust, NAMES))
+    connects = Tls(client_context(Trust(ca), NAMES), "127.0.0.1")
+    while not accepts.ready:
+        accepts.open(connects.take())
+        if answer := accepts.take():
+            connects.open(answer)
+
+
+def openssl(*words: str) -> bytes:
+    return subprocess.run(["openssl", *words], check=True, capture_output=True, timeout=30).stdout
+
+
+def to_der(data: bytes) -> bytes:
+    return ssl.PEM_cert_to_DER_cert(data.decode()[data.index(b"-----BEGIN") :])
+
+
+def _damaged(path: str) -> bytes:
+    """The file without a line in its middle."""
+    lines = Path(path).read_bytes().splitlines(keepends=True)
+    return b"".join(lines[:3] + lines[4:])
+
+
+FORMS: dict[str, Change] = {
+    "as it is": bytes,
+    "with CRLF": lambda data: data.replace(b"\n", b"\r\n"),
+    "with a byte order mark": lambda data: b"\xef\xbb\xbf" + data,
+    "as PowerShell writes it": lambda data: data.decode().replace("\n", "\r\n").encode("utf-16"),
+    "indented, with blanks at the ends": lambda data: data.replace(b"\n", b"  \n  "),
+    "after a name in Windows-1252": lambda data: "subject=CN = Zürich\n".encode("cp1252") + data,
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_all_files_may_have_any_form_of_text(
+    form: str, root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
+) -> None:
+    change = FORMS[form]
+    cert = copy("cert", change(Path(trust.cert).read_bytes() + Path(issuing.ca).read_bytes()))
+    key = copy("key", change(Path(trust.key).read_bytes()))
+    ca = copy("ca", change(Path(root.ca).read_bytes()))
+    chain_shown(Trust("", cert, key), ca)
+
+
+def test_a_file_may_be_in_the_home_directory(
+    trust: Trust, copy: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Where no shell has seen the name: in a URL, in .env, in a setting."""
+    copy("ca.crt", trust.ca)
+    copy("password", b"secret")
+    monkeypatch.setenv("HOME", str(Path(copy("x", b"")).parent))
+    assert context_for(Trust("~/ca.crt")).get_ca_certs()
+    assert read_password("~/password", "") == b"secret"
+    config = make_config({"tls_cert": trust.cert, "tls_ca": "~/ca.crt"})
+    assert config.tls_ca == os.path.expanduser("~/ca.crt")
+
+
+def test_certificates_may_be_in_der(
+    trust: Trust, issuing: Authority, copy: Callable[..., str]
+) -> None:
+    cert, ca = (
+        copy(str(number), to_der(Path(path).read_bytes()))
+        for number, path in enumerate((trust.cert, issuing.ca))
+    )
+    chain_shown(Trust("", cert, trust.key), ca)
+
+
+def test_the_certificates_of_a_file_may_have_any_order(
+    root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
+) -> None:
+    for files in (
+        (root.ca, issuing.ca, trust.cert),
+        (issuing.ca, trust.cert),
+        (trust.key, issuing.ca, trust.cert),
+    ):
+        cert = copy("bundle", *files)
+        chain_shown(Trust("", cert, "" if trust.key in files else trust.key), root.ca)
+
+
+def test_files_may_be_joined_without_a_line_end(
+    root: Authority, issuing: Authority, trust: Trust, copy: Callable[..., str]
+) -> None:
+    one, other = (Path(path).read_bytes().strip() for path in (trust.cert, issuing.ca))
+    own = Path(Authority(root.folder.parent / "own").ca).read_bytes().strip()
+    for mark in (b"", b"\r\n\xef\xbb\xbf", b"\n  "):
+        cert = copy("cert", one, mark, other)
+        chain_shown(Trust("", cert, trust.key), copy("ca", own, mark, root.ca))
+    with pytest.raises(TlsFault):
+        chain_shown(Trust("", cert, trust.key), copy("ca", own))
+
+
+def test_the_ca_that_signs_is_enough(trust: Trust, issuing: Authority) -> None:
+    """Some that issue certificates do not know their root."""
+    chain_shown(trust, issuing.ca)
+
+
+def test_without_files_in_memory_none_is_left(
+    trust: Trust,
+    issuing: Authority,
+    tmp_path: Path,
+    copy: Callable[..., str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cert = copy("bundle", issuing.ca, trust.cert)
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setattr(certificate_files.tempfile, "tempdir", str(tmp_path / "tmp"))
+    monkeypatch.delattr(certificate_files.os, "memfd_create", raising=False)
+    chain_shown(trust._replace(cert=cert), issuing.ca)
+    assert not list((tmp_path / "tmp").iterdir())
+
+
+def test_what_cannot_be_taken_says_what_to_do(
+    trust: Trust, issuing: Authority, copy: Callable[..., str]
+) -> None:
+    both = ("-in", trust.cert, "-inkey", trust.key)
+    store = copy("store.p12", openssl("pkcs12", "-export", *both, "-passout", "pass:x"))
+    locked = copy("locked.key", openssl("pkcs8", "-topk8", "-in", trust.key, "-passout", "pass:x"))
+    der = copy("der.key", openssl("pkey", "-in", trust.key, "-outform", "DER"))
+    seven = copy("all.p7b", openssl("crl2pkcs7", "-nocrl", "-certfile", trust.cert))
+    request = copy("n1.csr", str(Path(trust.cert).with_suffix(".csr")))
+    cut = copy("cut.crt", Path(trust.cert).read_bytes()[:300])
+    empty = copy("empty.crt", b"\n")
+    other = issuing.issue("other", "127.0.0.1")
+    short, damaged = copy("short.pem"), copy("damaged.crt", _damaged(trust.cert))
+    words = ("req", "-x509", "-newkey", "rsa:1024", "-nodes", "-subj", "/CN=n1")
+    openssl(*words, "-keyout", f"{short}.key", "-out", short)
+    for wrong, told in (
+        (Trust("", store, trust.key), f"--tls-cert {store} .*`openssl pkcs12 -in {store} -nokeys"),
+        (Trust("", trust.cert, store), f"--tls-key {store} .*`openssl pkcs12 .* -nocerts -nodes"),
+        (Trust("", trust.cert, locked), f"--tls-key {locked} has a password.*`openssl pkey -in"),
+        (Trust("", trust.cert, der), f"--tls-key {der} .*`openssl pkey -inform DER"),
+        (Trust("", seven, trust.key), f"--tls-cert {seven} .*`openssl pkcs7 .*-print_certs"),
+        (Trust("", request, trust.key), f"--tls-cert {request} has the request for a certificate"),
+        (Trust("", cut, trust.key), f"--tls-cert {cut} is cut off"),
+        (Trust("", short, f"{short}.key"), f"--tls-cert {short}: its key is too short to be safe"),
+        (Trust("", damaged, trust.key), f"--tls-cert {damaged}: it or its key is damaged"),
+        (Trust("", empty, trust.key), f"--tls-cert {empty} is empty"),
+        (Trust("", trust.key, trust.cert), "--tls-cert .* has a private key and no certificate"),
+        (Trust("", trust.cert), "--tls-cert .* has no key beside it: set --tls-key"),
+        (Trust("", trust.cert, other.key), f"--tls-key {other.key} is not the key of {trust.cert}"),
+    ):
+        with pytest.raises(ConfigError, match=told):
+            server_context(wrong, NAMES)
+    for wrong_ca in (cut, copy("ca", issuing.ca, cut)):
+        with pytest.raises(ConfigError, match=f"--tls-ca {wrong_ca} is cut off"):
+            client_context(Trust(wrong_ca), NAMES)

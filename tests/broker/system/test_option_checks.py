@@ -1,0 +1,189 @@
+"""No command silently drops a repeated or empty value, or prints a traceback for bad input."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+from broker.cli import cli
+from broker.errors import ConfigError
+from broker.system.option_checks import EMPTY_OPTIONS, EMPTY_PARAMETERS, NodeSetting
+from tests.support.cluster import python_environment
+
+
+def walk(group: click.Group, *path: str) -> Iterator[tuple[str, click.Command]]:
+    for name, command in group.commands.items():
+        yield " ".join((*path, name)), command
+        if isinstance(command, click.Group):
+            yield from walk(command, *path, name)
+
+
+COMMANDS = dict(walk(cli))
+OPTIONS = [
+    (path, param)
+    for path, command in COMMANDS.items()
+    for param in command.params
+    if isinstance(param, click.Option) and not param.is_flag
+]
+
+
+def usage_error(path: str, *words: str) -> str:
+    """Return the error of a command line. --help keeps an accepted command from running."""
+    try:
+        cli.main([*path.split(), "--help", *words], "raftmq", standalone_mode=False)
+    except click.UsageError as error:
+        return error.message
+    return ""
+
+
+def test_repeated_option_is_rejected_by_every_command() -> None:
+    single = [
+        (path, option)
+        for path, option in OPTIONS
+        if not option.multiple and not isinstance(option, NodeSetting)
+    ]
+    assert len(single) > 300
+    for path, option in single:
+        error = usage_error(path, option.opts[0], "1", f"{option.opts[-1]}=2")
+        assert "is repeated with different values" in error, (path, option.opts)
+
+
+def test_empty_option_is_rejected_by_every_command() -> None:
+    for path, option in OPTIONS:
+        has_meaning = option.opts[-1] in EMPTY_OPTIONS or (path, option.name) in EMPTY_PARAMETERS
+        if not has_meaning and not isinstance(option, NodeSetting):
+            # `--watch ""` is --watch without a value, followed by an argument.
+            words = ["--watch="] if option.name == "watch" else [option.opts[0], ""]
+            assert "is empty" in usage_error(path, *words), (path, option.opts)
+
+
+def test_celery_subcommands_reject_repeated_and_empty_options() -> None:
+    from kombu_transport.plugin import raftmq
+
+    options = [
+        (command, param)
+        for command in raftmq.commands.values()
+        for param in command.params
+        if isinstance(param, click.Option) and not param.is_flag
+    ]
+    assert len(options) > 10
+    for command, option in options:
+        flag = option.opts[0]
+        with pytest.raises(click.UsageError, match="is empty"):
+            command.make_context(command.name, [flag, ""])
+        if not option.multiple:
+            with pytest.raises(click.UsageError, match="is repeated"):
+                command.make_context(command.name, [flag, "1", flag, "2"])
+
+
+def test_empty_argument_is_rejected_by_every_command() -> None:
+    for path, command in COMMANDS.items():
+        arguments = [param for param in command.params if isinstance(param, click.Argument)]
+        for argument in arguments:
+            error = usage_error(path, *("" if each is argument else "1" for each in arguments))
+            assert ("is empty" in error) != ((path, argument.name) in EMPTY_PARAMETERS), path
+
+
+@pytest.mark.parametrize(
+    ("path", "words"),
+    [
+        ("queue create", ["q", "--argument", "a=1", "--argument", "a=2"]),
+        ("publish", ["q", "x", "--header", "a=1", "--header", "a=2"]),
+        ("cluster limits", ["--set", "a=1", "--set", "a=2"]),
+    ],
+)
+def test_name_with_two_values_is_rejected(path: str, words: list[str]) -> None:
+    assert "sets a twice" in usage_error(path, *words)
+
+
+@pytest.mark.parametrize(
+    ("path", "words"),
+    [
+        ("task history", ["--task", "a", "--task", "a", "--json", "--json"]),
+        ("task history", ["--", "--task", "a", "--task", "b"]),
+        ("queue purge", ["q", "--id", "1", "--id", "2"]),
+        ("queue move", ["q", "--exchange", "", "--routing-key", ""]),
+        ("policy set", ["all", "", "max-length=1"]),
+        ("node", ["--join", "", "--zone", ""]),
+    ],
+)
+def test_values_that_all_apply_are_accepted(path: str, words: list[str]) -> None:
+    assert usage_error(path, *words) == ""
+
+
+def test_option_before_the_command_counts_as_a_repetition() -> None:
+    assert "--url is repeated" in usage_error("--url a queue list", "--watch", "--url", "b")
+
+
+def test_repeated_node_setting_only_warns(capsys: pytest.CaptureFixture[str]) -> None:
+    assert usage_error("node", "--port", "1", "--port", "2") == ""
+    assert capsys.readouterr().err == "raftmq: --port is repeated; the last value applies\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["failures", "--since", "yesterday", "13:05"], "write --since 'yesterday 13:05'"),
+        (["history", "13:05", "--until", "2030-01-31"], "write --until '2030-01-31 13:05'"),
+        (["history", "--since", "1h", "30m"], "write --since '1h 30m'"),
+        (["history", "--since", "2h", "ago"], "write --since '2h ago'"),
+        (["history", "--since", "13:05", "+01:00"], "looks like part of the time"),
+        (["history", "--since", "1:05", "pm"], "'1:05 pm' is no time"),
+        (["failures", "--since", "yesterday", "9am"], "'yesterday 9am' is no time"),
+        (["failures", "--since", "today", "1:05PM"], "'today 1:05PM' is no time"),
+        (["failures", "--since", "yesterday", "9", "am"], "is no time"),
+        (["failures", "--since", "08:00", "yesterday"], "'08:00 yesterday' is no time"),
+        (["history", "--since", "202612261000"], "is no time"),
+        (["history", " "], "is blank"),
+        (["again", "--since", "1h", "--task", " "], "task is blank"),
+        (["again", "--task", "a", "--since", " "], "is no time"),
+        (["again", "--since", "1h", "--state", ","], "names no state"),
+        (["again", "--error", "shop."], "no class name"),
+    ],
+)
+def test_misread_filter_is_rejected_before_connecting(words: list[str], message: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        cli.main(["task", *words], standalone_mode=False)
+    assert message in str(raised.value)
+
+
+@pytest.mark.parametrize("depth", [901, 100_000])
+@pytest.mark.parametrize(
+    "template",
+    [
+        "task send t --args {}",
+        'task send t --kwargs {{"a":{}}}',
+        'policy set p q {{"a":{}}}',
+        "queue create q --argument a={}",
+    ],
+)
+def test_deeply_nested_json_is_a_usage_error(template: str, depth: int) -> None:
+    words = template.format("[" * depth + "]" * depth).split()
+    with pytest.raises(click.BadParameter, match="nested more than 900 levels"):
+        cli.main(words, standalone_mode=False)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has an ASCII file system encoding")
+@pytest.mark.parametrize(
+    ("words", "env_file"), [(["--cluster-name", "café"], ""), ([], "RAFTMQ_DATA_DIR=café\n")]
+)
+def test_accent_in_ascii_locale_is_one_error(
+    words: list[str], env_file: str, tmp_path: Path
+) -> None:
+    (tmp_path / ".env").write_text(env_file, encoding="utf-8")
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    result = subprocess.run(
+        [sys.executable, "-m", "broker.cli", "node", "--check", *words],
+        cwd=tmp_path,
+        env=python_environment(RAFTMQ_ENV_FILE=".env", **locale),
+        capture_output=True,
+        check=False,
+    )
+    assert result.returncode == 2
+    (line,) = result.stderr.splitlines()
+    assert b"set PYTHONUTF8=1" in line

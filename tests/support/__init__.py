@@ -1,0 +1,1 @@
+"""Helpers shared by the tests: real clusters, workers, certificates and ports."""

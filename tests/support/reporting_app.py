@@ -1,0 +1,10 @@
+"""The Celery application of the tests, with workers that report, every quarter of a second."""
+
+from __future__ import annotations
+
+import os
+
+from kombu_transport import report_worker
+from tests.support.celery_app import app
+
+report_worker(app, ready_file=os.environ["RAFTMQ_TEST_READY"], interval=0.25)
