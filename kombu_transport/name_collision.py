@@ -12,8 +12,8 @@ import sys
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 
-_MARKER = "broker.system.native_threads"
-"""A module that only RaftMQ's package has."""
+_MARKER = "broker.lock_view"
+"""A module directly in RaftMQ's package that no other has. As a released path, it never moves."""
 
 
 def collision_message() -> str | None:

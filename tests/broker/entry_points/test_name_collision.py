@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from broker.system.python_command import python_command
+from kombu_transport import name_collision
 from tests.support.cluster import ROOT, python_environment
 from tests.support.entry_points import installed_in
 from tests.upgrade.surface.python_names import MODULES
@@ -189,3 +190,9 @@ def test_child_processes_ignore_the_working_directory(project: Project) -> None:
     """`raftmq dev`, `raftmq demo` and the pytest fixtures start their nodes this way."""
     code, output = project.run(*python_command("broker.cli", "--version"))
     assert (code, output.split()[0].rstrip(",")) == (0, "raftmq")
+
+
+def test_raftmq_is_recognized_if_its_packages_are_in_different_folders(monkeypatch) -> None:
+    """Some installers link each package from a folder of its own."""
+    monkeypatch.setattr(name_collision, "__file__", "/elsewhere/kombu_transport/name_collision.py")
+    assert name_collision.collision_message() is None
