@@ -5,8 +5,8 @@
     --> the last three rounds  settled | least | until: see `take`
     --> verified, and only then called by its name
 
-The source is a running cluster (`backup_source.py`), or the disks that are left of one
-(`surviving_disks.py`).
+The source is a running cluster (`broker/cli/commands/backup_source.py`), or the disks that are left
+of one (`surviving_disks.py`).
 """
 
 from __future__ import annotations

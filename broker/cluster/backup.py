@@ -15,8 +15,7 @@ newer one.
 
 If most disks are lost, the shards on those that are left are read in the same way. A backup is
 these parts in a file (`broker/backup/file_format.py`). `broker/backup/restored_state.py` makes the
-state of
-a new cluster of them.
+state of a new cluster of them.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from broker.shard.shard import Shard
 from broker.tasks import routes
 from broker.tasks.machine import TaskMachine
 from broker.tasks.search import HistoryQuestion, Search
-from broker.tasks.status import look_at
+from broker.tasks.shard_status import look_at
 from broker.tasks.summaries import Summaries
 from broker.tasks.upkeep import Sealing, trim
 from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion

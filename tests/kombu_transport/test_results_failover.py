@@ -49,7 +49,7 @@ def test_nodes_are_killed_under_a_get_and_a_chord(tmp_path: Path) -> None:
 GEVENT = """
 from gevent import monkey; monkey.patch_all()
 import sys, gevent
-from tests import results_app as tasks
+from tests.support import results_app as tasks
 ticks = 0
 def tick():
     global ticks
@@ -74,7 +74,7 @@ print("fine")
 EVENTLET = """
 import eventlet; eventlet.monkey_patch()
 import sys
-from tests import results_app as tasks
+from tests.support import results_app as tasks
 ticks = 0
 def tick():
     global ticks

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.tasks import machine, numbers, status, workers
+from broker.tasks import machine, numbers, workers
+from broker.tasks import shard_status as status
 from broker.wire.features import Feature
 from broker.wire.tasks import DAY_MS, FINE_MS, OTHER_TASKS
 from tests.broker.tasks.working import Worker, Working, end
