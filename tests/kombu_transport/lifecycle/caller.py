@@ -82,7 +82,8 @@ class CellRun:
 
     def execute(self) -> None:
         self.run_probe("ready")
-        if self.cell.backend == "django":
+        # Celery does not renew the database connections of spawned processes.
+        if self.cell.backend == "django" and self.cell.pool != "spawn":
             close_idle_database_connections()
         if self.cell.outcome in STOPPED_IN_QUEUE:
             self.client.pause_queue(self.worker.queue)
