@@ -59,13 +59,20 @@ class TaskConsumer(Consumer):
             report_running(self._lifecycle.consumer)
 
     def consume(self, no_ack: bool | None = None) -> None:
-        if self._lifecycle is not None:
-            name = self._lifecycle.consumer.hostname
-            arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
-            for queue in self.queues:  # these are copies
-                queue.consumer_arguments = {**(queue.consumer_arguments or {}), **arguments}
-            self.channel.connection.finalizes_tasks = True
-        super().consume(no_ack)
+        if self._lifecycle is None:
+            super().consume(no_ack)
+            return
+        name = self._lifecycle.consumer.hostname
+        arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
+        self.channel.connection.finalizes_tasks = True
+        originals = [(queue, queue.consumer_arguments) for queue in self.queues]
+        for queue, original in originals:  # the queues are copies of the application's
+            queue.consumer_arguments = {**(original or {}), **arguments}
+        try:
+            super().consume(no_ack)
+        finally:  # `celery inspect active_queues` shows them
+            for queue, original in originals:
+                queue.consumer_arguments = original
 
     def _receive_callback(self, message: Message) -> Any:
         lifecycle = self._lifecycle

@@ -50,3 +50,9 @@ def test_embedded_worker_tracks_and_finalizes_tasks(app, url, client, start_work
     assert isinstance(purged.result, TaskRevokedError)
     assert task.delay(url).get(timeout=WAIT_S + KNOWN_S)
     eventually(lambda: not client.browse("celery", "checked_out").messages, WAIT_S, "no task left")
+
+
+def test_active_queues_show_only_the_arguments_of_the_application(app, start_worker) -> None:
+    start_worker()
+    (queues,) = app.control.inspect(timeout=WAIT_S, limit=1).active_queues().values()
+    assert [(queue["name"], queue["consumer_arguments"]) for queue in queues] == [("celery", None)]
