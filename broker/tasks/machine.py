@@ -29,6 +29,7 @@ CLUSTER_DEPLOYS_MAX: Final = 10_000
 """Deploys of all virtual hosts. Beyond this, the virtual host with the most loses its oldest."""
 SAME_DEPLOY_MS: Final = 600_000
 """Within this time, a mark with the name of the last one is the same deploy."""
+NO_MESSAGE: Final = 0  #: no message has this id
 
 
 class HistoryLimits(msgspec.Struct, frozen=True, array_like=True):
@@ -81,6 +82,7 @@ class TaskMachine(Machine, TaskLedger):
             wire.NumbersSeal: self._seal_numbers,
             wire.HistoryKeep: self._keep,
             wire.DeployMark: self._mark,
+            wire.RunRecord: self._record,
         }
 
     # --- what the queues tell -------------------------------------------------------------
@@ -116,6 +118,9 @@ class TaskMachine(Machine, TaskLedger):
         self.workers.went(session, reason, now_ms, per_vhost=self._limits_per_vhost)
 
     # --- commands -------------------------------------------------------------------------
+
+    def _record(self, command: wire.RunRecord) -> None:
+        self.ended(command.vhost, command.queue, NO_MESSAGE, command.end)
 
     def _seal_history(self, command: wire.HistorySeal) -> None:
         size = len(command.summary) + len(command.value)

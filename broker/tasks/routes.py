@@ -18,7 +18,7 @@ from broker.wire.base import Confirmed, Replied, converted
 from broker.wire.commands import encode
 from broker.wire.failure_folding import is_fold_label
 from broker.wire.features import Feature
-from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, name_of
+from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, decode_end, name_of
 
 ROWS: Final = "task.rows"
 CAUSES: Final = "task.causes"
@@ -78,6 +78,8 @@ class TaskRoutes:
                 return _gather(seq, SIZE, asked, wire.HistorySize, _joined_sizes)
             case wire.AnnounceAgain():
                 return Confirmed((seq,))
+            case wire.RecordRun():
+                return self._record(caller, operation)
             case wire.ListDeploys():
                 return plans.ask(plans.TOPOLOGY, DEPLOYS, vhost)
             case wire.MarkDeploy():
@@ -89,6 +91,18 @@ class TaskRoutes:
             case wire.KeepHistory():
                 command = converted(wire.HistoryKeep, operation, caller)
         return [plans.Send(plans.TOPOLOGY, encode(command))]
+
+    def _record(self, caller: plans.Caller, operation: wire.RecordRun) -> plans.Plan:
+        """Prefer the queue's shard, so that one clock orders all runs of a task."""
+        cluster = self._cluster
+        if decode_end(operation.end) is None:
+            plans.refuse_if("end is not the record of a run, or exceeds a limit")
+        if not cluster.uses(Feature.RECORDED_RUNS):
+            why = cluster.lacks(Feature.RECORDED_RUNS)
+            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
+        queue = cluster.topology.queue_named(caller.vhost, operation.queue)
+        shard = queue.shard if queue and queue.shard in self._shards else self._shards[0]
+        return [plans.Send(shard, encode(converted(wire.RunRecord, operation, caller)))]
 
     def _cursors(self, after: tuple[int, ...]) -> dict[int, int]:
         """Return where a search goes on, for each shard that has more."""

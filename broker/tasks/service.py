@@ -39,7 +39,7 @@ class TaskService(Service):
 
     machine = TaskMachine
     operations = get_args(wire.TaskOperation)
-    commands = (Settle, Revoke, wire.HistorySeal, wire.HistoryTrim)
+    commands = (Settle, Revoke, wire.RunRecord, wire.HistorySeal, wire.HistoryTrim)
 
     def __init__(self, host: Host) -> None:
         self._cluster = cluster = host.cluster
@@ -84,6 +84,9 @@ class TaskService(Service):
             return
         if type(command) is Settle:
             if command.ends and led.sealing.is_due():
+                self._cluster.defer(self._seal)
+        elif type(command) is wire.RunRecord:
+            if led.sealing.is_due():
                 self._cluster.defer(self._seal)
         elif type(command) is Revoke:
             self._tell_workers(led.shard, entry, command)

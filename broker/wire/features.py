@@ -27,6 +27,7 @@ class Feature(IntEnum):
     FAIR_SHARES = 14  #: task limits per virtual host, and finalization without starvation
     EXEMPT_TASKS = 15  #: `keys.EXEMPT`: messages that no limit or hold applies to
     PASSWORD_COSTS = 16  #: `PasswordHash.cost`
+    RECORDED_RUNS = 17  #: `RunRecord`: history rows without a settlement
 
 
 NEWEST = max(Feature)

@@ -200,6 +200,24 @@ class AnnounceAgain(ClientOperation, frozen=True, tag=108):
     tasks: int
 
 
+class RecordRun(ClientOperation, frozen=True, tag=109):
+    """Add a run to the history that no settlement can report. Confirmed.
+
+    That is the body of a failed chord, which has no message, and a run whose worker was lost.
+    """
+
+    queue: str
+    end: bytes  #: an encoded `TaskEnd`
+
+
+class RunRecord(ClientCommand, frozen=True, tag=135):
+    """Add a run to the history and the statistics of a shard."""
+
+    vhost: str
+    queue: str
+    end: bytes
+
+
 # --- numbers for each task name -------------------------------------------------------------
 
 
@@ -334,9 +352,11 @@ class ListDeploys(ClientOperation, frozen=True, tag=107):
 
 
 _HistoryOperation: TypeAlias = (
-    SearchHistory | ListFailures | KeepHistory | ShowHistory | AnnounceAgain
+    SearchHistory | ListFailures | KeepHistory | ShowHistory | AnnounceAgain | RecordRun
 )
 TaskOperation: TypeAlias = (
     _HistoryOperation | CountTasks | ListGoneWorkers | MarkDeploy | ListDeploys
 )
-TaskCommand: TypeAlias = HistorySeal | HistoryTrim | HistoryKeep | NumbersSeal | DeployMark
+TaskCommand: TypeAlias = (
+    HistorySeal | HistoryTrim | HistoryKeep | NumbersSeal | DeployMark | RunRecord
+)

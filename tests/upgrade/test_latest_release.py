@@ -10,7 +10,8 @@ from click.testing import CliRunner
 
 from broker.cli import cli
 from broker.client import Client
-from broker.errors import AccessRefused
+from broker.errors import AccessRefused, PreconditionFailed
+from broker.wire.task_ends import EndState, TaskEnd
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
 from tests.upgrade.earlier import LATEST, NoHistory, Versions, check_out
@@ -59,6 +60,11 @@ def test_mixed_replicas_agree_and_the_upgrade_keeps_their_state(tmp_path: Path) 
     names = ("old", "new")
     with Versions(tmp_path / "cluster", code, shards=2, RAFTMQ_AUDIT_MS="100") as cluster:
         cluster.wait_ready()
+        with Client(cluster.url) as client:
+            session = client.open().session
+            with pytest.raises(PreconditionFailed, match="upgrade it first"):
+                client.tasks.record("celery", TaskEnd("shop.total", "body", EndState.FAILURE))
+            assert (client.tasks.deploys(), client.session) == ([], session)
         replace(cluster, "n1", kill=False)
         for name in names:
             run_workload(cluster, tmp_path, name)

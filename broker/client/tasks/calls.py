@@ -15,7 +15,7 @@ from broker.client.tasks.runs import RunPage, TaskRun, run_of
 from broker.errors import InvalidArgument
 from broker.wire import tasks as wire
 from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
-from broker.wire.task_ends import KeptMessage
+from broker.wire.task_ends import KeptMessage, TaskEnd, encode_end
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
 ALL: Final = TaskFilter()
@@ -77,6 +77,13 @@ class Tasks:
     ) -> Iterator[TaskRun]:
         """All runs that meet a filter, the newest first. Tasks that end meanwhile are left out."""
         return map(run_of, self._rows(wanted, tracebacks, False, progress, timeout))
+
+    def record(self, queue: str, end: TaskEnd, *, timeout: float | None = None) -> None:
+        """Add a run that no settlement can report, such as the body of a failed chord.
+
+        Raise `PreconditionFailed` while a node runs a version that cannot record it.
+        """
+        self._call(_with(wire.RecordRun, queue, encode_end(end)), timeout)
 
     def kept(
         self,

@@ -73,6 +73,33 @@ def test_no_record_goes_into_the_log_before_all_nodes_know_records() -> None:
     assert ids(ann) == ["b"]
 
 
+@pytest.mark.parametrize("queue", ["q", "undeclared"])
+def test_recorded_run_counts_once_without_a_message(queue: str) -> None:
+    cluster = Working()
+    ann = cluster.worker("n2")
+    record = p.RecordRun(ann.next(), queue, encode_end(end(state=EndState.FAILURE, id="body")))
+    ann.say(record)
+    ann.say(record)  # as after a reconnect
+    cluster.settle()
+    assert [(run.task_id, run.queue) for run in ann.tasks.runs()] == [("body", queue)]
+    assert ann.tasks.numbers(cluster.unix_ms - 1000).total.runs == 1
+    with pytest.raises(Refused, match="not the record of a run"):
+        ann.call(lambda seq: p.RecordRun(seq, queue, b"\xc1"))
+    agree(cluster)
+
+
+def test_recorded_run_is_rejected_until_all_nodes_can_apply_it() -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("broker.cluster.peers.NEWEST", Feature.RECORDED_RUNS - 1)
+        cluster = Working()
+        ann = cluster.worker()
+        with pytest.raises(Refused, match="upgrade it first"):
+            ann.tasks.record("q", end(id="early"))
+    cluster.run(20)
+    ann.tasks.record("q", end(id="late"))
+    assert ids(ann) == ["late"]
+
+
 def test_a_node_that_starts_while_another_is_down_still_counts() -> None:
     cluster = Working()
     cluster.worker(queues=("other",))
