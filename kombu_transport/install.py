@@ -33,7 +33,7 @@ class Moment(Enum):
     CANCELLATION = auto()
     """When `celery worker` or a RaftMQ worker starts. Tasks that call `self.is_cancelled()` must
     keep working if their application moves to another broker."""
-    TRANSPORT = auto()  #: when a connection to RaftMQ is created
+    TRANSPORT = auto()  #: when a connection to RaftMQ is created, or a RaftMQ worker starts
     WORKER = auto()  #: when a RaftMQ worker, or a spawned process of its pool, starts
     CONSUMER = auto()  #: each time that a RaftMQ worker has connected
 
@@ -65,12 +65,6 @@ PATCHES: Final = (
         "Publish a group in one batch, instead of waiting for one commit for each task.",
     ),
     Patch(
-        Moment.FIRST_APP,
-        "celery.app.task:Task.signature_from_request",
-        "publishing.celery_wrappers:keeping_arguments_hidden",
-        "A retry would reveal arguments that `argsrepr` hides.",
-    ),
-    Patch(
         Moment.COMMAND_LINE,
         "celery.app.utils:maybe_sanitize_url",
         "app.masked_urls:masking_all_nodes",
@@ -93,6 +87,12 @@ PATCHES: Final = (
             only_if_imported=module != _QUORUM_QUEUE_USERS[0],
         )
         for module in _QUORUM_QUEUE_USERS
+    ),
+    Patch(
+        Moment.TRANSPORT,
+        "celery.app.task:Task.signature_from_request",
+        "publishing.celery_wrappers:keeping_arguments_hidden",
+        "A retry would reveal arguments that `argsrepr` hides.",
     ),
     Patch(
         Moment.TRANSPORT,
@@ -123,6 +123,18 @@ PATCHES: Final = (
         "celery.backends.base:Backend._call_task_errbacks",
         "worker.follow_ups:calling_errbacks_once",
         "Celery can call errbacks twice. Before 5.7, one that raises also stops the others.",
+    ),
+    Patch(
+        Moment.WORKER,
+        "celery.backends.base:Backend.mark_as_failure",
+        "worker.workflows:failing_rest_of_chain",
+        "A group or chord that follows a failed task would stay pending.",
+    ),
+    Patch(
+        Moment.WORKER,
+        "celery.backends.base:Backend.chord_error_from_stack",
+        "worker.workflows:failing_whole_body",
+        "Record a failed chord's body, and fail the tasks that follow or enclose the chord.",
     ),
     Patch(
         Moment.CONSUMER,

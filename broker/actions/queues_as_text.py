@@ -52,6 +52,7 @@ def _hints(seen: QueueStatus) -> list[str]:
         return f"`{command_line(f'queue {verb}', seen.name, **options)}`"
 
     hints = []
+    is_awaiting_worker = bool(seen.demand) and not seen.ready and not seen.consumers
     if seen.checked_out:
         hints.append(
             f"Consumers have {messages_text(seen.checked_out)}: "
@@ -62,7 +63,8 @@ def _hints(seen: QueueStatus) -> list[str]:
             f"{messages_text(seen.scheduled)} wait for their time: "
             f"{command('browse', state='scheduled')} shows until when."
         )
-    if not (seen.ready or seen.scheduled or seen.checked_out or seen.parked or seen.publish_rate):
+    has_messages = seen.ready or seen.scheduled or seen.checked_out or seen.parked
+    if not (has_messages or seen.publish_rate or is_awaiting_worker):
         hints.append(
             f"No message comes here. {command('bindings')} shows which exchanges lead "
             "here, and `raftmq queue list --all` where messages are."
@@ -77,6 +79,8 @@ def _hints(seen: QueueStatus) -> list[str]:
         hints.append(f"To let it deliver again: {command('resume')}.")
     if seen.ready and not seen.consumers:
         hints.append("This queue has no consumers: start a worker for it.")
+    elif is_awaiting_worker:
+        hints.append("Removed or lost tasks need a worker to finalize them: start one.")
     elif seen.ready and seen.keys is not None and not seen.is_paused:
         hints.append(f"{command('keys')} shows whose messages wait, and for which limit.")
     elif seen.ready and not seen.deliver_rate and not seen.is_paused:

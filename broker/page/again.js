@@ -10,7 +10,7 @@ const LISTED = 5; // causes in the dialog
 const LEFT_OUT = {
   already: "sent again before",
   succeeded: "that succeeded later",
-  without_message: "whose message was too large for the history",
+  without_message: "without a message in the history: too large, or the body of a failed chord",
   without_queue: "whose queue does not exist any more",
 };
 

@@ -22,6 +22,7 @@ from broker.sessions.logins import ClientAuth
 from broker.sessions.sessions import LocalSession, LocalSessions
 from broker.wire.access import DONE_KEPT, REFUSED_KEPT, AuditRecord, PasswordHash, Role
 from broker.wire.base import shown
+from broker.wire.task_ends import RESULT_KEY
 
 DECISIONS: Final[Mapping[type, str]] = {
     p.SetUser: "set user",
@@ -52,7 +53,6 @@ AUDITED: Final = {**DECISIONS, p.DeleteResult: "forget task"}
 """Applications delete results routinely, so that is recorded only for the `raftmq` command."""
 COMMAND_NAME: Final = "raftmq"
 """The client name of the `raftmq` command."""
-_RESULT_KEY: Final = "celery-task-meta-"
 
 CHECKS: Final = (p.RemoveMessages, p.WakeMessages, p.MoveMessages)
 """Without ids these only tell whether they could be done."""
@@ -89,7 +89,7 @@ class AuditLog:
         kind = type(operation)
         if kind in DECISIONS:
             return kind not in CHECKS or bool(operation.ids)
-        if kind is not p.DeleteResult or not operation.key.startswith(_RESULT_KEY):
+        if kind is not p.DeleteResult or not operation.key.startswith(RESULT_KEY):
             return False
         session = self._cluster.registry.get(local.caller.session)
         return session is not None and session.client.get("name") == COMMAND_NAME
@@ -178,7 +178,7 @@ def _is_of_http(local: LocalSession) -> bool:
 def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     """Return what an operation says: no passwords, numbers in place of lists, no long texts."""
     if isinstance(operation, p.DeleteResult):
-        return shown({"id": operation.key.removeprefix(_RESULT_KEY)})
+        return shown({"id": operation.key.removeprefix(RESULT_KEY)})
     fields: dict[str, Any] = {}
     for name in operation.__struct_fields__:
         value = getattr(operation, name)

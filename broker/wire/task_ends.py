@@ -22,6 +22,9 @@ KEPT_BYTES_MAX: Final = 64 << 10
 """A task whose message is larger cannot be run again from the history."""
 FOLLOWERS_MAX: Final = 8
 
+RESULT_KEY: Final = "celery-task-meta-"
+"""The prefix of a task's id in the key of its result."""
+
 DJANGO_RUNNER: Final = "raftmq.run_django_task"
 """The Celery task that runs every `django.tasks` task. Its `shadow` is the real task's name."""
 
@@ -83,7 +86,7 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
     state: EndState
     ran_us: _Number = UNKNOWN
     waited_ms: _Number = UNKNOWN  #: from its publish, or its ETA, until it began
-    sent_ms: _Number = 0  #: Unix time of its publish
+    sent_ms: _Number = 0  #: Unix time of its publish; 0: it was never sent
     worker: _Name = ""
     arguments: Annotated[str, Meta(max_length=ARGUMENTS_MAX)] = ""  #: from Celery's `argsrepr`
     retries: _Number = 0
@@ -101,6 +104,8 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
 
 CRASHED: Final = "crashed"
 CRASH_ERROR: Final = "WorkerLostError"
+CHORD_ERROR: Final = "ChordError"
+"""A record with this error and without a publish time is that of a failed chord's body."""
 
 
 def outcome_of(end: TaskEnd) -> str:

@@ -1,6 +1,7 @@
-"""The two wrappers that every Celery application gets; `install` has the reasons.
+"""Wrappers of the methods with which Celery sends groups and retries; `install` has the reasons.
 
-They import the rest of RaftMQ only for its own connections and tasks.
+Applications on other brokers call them too, so they import the rest of RaftMQ only for its own
+connections and tasks.
 """
 
 from __future__ import annotations

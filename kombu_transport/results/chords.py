@@ -32,6 +32,7 @@ from kombu_transport.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import ChordRepair
 from kombu_transport.results.unconfirmed import Unconfirmed
 from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.workflows import tasks_in
 
 logger = logging.getLogger(__name__)
 
@@ -167,6 +168,10 @@ class Chords:
             positions, body = repair.gap_of(part_id), repair.body()
             if not positions or body is None:
                 continue  # the chord has not failed yet, and will use the offer when it does
+            for task in tasks_in(body):  # an enclosing chord has failed with this one
+                if (options := task["options"]).get("chord"):
+                    ids = [options.get("group_id"), options["task_id"]]
+                    options["headers"] = {**(options.get("headers") or {}), REPAIRS_PART: ids}
             for position in positions:
 
                 def bring(results: Any, position: int = position, part: bytes = part) -> Any:

@@ -53,14 +53,14 @@ def keep(app: Any, message: Any) -> None:
         logger.error("cannot keep the failed task %s[%s] in %s: %s", task, id, FAILED_TASKS, error)
 
 
-def publish_dead_letter(app: Any, message: Any) -> None:
+def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED) -> None:
     properties = message.properties
     with app.producer_pool.acquire(block=True) as producer:
         producer.publish(
             message.body,
             routing_key=FAILED_TASKS,
             declare=[Queue(FAILED_TASKS, routing_key=FAILED_TASKS)],
-            headers=letter_headers(message),
+            headers=letter_headers(message, reason),
             content_type=message.content_type,
             content_encoding=message.content_encoding,
             priority=properties.get("priority"),
@@ -71,7 +71,7 @@ def publish_dead_letter(app: Any, message: Any) -> None:
         )
 
 
-def letter_headers(message: Any) -> dict[str, Any]:
+def letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[str, Any]:
     """Return the headers of a dead letter. If it runs again, it has all its retries again."""
     headers = {name: value for name, value in message.headers.items() if name not in NOT_KEPT}
     info, queue = message.delivery_info, _queue_of(message)
@@ -80,7 +80,7 @@ def letter_headers(message: Any) -> dict[str, Any]:
     count = 1 + sum(each["count"] for each in same if isinstance(each.get("count"), int))
     death = {
         "count": count,
-        "reason": Reason.REJECTED.value,
+        "reason": reason.value,
         "queue": queue,
         "time": int(time.time()),
         "exchange": info.get("exchange") or "",

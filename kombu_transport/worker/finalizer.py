@@ -22,6 +22,7 @@ from celery import signals, states
 from celery.exceptions import TaskRevokedError
 
 from broker.wire.queues import REMOVED, Ending, why_ended
+from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import EndState
 from kombu_transport.worker import evidence, merged_calls
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
@@ -217,7 +218,7 @@ def _store(job: Finalization, rule: Rule) -> None:
     request = job.request
     backend, context = request.task.backend, request._context
     if rule.dead_letter is DeadLetter.ALWAYS:
-        publish_dead_letter(request.app, request.message)
+        publish_dead_letter(request.app, request.message, DeathReason.DELIVERY_LIMIT)
     if job.state == states.SUCCESS:
         while job.unsent:
             job.unsent[0]()

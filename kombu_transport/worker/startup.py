@@ -59,6 +59,7 @@ def prepare_spawned_process() -> None:
         offer_to_tasks()
         app = celery.current_app._get_current_object()
         if is_raftmq_app(app):
+            install(Moment.TRANSPORT)
             install(Moment.WORKER, app=app)
 
 
@@ -103,6 +104,7 @@ class ExtendWorker(bootsteps.StartStopStep):
             _share_state_with_pool(consumer.controller)
         if not is_raftmq:
             return
+        install(Moment.TRANSPORT)  # before the pool forks
         enable_read_ahead(app, consumer.prefetch_multiplier)
         if missing := missing_names(app=app, consumer=consumer):
             logger.warning(

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import group
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, Reject
 
 from tests.support.results_app import app
 
@@ -24,6 +24,8 @@ def part(self: Any, *args: Any, how: str = "", gate: str = "") -> int:
         raise KeyError("currency")
     if how == "ignore":
         raise Ignore
+    if how == "reject":
+        raise Reject
     return 1
 
 

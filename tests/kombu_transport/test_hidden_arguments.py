@@ -14,11 +14,11 @@ import pytest
 from celery import Celery
 
 from broker.actions.tasks.retry import Again, send_again
-from broker.actions.tasks.revoke import RESULT_KEY
 from broker.actions.tasks.show import show_task
 from broker.cli.commands.task_as_text import task_text
 from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import Content, decode_content
+from broker.wire.task_ends import RESULT_KEY
 from kombu_transport.message import encode_message
 from tests.end_to_end.asking import read
 from tests.support.celery_worker import Worker

@@ -177,6 +177,11 @@ def test_a_failed_part_fails_the_chord(shop: Shop) -> None:
     assert (story.task.state, story.task.error) == ("failure", "ChordError")
 
 
+def test_a_rejected_part_fails_the_chord(shop: Shop, slow: str) -> None:
+    body = shop.chord([shop.part(how="reject"), shop.part(slow)])
+    shop.story(body.id, "1 of 2 has ended (1 was rejected)", "shop.total does not run")
+
+
 def test_an_ignored_part_keeps_the_chord_open(shop: Shop) -> None:
     body = shop.chord([shop.part(), shop.part(how="ignore"), shop.part(how="later")])
     said = "2 of 3 have ended (1 raised Ignore); 1 is due in 59m. Celery does not count"

@@ -21,7 +21,6 @@ from broker.actions.tasks.new_task import (
     queue_for,
     target_of,
 )
-from broker.actions.tasks.revoke import RESULT_KEY
 from broker.actions.tasks.show import TaskResult, result_of
 from broker.client import Content, TaskFilter, TaskRun
 from broker.client.tasks import again
@@ -31,7 +30,7 @@ from broker.client.tasks.past import Past, has_failed, past_of
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
 from broker.wire.plain_values import escape_surrogates
-from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX
+from broker.wire.task_ends import CHORD_ERROR, FAILED, KEPT_BYTES_MAX, RESULT_KEY
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -63,6 +62,11 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
     failed = next(filter(has_failed, past.runs), None)
     if failed is None:
         return _from_result(client, id, past, how.queue, origin)
+    if failed.sent_ms is None and failed.error == CHORD_ERROR and failed is past.end:
+        raise PreconditionFailed(
+            f"task '{id}' is the body of a failed chord, and was never sent. Retry the failed "
+            f"parts instead: {failed.message}"
+        )
     content, priority = _message_of(client, failed, origin)
     run = FailedRun.of(failed, has_message=True, content=content)
     queue = how.queue or run.queue

@@ -39,7 +39,7 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     sent: int  #: with `dry_run`: so many would be sent
     already: int  #: they were sent again before, or their id ran again or is in a queue
     succeeded: int  #: a task with the same id has succeeded since
-    without_message: int  #: the history does not have their message: it was too large
+    without_message: int  #: their message was too large for the history, or they were never sent
     without_queue: int  #: their queue does not exist any more
     lost: int  #: of those that are sent: they were lost, and may have done some of their work
     names: dict[str, int]  #: those that are sent, by task name

@@ -10,12 +10,10 @@ from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.errors import NotFound
 from broker.wire.access import Role
+from broker.wire.task_ends import RESULT_KEY
 
 if TYPE_CHECKING:
     from broker.client import Client
-
-RESULT_KEY: Final = "celery-task-meta-"
-"""Before a task's id: the key of its result."""
 
 
 class RevokedView(msgspec.Struct, frozen=True):

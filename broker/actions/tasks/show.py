@@ -9,14 +9,13 @@ from typing import Any, Final
 import msgspec
 
 from broker.actions.progress import searching
-from broker.actions.tasks.revoke import RESULT_KEY
 from broker.client import Client, TaskRun
 from broker.client.tasks.lookup import Report, TaskLookup
 from broker.client.tasks.status import Status, is_custom
 from broker.errors import AccessRefused
 from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
-from broker.wire.task_ends import EndState, end_of
+from broker.wire.task_ends import RESULT_KEY, EndState, end_of
 from broker.wire.task_json import UNREADABLE, decode_task_json
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")

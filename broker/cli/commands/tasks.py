@@ -11,7 +11,6 @@ import msgspec
 from broker.actions.messages_as_text import note_of
 from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks.retry_many import RunAgain
-from broker.actions.tasks.revoke import RESULT_KEY
 from broker.actions.tasks.show_timeline import TellStory
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
 from broker.cli.commands.task_as_text import loss_text, task_text
@@ -24,6 +23,7 @@ from broker.errors import AccessRefused, ConfigError, NotFound, Refused
 from broker.tables import table
 from broker.wire.queues import STATE_TEXTS
 from broker.wire.status import moment_text, printable
+from broker.wire.task_ends import RESULT_KEY
 
 if TYPE_CHECKING:
     from broker.actions.tasks.new_task import NewTask

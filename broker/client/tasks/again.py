@@ -28,7 +28,7 @@ from broker.client.tasks.new_message import content_in, id_after, renewed
 from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
-from broker.wire.task_ends import FAILED, STATE_NAMES, EndState
+from broker.wire.task_ends import FAILED, RESULT_KEY, STATE_NAMES, EndState
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
 
@@ -42,7 +42,6 @@ SEARCH_US: Final = 4000
 PASS_US: Final = 0.007
 READ_US: Final = 15
 """About what a search costs: to begin it, to pass over a run, and to read one."""
-RESULT_KEY: Final = "celery-task-meta-"
 CLAIM_KEY: Final = "raftmq-again-queue-"
 SENT_KEY: Final = "raftmq-again-sent-"
 """Before `FailedRun.new_id`: the keys of the claimed queue, and of a `Note`."""

@@ -212,7 +212,8 @@ def is_custom(stored_state: str | None) -> bool:
 
 
 def of_run(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
-    return Evidence(Source.RUN, Status(state), sent_ms or 0, ended_ms)
+    """sent_ms: none for the body of a failed chord, which precedes the message of a repair."""
+    return Evidence(Source.RUN, Status(state), sent_ms or ended_ms - SLACK_MS, ended_ms)
 
 
 def result_time_ms(meta: Mapping[str, Any]) -> int | None:

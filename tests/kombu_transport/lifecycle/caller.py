@@ -22,7 +22,8 @@ from broker.client import Client, TaskFilter
 from kombu_transport import task_state
 from tests.kombu_transport.lifecycle.app import SETTINGS, TASKS, app, errback, events_in, note, step
 from tests.kombu_transport.lifecycle.expected import expected_for
-from tests.kombu_transport.lifecycle.matrix import Cell
+from tests.kombu_transport.lifecycle.matrix import Cell, Setup
+from tests.kombu_transport.lifecycle.nested import nested_workflows
 from tests.kombu_transport.lifecycle.workers import MatrixWorker
 from tests.support.cluster import ClusterError, eventually
 
@@ -41,13 +42,46 @@ class Caller:
 
             call_command("migrate", verbosity=0)
 
-    def observe(self, cell: Cell) -> dict[str, Any]:
-        if self.worker is None or self.worker.setup != cell.setup or self.worker.has_exited():
+    def worker_for(self, setup: Setup) -> MatrixWorker:
+        if self.worker is None or self.worker.setup != setup or self.worker.has_exited():
             self.stop_worker()
-            self.worker = worker = MatrixWorker(cell.setup, self.settings, self.folder)
+            self.worker = worker = MatrixWorker(setup, self.settings, self.folder)
             self.client.declare_queue(worker.queue)
             self.client.set_policy("one", "^main-[^-]*$", {"running-per-key": 1})
             worker.start()
+        return self.worker
+
+    def observe_nested(self, setup: Setup) -> dict[str, Any]:
+        """Run `nested_workflows`, and return the state and errback count of each unsent task."""
+        worker, folder = self.worker_for(setup), self.folder / uuid.uuid4().hex
+        folder.mkdir()
+        ids: dict[str, str] = {}
+
+        def journal(name: str = "") -> str:
+            (path := folder / (name or uuid.uuid4().hex)).touch()
+            return str(path)
+
+        def unsent(name: str) -> Any:
+            ids[name] = str(uuid.uuid4())
+            task = step.si(0, journal(name), "run").set(queue=worker.queue, task_id=ids[name])
+            return task.on_error(errback.s(journal=journal(name)))
+
+        def states_by_name() -> dict[str, str]:
+            return {name: app.AsyncResult(id).state for name, id in ids.items()}
+
+        for workflow in nested_workflows(
+            lambda: TASKS["early"].si(journal(), "exception").set(queue=worker.queue),
+            lambda: step.si(0, journal(), "run").set(queue=worker.queue),
+            unsent,
+        ):
+            workflow.apply_async()
+        with suppress(ClusterError):  # the test shows which ones are pending
+            eventually(lambda: states.PENDING not in states_by_name().values(), WAIT_S, "states")
+        events = {name: events_in(journal(name)) for name in ids}
+        return {"states": states_by_name(), "events": events, "log": worker.log()}
+
+    def observe(self, cell: Cell) -> dict[str, Any]:
+        self.worker_for(cell.setup)
         logged = len(self.worker.log())
         run = CellRun(self, cell)
         try:
@@ -98,6 +132,8 @@ class CellRun:
         if self.cell.backend != "none" and expected.state != states.PENDING:
             ids = [self.id, *self.followers.values()]
             self.wait(lambda: all(app.AsyncResult(id).ready() for id in ids), "final states")
+        if "body" in self.followers and expected.state != states.PENDING:
+            self.wait(lambda: self.history(self.followers["body"]), "the history of the body")
         self.wait(lambda: not self.client.trace_task(self.id), "the message to be removed")
         # It has the same fairness key, so it runs only if the task has released its slot.
         self.run_probe("probe")
@@ -198,9 +234,9 @@ class CellRun:
     def count(self, event: str) -> int:
         return events_in(self.journal).count(event)
 
-    def history(self) -> list[str]:
-        runs = self.client.tasks.runs(TaskFilter(task_id=self.id))
-        return [run.state for run in sorted(runs, key=lambda run: (run.sent_ms, run.ended_ms))]
+    def history(self, task_id: str = "") -> list[str]:
+        runs = self.client.tasks.runs(TaskFilter(task_id=task_id or self.id))
+        return [run.state for run in sorted(runs, key=lambda run: (run.sent_ms or 0, run.ended_ms))]
 
     def observations(self) -> dict[str, Any]:
         story = self.command("story")
@@ -215,6 +251,8 @@ class CellRun:
                 "task story": story["task"]["state"],
             },
         }
+        if "body" in self.followers:
+            observed["body history"] = self.history(self.followers["body"])
         if self.cell.backend != "none":
             ids = {"task": self.id, **self.followers}
             observed["results"] = {name: result_of(id) for name, id in ids.items()}
@@ -248,11 +286,13 @@ def result_of(task_id: str) -> tuple[str, Any]:
 
 
 def serve(connection: Any, *arguments: Any) -> None:
-    """Answer each cell that arrives on a pipe with its observations, until the pipe is closed."""
+    """Answer each cell or setup that arrives on a pipe with observations, until it is closed."""
     caller = Caller(*arguments)
     try:
         with suppress(EOFError):
             while True:
-                connection.send(caller.observe(connection.recv()))
+                request = connection.recv()
+                observe = caller.observe if isinstance(request, Cell) else caller.observe_nested
+                connection.send(observe(request))
     finally:
         caller.stop_worker()

@@ -27,7 +27,7 @@ def history_of(client: Client, task_id: str, count: int) -> list[str]:
 
     def outcomes() -> list[str]:
         runs = client.tasks.runs(TaskFilter(task_id=task_id))
-        return [run.state for run in sorted(runs, key=lambda run: (run.sent_ms, run.ended_ms))]
+        return [run.state for run in sorted(runs, key=lambda run: (run.sent_ms or 0, run.ended_ms))]
 
     eventually(lambda: len(outcomes()) >= count, WAIT_S, f"{count} runs")
     return outcomes()

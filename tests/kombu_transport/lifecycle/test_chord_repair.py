@@ -6,8 +6,11 @@ import pytest
 from celery import chord
 from celery.exceptions import ChordError
 
+from broker.actions.tasks.retry import Again, send_again
 from broker.client import TaskFilter
 from broker.client.tasks.again import run_again
+from broker.client.tasks.lookup import TaskLookup
+from broker.errors import PreconditionFailed
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
@@ -58,7 +61,7 @@ class Shop:
 
 
 def failures(client):
-    return [run for run in client.tasks.runs(TaskFilter()) if run.state == "failure"]
+    return [run for run in client.tasks.runs(TaskFilter()) if run.error == "KeyError"]
 
 
 @pytest.mark.parametrize("acks_late", [False, True])
@@ -67,6 +70,12 @@ def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker
     shop = Shop(app)
     start_worker()
     result = shop.fail(client)
+    (body,) = client.tasks.runs(TaskFilter(task_id=result.id))
+    assert (body.task, body.state, body.queue) == ("lifecycle.total", "failure", "celery")
+    assert (body.error, body.sent_ms, body.ran_s) == ("ChordError", None, None)
+    assert result.parent.results[1].id in body.message
+    with pytest.raises(PreconditionFailed, match="Retry the failed parts"):
+        send_again(client, result.id, Again(), "test")
     shop.broken = {4}
     assert run_again(client, TaskFilter())["sent"] == 2
     eventually(lambda: len(failures(client)) == 3, WAIT_S, "the second failure of one part")
@@ -74,9 +83,24 @@ def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker
     assert shop.bodies == []
     shop.broken = set()
     assert run_again(client, TaskFilter())["sent"] == 1
-    assert history_of(client, result.id, 1) == ["success"]
+    assert history_of(client, result.id, 2) == ["failure", "success"]
     assert app.AsyncResult(result.id).get(timeout=WAIT_S) == 14
     assert shop.bodies == [[1, 2, 3, 8]]
+    assert TaskLookup(client, result.id, lambda: None).read_history().state == "SUCCESS"
+
+
+def test_repair_of_an_inner_chord_completes_the_enclosing_one(app, client, start_worker):
+    shop = Shop(app)
+    start_worker()
+    inner = chord([shop.price.s(1), shop.price.s(2)], shop.total.s())
+    result = chord([inner, shop.price.s(3)], shop.total.s())()
+    assert history_of(client, result.id, 1) == ["failure"]
+    eventually(lambda: failures(client), WAIT_S, "the failure")
+    shop.broken = set()
+    assert run_again(client, TaskFilter())["sent"] == 1
+    assert history_of(client, result.id, 2) == ["failure", "success"]
+    assert app.AsyncResult(result.id).get(timeout=WAIT_S) == 6
+    assert shop.bodies == [[1, 2], [3, 3]]
 
 
 def test_dead_letters_complete_the_chord_once(app, client, start_worker):
@@ -89,7 +113,7 @@ def test_dead_letters_complete_the_chord_once(app, client, start_worker):
     shop.broken = set()
     letters = client.browse(FAILED_TASKS).messages
     client.move_messages(FAILED_TASKS, [each.id for each in letters], "", "celery")
-    assert history_of(client, result.id, 1) == ["success"]
+    assert history_of(client, result.id, 2) == ["failure", "success"]
     duplicate = {"raftmq_repairs_part": [result.parent.id, result.parent.results[1].id]}
     app.backend.repair_if_retried(type("Request", (), duplicate), 2)
     shop.settle()

@@ -59,13 +59,16 @@ def test_task_that_crashes_its_process_becomes_a_dead_letter(app, url, client, t
     assert len(lines_of(tmp_path / "poison")) == LIMIT
     letters = client.browse(FAILED_TASKS).messages
     assert sorted(each.task_id for each in letters) == sorted([poison.id, exiting.id])
+    assert [each.deaths[0]["reason"] for each in letters] == ["delivery_limit"] * 2
 
 
-def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(app, url, tmp_path):
+def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(app, url, client, tmp_path):
     poison = app.send_task("crash", (str(tmp_path / "poison"),))
     innocent = app.send_task("requeue", (str(tmp_path / "innocent"), 0))
     with worker_for(url, tmp_path, "solo", worker_prefetch_multiplier=4) as worker:
         restart_until_ready(worker, [poison, innocent])
+        assert history_of(client, poison.id, LIMIT + 1) == ["crashed"] * LIMIT + ["lost"]
+        assert history_of(client, innocent.id, 1) == ["success"]
     assert isinstance(poison.result, WorkerLostError)
     assert len(lines_of(tmp_path / "poison")) == 1 + LIMIT  # the first delivery is not counted
     assert innocent.result == "done"

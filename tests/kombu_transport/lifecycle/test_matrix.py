@@ -14,7 +14,7 @@ import pytest
 
 from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.kombu_transport.lifecycle.expected import expected_for
-from tests.kombu_transport.lifecycle.matrix import DIMENSIONS, all_cells, pairwise_cover
+from tests.kombu_transport.lifecycle.matrix import DIMENSIONS, Setup, all_cells, pairwise_cover
 from tests.kombu_transport.lifecycle.workers import python_path_for
 
 pytestmark = pytest.mark.slow
@@ -96,6 +96,8 @@ def test_cell_holds_the_invariants(observe, cell):
         events["body"] = continues
         by_state = {"SUCCESS": ("SUCCESS", [1, VALUE]), "PENDING": ("PENDING", None)}
         results["body"] = by_state.get(expected.state, ("FAILURE", "ChordError"))
+        body_state = results["body"][0]
+        assert observed["body history"] == ([] if body_state == "PENDING" else [body_state.lower()])
     assert observed["events"] == events
     assert observed.get("results") == (None if cell.backend == "none" else results)
     assert observed["history"] == expected.history
@@ -110,3 +112,16 @@ def test_cell_holds_the_invariants(observe, cell):
         "http": stored if cell.backend == "raftmq" else status.upper(),
         "task story": status,
     }
+
+
+@pytest.mark.parametrize(
+    ("backend", "celery"), [("django", "5.6"), ("redis", "5.5"), ("raftmq", "5.7")]
+)
+def test_failure_reaches_the_unsent_tasks_of_nested_workflows(observe, backend, celery):
+    if python_path_for(celery) is None:
+        pytest.skip(f"needs Celery {celery}, which `make venv` installs")
+    observed = observe(Setup(backend, celery, "solo", "cli"))
+    print(observed["log"])
+    assert observed["states"] == dict.fromkeys(observed["states"], "FAILURE")
+    assert all(events in ([], ["errback"]) for events in observed["events"].values())
+    assert observed["events"]["outer body"] == ["errback"]

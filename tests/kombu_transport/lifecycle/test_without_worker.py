@@ -8,6 +8,8 @@ import pytest
 from celery import chord
 from celery.exceptions import TaskRevokedError
 
+from broker.actions.queues import queue_status
+from broker.actions.queues_as_text import queue_text
 from kombu_transport import task_state
 from kombu_transport.results.removed_tasks import removed_among
 from tests.kombu_transport.lifecycle.support import WAIT_S
@@ -57,3 +59,14 @@ def test_tasks_that_can_still_run_are_not_reported(app, client):
     eventually(lambda: task_state(app, expired.id).reason == "expired", WAIT_S, "the expiry")
     ids = [each.id for each in (*waiting, expired)]
     assert removed_among(client, [*ids, "never sent"]) == {expired.id: "expired"}
+
+
+def test_queue_show_asks_for_a_worker_to_finalize_removed_tasks(app, client):
+    app.send_task(WORK)
+    client.purge_queue("celery")
+
+    def text():
+        return queue_text(queue_status(client, "celery"))
+
+    eventually(lambda: "need a worker to finalize" in text(), WAIT_S, "the hint")
+    assert "No message comes here" not in text()

@@ -50,7 +50,7 @@ SAVED_BYTES_MAX: Final = 1 << 20
 """A larger list of parts is not decoded."""
 PUBLISH_MS: Final = 20
 """To send one part takes no longer. So it follows from any part when the first one was sent."""
-_WRONG: Final = tuple(EndState[name.upper()] for name in (*views.BROKEN, *views.UNCOUNTED))
+_WRONG: Final = tuple(EndState[name.upper()] for name in (*views.BROKEN, views.IGNORED))
 
 
 class Gathering:
@@ -201,7 +201,7 @@ class Gathering:
         traces = self._now.find([id]) or [
             *self._past.runs(TaskFilter(task_id=id, since_ms=since_ms), 1).traces
         ]
-        if not traces:
+        if all(views.is_failed_body(each.line) for each in traces):
             return unsent(self._body)
         return current_line(traces, self._past.results([id]))
 
@@ -245,9 +245,7 @@ class Gathering:
         ended = sum(line.state in views.ENDED for line in seen)
         others = len(seen) - ended
         # The chord has counted parts that the history does not show, but no uncounted ones.
-        uncounted = sum(
-            line.state in views.UNCOUNTED and not views.is_broken(line) for line in seen
-        )
+        uncounted = sum(line.state == views.IGNORED for line in seen)
         ended = max(ended, min(counted + uncounted, size - others))
         is_sending = progress is not None and not progress.size
         return Tally(
@@ -272,7 +270,7 @@ def _stand_in(part: Follower, steps: list[Trace]) -> TaskLine:
     going = [
         each.line for each in steps if each.line.state in (*views.IN_QUEUES, *views.RUNS_AGAIN)
     ]
-    broken = [each.line for each in steps if each.line.state in (*views.BROKEN, "rejected")]
+    broken = [each.line for each in steps if each.line.state in views.BROKEN]
     if not going and not broken:
         last = max(steps, key=age_of).line
         return replace(unsent(part), note=f"it follows {last.task}, which has ended")

@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.actions.tasks.revoke import RESULT_KEY
 from broker.actions.tasks.timeline.traces import Trace, trace_of_result, trace_of_row
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, parts
 from broker.errors import AccessRefused, Refused
+from broker.wire.task_ends import RESULT_KEY
 from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
 
 SEARCH_S: Final = 1.5

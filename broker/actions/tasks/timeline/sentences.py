@@ -125,7 +125,7 @@ def task_sentence(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
 def unsent_sentence(name: str, before: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
     """Return why a task or a group has no message. before: the task that it depends on."""
     how = state_text(before, obstacle, now_ms).rstrip(".")
-    if before.state in (*views.BROKEN, "rejected"):
+    if before.state in views.BROKEN:
         return f"{name} was not sent, because {before.task} {how}."
     if before.state in views.ENDED:
         return f"{name} was not found. It follows {before.task}, which {how}."
@@ -173,7 +173,7 @@ def _ended_clause(tally: Tally, by_state: dict[str, list[TaskLine]]) -> str:
     least = "" if tally.is_ended_exact else "At least "
     text = f"{least}{tally.ended:,} of {size} {'has' if tally.ended == 1 else 'have'} ended"
     wrong = []
-    for state in (*views.BROKEN, *views.UNCOUNTED):
+    for state in (*views.BROKEN, views.IGNORED):
         if parts := by_state.get(state):
             errors = {each.error for each in parts}
             is_named = len(errors) == 1 and parts[0].error not in ("", "Ignore", "Reject")
@@ -256,7 +256,7 @@ def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: in
         return ""
     name = f"body {body.task}" if body is not None else "body"
     states = {part.state for part in tally.parts}
-    if broken := [part for part in tally.parts if views.is_broken(part)]:
+    if broken := [part for part in tally.parts if part.state in views.BROKEN]:
         text = f"The {name} does not run, because a part did not succeed."
         # A worker of its queue stores the end of a task that was removed or lost.
         queues = {part.queue for part in broken if part.state in ("revoked", "lost")}
@@ -266,8 +266,8 @@ def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: in
         return text
     if tally.counted is not None and tally.counted >= tally.size and not tally.is_sending:
         return f"All parts are counted, but the {name} was not found." if body else ""
-    if states.intersection(views.UNCOUNTED):
-        return "Celery does not count a part that is rejected or ignored, so the chord stays open."
+    if views.IGNORED in states:
+        return "Celery does not count a part that raises Ignore, so the chord stays open."
     if tally.is_sending:
         return "The program that sends the chord has not sent its last part."
     if tally.ended < tally.size or not tally.is_size_exact:

@@ -25,6 +25,7 @@ from broker.actions.tasks.timeline.traces import (
     age_of,
     attention_of,
     current_line,
+    is_settled,
     listed,
     present,
     unsent,
@@ -60,9 +61,9 @@ class Teller:
         """Raise `NotFound` if nothing is known of the id."""
         runs = self._runs()
         leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
-        if runs:
+        if not all(views.is_failed_body(each.line) for each in runs):
             return self._of_task(runs, leads)
-        stored = self._past.results([self._id])
+        stored = runs[-1:] or self._past.results([self._id])
         if not leads and not stored:
             leads = self._leads_in_queues()
         awaited = _follower(leads, self._id)
@@ -100,7 +101,7 @@ class Teller:
         runs = self._past.runs(TaskFilter(task_id=self._id), RUNS_MAX, tracebacks=True).traces
         if len(runs) == RUNS_MAX:
             self._limits.miss(f"Only the last {RUNS_MAX} runs of the task are shown.")
-        going = [each for each in messages if not any(_has_ended(each, run) for run in runs)]
+        going = [each for each in messages if not is_settled(each, runs)]
         return sorted(runs + going, key=age_of)
 
     def _of_task(self, runs: list[Trace], leads: list[Trace]) -> Story:
@@ -229,7 +230,7 @@ class Teller:
     def _of_unsent(
         self, awaited: Follower | None, leads: list[Trace], stored: list[Trace]
     ) -> Story:
-        """Tell of a task without a message or a run. stored: its result, if it has one."""
+        """Tell of a task without a message or a run. stored: its result or record, if any."""
         obstacle, before = self._now.obstacle, self._before(leads)
         header_id = awaited.header_id if awaited is not None else ""
         if not header_id and before and before[0].group_id:
@@ -272,11 +273,3 @@ def _follower(leads: list[Trace], id: str) -> Follower | None:
 def _group_behind(followers: tuple[Follower, ...]) -> str:
     """Return the group of which a task's chain is a part."""
     return next((f.group_id for f in followers if f.group_id not in ("", f.header_id)), "")
-
-
-def _has_ended(message: Trace, run: Trace) -> bool:
-    """Whether a run is the end of a message that was under way a moment ago."""
-    was, end = message.line, run.line
-    if was.state == views.DEAD or was.sent_ms != end.sent_ms or end.state in views.RUNS_AGAIN:
-        return False
-    return (end.ended_ms or 0) >= time.time() * 1000 - SLACK_MS

@@ -30,7 +30,7 @@ from broker.wire.task_ends import (
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import EndedTask
 
-_ORDER: Final = (views.DEAD, *views.BROKEN, *views.UNCOUNTED, *views.UNDER_WAY)
+_ORDER: Final = (views.DEAD, *views.BROKEN, views.IGNORED, *views.UNDER_WAY)
 _LAST: Final = ("merged", "success")
 
 
@@ -175,6 +175,21 @@ def age_of(trace: Trace) -> tuple[int, int, int]:
     has reported its end, so the time of the publish counts first."""
     line = trace.line
     return line.sent_ms or 0, line.retries, line.ended_ms or 1 << 62
+
+
+def is_settled(message: Trace, runs: list[Trace]) -> bool:
+    """Whether a message was settled between reading it and reading its task's runs.
+
+    After a retry it stands in for the next message, until that has a run too.
+    """
+    line, seen_ms = message.line, message.evidence.at_ms
+    has_later_run = any(run.line.retries > line.retries for run in runs)
+    return line.state != views.DEAD and any(
+        (run.sent_ms, run.retries) == (line.sent_ms, line.retries)
+        and (run.ended_ms or 0) >= seen_ms - status.SLACK_MS
+        and (run.state not in views.RUNS_AGAIN or has_later_run)
+        for run in (each.line for each in runs)
+    )
 
 
 def present(traces: Iterable[Trace]) -> dict[str, Trace]:

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from broker.wire.task_ends import CRASHED, STATE_NAMES
+from broker.wire.task_ends import CHORD_ERROR, CRASHED, STATE_NAMES
 
 RUNNING: Final = "running"
 HELD: Final = "held"
@@ -21,10 +21,10 @@ RUNS_AGAIN: Final = ("retry", CRASHED)
 UNDER_WAY: Final = (RUNNING, HELD, WAITING, SCHEDULED)
 IN_QUEUES: Final = (*UNDER_WAY, DEAD)
 ENDED: Final = tuple(name for name in STATE_NAMES if name != "retry")
-BROKEN: Final = ("failure", "lost", "revoked")
+BROKEN: Final = ("failure", "lost", "revoked", "rejected")
 """A task that ends so fails its chord, and ends its chain."""
-UNCOUNTED: Final = ("rejected", "ignored")
-"""Celery does not count a task that ends so as a part of its chord."""
+IGNORED: Final = "ignored"
+"""Celery does not count such a task as a part of its chord."""
 
 
 class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,10 +55,9 @@ class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
     note: str = ""  #: for people
 
 
-def is_broken(line: TaskLine) -> bool:
-    """Whether a task has ended so that its chord fails. A worker fails one that it cannot run."""
-    is_refused = line.state == "rejected" and line.error in ("NotRegistered", "InvalidTaskError")
-    return is_refused or line.state in BROKEN
+def is_failed_body(line: TaskLine) -> bool:
+    """Whether a line is the record of a chord's body that failed without being sent."""
+    return line.sent_ms is None and line.error == CHORD_ERROR
 
 
 class StoryEvent(msgspec.Struct, frozen=True):

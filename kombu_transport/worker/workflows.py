@@ -1,0 +1,162 @@
+"""Fails the tasks of a workflow that will never be sent, because an earlier task has failed.
+
+Celery does this for the plain steps of a chain and for a chord's body. Depending on its version, it
+misses groups, nested chains, the steps after a chord, and a chord that encloses a failed one. Their
+callers would wait forever.
+
+The header of a chord that was never started keeps no state. Callers wait for its body, and a
+backend that polls the header would take stored failures for results when the workflow is retried.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import wraps
+from typing import Any, Final
+
+from celery import states
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
+
+from broker.wire.redaction import redact
+from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, cut, end_of
+from kombu_transport.app.client import client_of
+from kombu_transport.worker.startup import is_raftmq_app
+
+logger = logging.getLogger(__name__)
+
+RECORD_TIMEOUT_S: Final = 5.0
+
+
+def tasks_in(signature: Any) -> Iterator[Any]:
+    """Yield the plain tasks of a signature and of the chain that follows it, in the order in which
+    they would run. The headers of chords are left out."""
+    if not isinstance(signature, Mapping):
+        return
+    yield from _own_tasks(signature)
+    yield from _tasks_of_chain(signature.get("options", {}).get("chain"))
+
+
+def _own_tasks(signature: Mapping[str, Any]) -> Iterator[Any]:
+    match signature.get("subtask_type"):
+        case "chord":
+            yield from tasks_in(signature["kwargs"].get("body"))
+        case "chain" | "group":
+            members = signature["kwargs"].get("tasks") or ()
+            for member in [members] if isinstance(members, Mapping) else members:
+                yield from tasks_in(member)
+        case _ if signature.get("options", {}).get("task_id"):
+            yield signature
+
+
+def _tasks_of_chain(chain: Any) -> Iterator[Any]:
+    for step in reversed(chain or ()):  # Celery keeps the next step last
+        yield from tasks_in(step)
+
+
+def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap a result backend's method, so that it also fails the groups and chords of a chain."""
+
+    @wraps(mark_as_failure)
+    def mark_with_chain(
+        self: Any,
+        task_id: str,
+        exc: BaseException,
+        traceback: Any = None,
+        request: Any = None,
+        store_result: bool = True,
+        call_errbacks: bool = True,
+        state: str = states.FAILURE,
+        **options: Any,
+    ) -> Any:
+        marked = mark_as_failure(
+            self, task_id, exc, traceback, request, store_result, call_errbacks, state, **options
+        )
+        chain = getattr(request, "chain", None)
+        if store_result and isinstance(chain, list | tuple) and _applies_to(self):
+            nested = [step for step in chain if step.get("subtask_type")]
+            _fail(self, _pending(self, _tasks_of_chain(nested)), exc, state)
+        return marked
+
+    return mark_with_chain
+
+
+def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap the method with which a result backend fails a chord."""
+
+    @wraps(fail_chord)
+    def fail_with_body(self: Any, callback: Any, exc: BaseException | None = None) -> Any:
+        if exc is None or not _applies_to(self):
+            return fail_chord(self, callback, exc)
+        body = list(_own_tasks(callback))
+        if body:  # first, so that the history has it by the time that `get()` raises
+            _record_body(self.app, body[0], exc)
+        failed = fail_chord(self, callback, exc)
+        # Celery may have stored the state of a task of the body, but it never counts one.
+        _fail(self, _pending(self, body), exc, states.FAILURE, counted=body)
+        _fail(self, _pending(self, _tasks_of_chain(callback.options.get("chain"))), exc)
+        return failed
+
+    return fail_with_body
+
+
+def _applies_to(backend: Any) -> bool:
+    """Whether a worker can read this backend. The process may also run apps on other brokers."""
+    return not isinstance(backend, DisabledBackend | RPCBackend) and is_raftmq_app(backend.app)
+
+
+def _pending(backend: Any, tasks: Iterable[Any]) -> list[Any]:
+    """Return the tasks that Celery has not failed."""
+    return [
+        task
+        for task in tasks
+        if backend.get_task_meta(task["options"]["task_id"], cache=False)["status"]
+        not in states.READY_STATES
+    ]
+
+
+def _fail(
+    backend: Any,
+    tasks: list[Any],
+    error: BaseException,
+    state: str = states.FAILURE,
+    counted: list[Any] | None = None,
+) -> None:
+    """Store the state of tasks, and count them in the chords of which they are parts.
+
+    counted: the tasks to count, if those are others.
+    """
+    for context in map(_context_of, tasks):
+        backend.store_result(context.id, error, state, request=context)
+    for context in map(_context_of, tasks if counted is None else counted):
+        if context.chord:
+            backend.on_chord_part_return(context, state, error)
+
+
+def _context_of(task: Mapping[str, Any]) -> Any:
+    options = task["options"]
+    return Context({**task, **options}, id=options["task_id"], group=options.get("group_id"))
+
+
+def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> None:
+    """Add a chord's body to the history as failed. The error names the part that caused it."""
+    options = body["options"]
+    headers = {**(options.get("headers") or {}), **options}
+    headers |= {"task": body["task"], "id": options["task_id"], "group": options.get("group_id")}
+    try:
+        end = end_of(headers, EndState.FAILURE, sent_ms=0)
+        end.error, end.message = CHORD_ERROR, cut(redact(str(error)), MESSAGE_MAX)
+        with client_of(app) as client:
+            client.tasks.record(_queue_of(app, body), end, timeout=RECORD_TIMEOUT_S)
+    except Exception as problem:  # noqa: BLE001  also of a router; the chord must still fail
+        logger.warning("Cannot add failed chord body %s to the history: %s", headers["id"], problem)
+
+
+def _queue_of(app: Any, body: Mapping[str, Any]) -> str:
+    """Return the queue to which a task would have been sent; "" if it is routed by exchange."""
+    task = app.tasks.get(body["task"])
+    options = {"queue": getattr(task, "queue", None), **body["options"]}
+    route = app.amqp.router.route(options, body["task"], body["args"], body["kwargs"], task)
+    return str(getattr(route.get("queue"), "name", ""))

@@ -1,0 +1,36 @@
+"""A timeline reads messages before runs, so a message may have been settled in between."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.actions.tasks.timeline.traces import Trace, is_settled
+from broker.actions.tasks.timeline.views import TaskLine
+from broker.client.tasks.status import Evidence, Source, Status
+
+SENT_MS, SEEN_MS = 1_000, 60_000
+RUNNING = Trace(
+    TaskLine(task_id="a", state="running", sent_ms=SENT_MS),
+    evidence=Evidence(Source.MESSAGE, Status.RUNNING, SENT_MS, SEEN_MS),
+)
+
+
+def run(state: str, retries: int = 0, ended_ms: int = SEEN_MS + 5) -> Trace:
+    return Trace(
+        TaskLine(task_id="a", state=state, sent_ms=SENT_MS, retries=retries, ended_ms=ended_ms)
+    )
+
+
+@pytest.mark.parametrize(
+    ("runs", "expected"),
+    [
+        ([], False),
+        ([run("success")], True),
+        ([run("failure", ended_ms=SENT_MS + 5)], False),  # a dead letter was sent back
+        ([run("crashed")], False),  # the same message runs again
+        ([run("retry"), run("failure", retries=1)], True),
+        ([run("failure", retries=1)], False),  # the retry has overtaken the run that sent it
+    ],
+)
+def test_message_is_settled_only_by_its_own_recent_run(runs, expected):
+    assert is_settled(RUNNING, runs) is expected

@@ -1,0 +1,33 @@
+"""Workflows with one failing task, in shapes for which Celery leaves other tasks pending."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from celery import chain, chord, group
+
+Step = Callable[[str], Any]
+
+
+def nested_workflows(failing: Callable[[], Any], running: Callable[[], Any], unsent: Step) -> list:
+    """The arguments return new signatures. Every task of `unsent` must fail without running."""
+
+    def failing_chord(body: Any) -> Any:
+        return chord([running(), failing()], body)
+
+    return [
+        chain(failing(), group(unsent("later group 1"), unsent("later group 2"))),
+        chain(failing(), chord([running(), running()], unsent("later chord"))),
+        chain(failing_chord(unsent("first body")), unsent("step 1"), unsent("step 2")),
+        failing_chord(chain(unsent("chained body 1"), unsent("chained body 2"))),
+        chord([failing_chord(unsent("inner body")), running()], unsent("outer body")),
+        chord(
+            [chain(failing_chord(unsent("inner chain 1")), unsent("inner chain 2")), running()],
+            unsent("body after inner chain"),
+        ),
+        chord(
+            [chain(failing(), chord([running(), running()], unsent("inner step"))), running()],
+            unsent("body after inner step"),
+        ),
+    ]
