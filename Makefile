@@ -22,7 +22,7 @@ LOWEST := $(VENV)/lowest
 LOWEST_TESTS := tests/kombu_transport tests/broker/cli tests/broker/http/test_app.py \
 	tests/broker/server/test_router_socket.py tests/broker/entry_points \
 	tests/broker/backup tests/broker/definitions tests/broker/system
-LOWEST_SLOW_TESTS := tests/kombu_transport/test_results.py tests/kombu_transport/test_celery.py
+LOWEST_SLOW_TESTS := tests/kombu_transport/results/test_backend.py tests/kombu_transport/test_celery.py
 OLDEST ?= python3.10
 TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml
 # The conformance matrix also starts workers with these versions.

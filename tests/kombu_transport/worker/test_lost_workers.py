@@ -13,8 +13,8 @@ from billiard.exceptions import WorkerLostError
 from celery import Celery
 
 from broker.client import Client
-from tests.kombu_transport.test_results import at, worker_of
-from tests.kombu_transport.test_results_kill import EARLY, early
+from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.kombu_transport.results.test_killed_workers import EARLY, early
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually

@@ -18,8 +18,8 @@ from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.cancellation import REMEMBERED, note_keys, note_revoked
-from tests.kombu_transport.test_results import at
-from tests.kombu_transport.test_results_kill import early
+from tests.kombu_transport.results.test_backend import at
+from tests.kombu_transport.results.test_killed_workers import early
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually

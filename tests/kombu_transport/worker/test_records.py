@@ -47,7 +47,7 @@ def worker_of(
         queue=queue,
         pool=pool,
         concurrency=1 if pool == "solo" else 2,
-        application="tests.kombu_transport.ending_app",
+        application="tests.kombu_transport.worker.ending_app",
         configuration={"task_acks_late": late, "task_default_queue": queue},
         environment=python_path(folder / "installed"),
     )

@@ -11,7 +11,7 @@ from celery import Celery
 from broker.client import Client
 from broker.errors import ConfigError
 from kombu_transport import app_cache
-from tests.kombu_transport.cache_app import LEASE_S, compute, read
+from tests.kombu_transport.app.cache_app import LEASE_S, compute, read
 from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import python_path
@@ -29,7 +29,7 @@ def test_tasks_read_from_memory_what_is_true(triple: Cluster, tmp_path: Path, po
         pool=pool,
         concurrency=2,
         queue=pool,
-        application="tests.kombu_transport.cache_app",
+        application="tests.kombu_transport.app.cache_app",
         environment=python_path(tmp_path / "installed"),
     )
     with worker, Client(triple.url) as client:

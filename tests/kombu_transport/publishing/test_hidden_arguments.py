@@ -42,7 +42,7 @@ def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         Worker(
             single.url,
             folder,
-            application="tests.kombu_transport.secrets_app",
+            application="tests.kombu_transport.publishing.secrets_app",
             configuration={"task_acks_late": False, "task_reject_on_worker_lost": False},
             environment=python_path(folder / "installed"),
         ) as worker,

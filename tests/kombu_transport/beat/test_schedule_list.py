@@ -24,7 +24,7 @@ from broker.client import Client
 from broker.client.schedules import DOMAIN, record_key
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat.descriptions import schedule_text
-from tests.kombu_transport.beats import BeatProcess
+from tests.kombu_transport.beat.beats import BeatProcess
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import python_path

@@ -10,7 +10,7 @@ import pytest
 from celery.schedules import crontab, schedule
 
 from kombu_transport.beat import scheduler as beat_module
-from tests.kombu_transport.simulated_beat import SimulatedBeat
+from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
 from tests.support.cluster import Cluster
 
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)

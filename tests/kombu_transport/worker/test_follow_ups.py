@@ -13,7 +13,7 @@ import pytest
 from celery import Celery, chain, states
 
 from tests.end_to_end.test_disk_full import DISK_OF_ONE_BYTES, small
-from tests.kombu_transport.test_results import Request, at, worker_of
+from tests.kombu_transport.results.test_backend import Request, at, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import found_in_this_process

@@ -1,4 +1,4 @@
-"""A Celery application that keeps its failed tasks, for `test_failed_tasks`."""
+"""A Celery application that keeps its failed tasks, for `test_dead_letters`."""
 
 from __future__ import annotations
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from tests.kombu_transport.beat_app import LINES
-from tests.kombu_transport.beats import BeatProcess
+from tests.kombu_transport.beat.beat_app import LINES
+from tests.kombu_transport.beat.beats import BeatProcess
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
 
@@ -44,7 +44,7 @@ def beats_of(
         concurrency=1,  # lines are in the order of the firings, so a gap is never temporary
         pool="threads",
         queue=queue,
-        application="tests.kombu_transport.beat_app",
+        application="tests.kombu_transport.beat.beat_app",
         environment={LINES: str(folder / "lines")},
     ) as worker:
         worker.wait_ready()

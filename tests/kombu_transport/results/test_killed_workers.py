@@ -17,7 +17,7 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, group
 
-from tests.kombu_transport.test_results import at, worker_of
+from tests.kombu_transport.results.test_backend import at, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually

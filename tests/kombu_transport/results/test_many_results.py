@@ -16,7 +16,7 @@ from kombu_transport.publishing.groups import WINDOW
 from kombu_transport.results.backend import GLANCE_MAX
 from kombu_transport.results.consumer import EVENTS_PER_READ
 from kombu_transport.results.unconfirmed import UNCONFIRMED_MAX
-from tests.kombu_transport.test_results import at, worker_of
+from tests.kombu_transport.results.test_backend import at, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import ROOT, Cluster, python_environment
 from tests.support.entry_points import found_in_this_process

@@ -18,7 +18,7 @@ from broker.findings import findings
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
 from kombu_transport.worker.keep_failed import KeepFailedTasks
-from tests.kombu_transport import failing_app as tasks
+from tests.kombu_transport.worker import failing_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
 
@@ -31,7 +31,7 @@ def worker(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     app = tasks.app
     app.conf.update(broker_url=single.url, result_backend=single.url)
     folder = tmp_path_factory.mktemp("worker")
-    name = "tests.kombu_transport.failing_app"
+    name = "tests.kombu_transport.worker.failing_app"
     with Worker(single.url, folder, application=name, concurrency=2) as worker:
         worker.wait_ready()
         yield worker
@@ -74,7 +74,7 @@ def test_a_failed_task_is_kept_and_runs_again(client: Client, tmp_path: Path) ->
     with pytest.raises(ValueError, match="not repaired"):
         result.get(timeout=SOON_S)
     kept = letter(client)
-    assert (kept.task, kept.task_id) == ("tests.kombu_transport.failing_app.fail", result.id)
+    assert (kept.task, kept.task_id) == ("tests.kombu_transport.worker.failing_app.fail", result.id)
     assert kept.deaths[0]["queue"] == "celery"
     eventually(lambda: lines_of(noted) == [[result.id]], SOON_S, "the callback")
 
@@ -137,7 +137,7 @@ def test_the_cluster_counts_them_as_dead_letters(single: Cluster, client: Client
 def test_it_is_kept_if_its_whole_worker_died(
     single: Cluster, client: Client, tmp_path: Path
 ) -> None:
-    path, queue, name = tmp_path / "lines", "kept-lost", "tests.kombu_transport.failing_app"
+    path, queue, name = tmp_path / "lines", "kept-lost", "tests.kombu_transport.worker.failing_app"
     with Worker(single.url, tmp_path, name="dies", application=name, queue=queue) as dies:
         dies.wait_ready()
         result = tasks.wait.apply_async((str(path),), queue=queue)
@@ -152,7 +152,7 @@ def test_it_is_kept_if_its_whole_worker_died(
 def test_it_is_kept_again_if_its_worker_died_in_the_next_run(
     single: Cluster, client: Client, tmp_path: Path
 ) -> None:
-    path, queue, name = tmp_path / "lines", "kept-again", "tests.kombu_transport.failing_app"
+    path, queue, name = tmp_path / "lines", "kept-again", "tests.kombu_transport.worker.failing_app"
     with Worker(single.url, tmp_path, name="dies", application=name, queue=queue) as dies:
         dies.wait_ready()
         result = tasks.fail_then_wait.apply_async((str(path),), queue=queue)

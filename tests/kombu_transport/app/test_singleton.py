@@ -19,7 +19,7 @@ from broker.client import Client
 from broker.errors import ConfigError, LockLost
 from kombu_transport import SingletonTask, singleton
 from kombu_transport.app.locks import locks_of
-from tests.kombu_transport import singleton_app as tasks
+from tests.kombu_transport.app import singleton_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import found_in_this_process, python_path
@@ -62,7 +62,7 @@ def worker_of(cluster: Cluster, folder: Path, app: Celery, name: str, **more: An
         cluster.url,
         folder,
         name=name,
-        application="tests.kombu_transport.singleton_app",
+        application="tests.kombu_transport.app.singleton_app",
         configuration=configuration,
         environment=python_path(folder / "installed"),
         **more,

@@ -19,7 +19,7 @@ from broker.client import Client
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
 from kombu_transport.beat.queue import DueQueue
-from tests.kombu_transport.simulated_beat import SimulatedBeat
+from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
 from tests.support.cluster import Cluster, python_environment
 
 START = datetime(2020, 1, 6, 12, tzinfo=timezone.utc)

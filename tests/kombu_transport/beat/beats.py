@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.kombu_transport.beat_app import LINES
+from tests.kombu_transport.beat.beat_app import LINES
 from tests.support.celery_app import CONFIGURATION, URL
 from tests.support.celery_worker import WORKERS
 from tests.support.cluster import ROOT, python_environment
@@ -37,7 +37,7 @@ class BeatProcess:
         self.start()
 
     def start(self) -> None:
-        words = ("-A", "tests.kombu_transport.beat_app", "beat", "-S", "raftmq")
+        words = ("-A", "tests.kombu_transport.beat.beat_app", "beat", "-S", "raftmq")
         with self.log_path.open("ab") as log:
             self.process = WORKERS.start(
                 [sys.executable, "-m", "celery", *words, "--loglevel", "INFO"],
