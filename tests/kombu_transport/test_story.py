@@ -66,8 +66,8 @@ class Shop:
     def chord(self, parts: list[Any]) -> Any:
         return chord(parts, self.total(), app=self.app).apply_async()
 
-    def story(self, id: str, *words: str, limit: int = 1000) -> Story:
-        """The story, as soon as its sentence has these words."""
+    def story(self, id: str, *words: str, limit: int = 1000, header: str = "") -> Story:
+        """Wait until the story's sentence has these words, and that of its chord starts so."""
         ends = time.monotonic() + 20
         while True:
             try:
@@ -76,8 +76,10 @@ class Shop:
             except NotFound as error:
                 said = str(error)
             else:
-                if all(word in said for word in words):
+                of_chord = story.header.sentence if story.header else ""
+                if all(word in said for word in words) and of_chord.startswith(header):
                     return story
+                said += f" / {of_chord}"
             assert time.monotonic() < ends, said
 
 
@@ -124,8 +126,8 @@ def test_a_chord_says_what_it_waits_for_by_each_of_its_ids(
     gate.touch()
     waiting = [each.message_id for each in header.parts.tasks[1:3]]
     shop.client.move_messages(slow, waiting, "", "celery")
-    story = shop.story(body.id, "shop.total succeeded on w1@test after")  # it is in the history
-    assert story.header.sentence.startswith("20 of 20 have ended. The body shop.total succeeded")
+    finished = "20 of 20 have ended. The body shop.total succeeded"
+    story = shop.story(body.id, "shop.total succeeded on w1@test after", header=finished)
     assert story.group is None
 
 
@@ -158,8 +160,8 @@ def test_a_body_that_is_a_chain_is_no_part_of_its_chord(shop: Shop, slow: str) -
     body = chain(shop.total(), shop.part(slow), shop.part())
     last = chord([shop.part(), shop.part()], body, app=shop.app).apply_async()
     waiting = shop.story(last.id, "It follows shop.part", slow).before[0]
-    first = shop.story(waiting.parent_id)
-    assert first.header.sentence.startswith("2 of 2 have ended. The body shop.total succeeded")
+    # A task sends the next one before its own run is recorded.
+    first = shop.story(waiting.parent_id, header="2 of 2 have ended. The body shop.total succeeded")
     assert first.group is None and shop.story(waiting.task_id).group is None
 
 
