@@ -124,6 +124,26 @@ def test_a_window_begins_when_the_task_is_known_to_have_begun() -> None:
     assert len(queue.out) == 1
 
 
+def test_start_of_an_earlier_delivery_does_not_open_the_window() -> None:
+    queue = OneQueue(limits=KeyLimits(rate=Rate(1, 1000)))
+    queue.subscribe(5)
+    queue.publish("--")
+    (first,) = queue.out
+    queue.settle(Outcome.RELEASE)
+    assert [each.id for each in queue.out] == [first.id]
+    queue.apply(c.Start(*queue.head(), QUEUE, first.id, first.token))
+    queue.wait(5000)
+    assert len(queue.out) == 1
+
+
+def test_released_message_keeps_the_turn_of_its_key() -> None:
+    queue = OneQueue()
+    queue.publish("aabb")
+    queue.subscribe(1)
+    assert queue.settle(Outcome.RELEASE) == "a"
+    assert queue.work_off() == "abab"
+
+
 def test_a_key_is_forgotten_when_its_last_start_is_over() -> None:
     queue = OneQueue(limits=KeyLimits(rate_per_key=Rate(1, 1000)))
     queue.subscribe(5)
