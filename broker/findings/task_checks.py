@@ -117,7 +117,8 @@ def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
             when, since_ms = f" since deploy {excerpt(deploy.name)}", min(since_ms, deploy.at_ms)
         error = excerpt(f"{task.error} {task.message.partition(chr(10))[0]}".strip(), 120)
         about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
-        troubles.append(Trouble(f"{what}{when}: {error.rstrip('.')}.", about))
+        period = "" if error.endswith(".") else "."  # an excerpt ends with an ellipsis
+        troubles.append(Trouble(f"{what}{when}: {error}{period}", about))
     return _few(troubles, "fail")
 
 

@@ -30,7 +30,7 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
-from broker.client.tasks.status import RUN_FIELD
+from broker.client.tasks.status import RUN_FIELD, UNSENT_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, Unavailable
 from kombu_transport import url as urls
 from kombu_transport.errors import ResultsUnavailable
@@ -312,6 +312,8 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         run = (getattr(request, "properties", None) or {}).get(RUN_PROPERTY)
         if run and request.id == task_id:  # `update_state` can store the state of another task
             meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
+        if hasattr(request, "subtask_type"):  # made from a signature instead of a message
+            meta[UNSENT_FIELD] = True
         if "queue" in meta:  # with result_extended; this is the routing key, not a queue
             info = getattr(request, "delivery_info", None) or {}
             meta.update(exchange=info.get("exchange"), priority=info.get("priority"))

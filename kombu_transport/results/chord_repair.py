@@ -46,7 +46,8 @@ class ChordRepair:
         for task_id, part in offers.items():
             for position in gaps.pop(task_id):
                 repaired[position] = part
-        if gaps:
+        # Since 5.6, Celery revokes the members of a group when it fails one as a body.
+        if gaps and body.get("subtask_type") != "group":
             self._start(body, repaired, gaps, ttl or KEEP_S)
         self.withdraw(list(offers))
         return repaired, list(gaps)

@@ -91,8 +91,9 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
         if exc is None or not _applies_to(self):
             return fail_chord(self, callback, exc)
         body = list(_own_tasks(callback))
-        if body:  # first, so that the history has it by the time that `get()` raises
-            _record_body(self.app, body[0], exc)
+        # First, so that the history has them by the time that `get()` raises.
+        for task in body if callback.get("subtask_type") == "group" else body[:1]:
+            _record_body(self.app, task, exc)
         failed = fail_chord(self, callback, exc)
         # Celery may have stored the state of a task of the body, but it never counts one.
         _fail(self, _pending(self, body), exc, states.FAILURE, counted=body)
@@ -144,7 +145,9 @@ def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> Non
     """Add a chord's body to the history as failed. The error names the part that caused it."""
     options = body["options"]
     headers = {**(options.get("headers") or {}), **options}
-    headers |= {"task": body["task"], "id": options["task_id"], "group": options.get("group_id")}
+    # Celery may give a body the id of its header, but it is a part only of an enclosing chord.
+    group_id = options.get("group_id") if options.get("chord") else None
+    headers |= {"task": body["task"], "id": options["task_id"], "group": group_id}
     try:
         end = end_of(headers, EndState.FAILURE, sent_ms=0)
         end.error, end.message = CHORD_ERROR, cut(redact(str(error)), MESSAGE_MAX)

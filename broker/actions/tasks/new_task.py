@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.fields import Name, Priority, Seconds
+from broker.actions.shell_words import command_line
 from broker.actions.tasks.show import TaskResult
 from broker.client import Content
 from broker.errors import Code, ConfigError, Refused
@@ -152,6 +153,12 @@ def again_of(id: str, result: TaskResult | None) -> NewTask:
         raise Refused(f"there is no readable result of task '{id}'", Code.NOT_FOUND)
     if result.status not in ENDED:
         text = f"task '{id}' is not finished: its state is {result.status}"
+        raise Refused(text, Code.PRECONDITION_FAILED)
+    if result.raftmq_unsent:  # its arguments lack the result of the task before it
+        text = (
+            f"task '{id}' was never sent, because an earlier task did not succeed. Retry that task "
+            f"instead: `{command_line('task story', id)}` shows it"
+        )
         raise Refused(text, Code.PRECONDITION_FAILED)
     if not result.name or not isinstance(result.args, list) or not isinstance(result.kwargs, dict):
         text = (

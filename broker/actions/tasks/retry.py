@@ -14,6 +14,7 @@ import msgspec
 
 from broker.actions.fields import Name
 from broker.actions.progress import searching
+from broker.actions.shell_words import command_line
 from broker.actions.tasks.new_task import (
     TaskTarget,
     again_of,
@@ -64,8 +65,9 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
         return _from_result(client, id, past, how.queue, origin)
     if failed.sent_ms is None and failed.error == CHORD_ERROR and failed is past.end:
         raise PreconditionFailed(
-            f"task '{id}' is the body of a failed chord, and was never sent. Retry the failed "
-            f"parts instead: {failed.message}"
+            f"task '{id}' is the body of a failed chord, and was never sent. With RaftMQ's "
+            "result backend, retrying the failed parts completes the chord: "
+            f"`{command_line('task story', id)}` lists them"
         )
     content, priority = _message_of(client, failed, origin)
     run = FailedRun.of(failed, has_message=True, content=content)

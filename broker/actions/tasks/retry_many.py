@@ -148,7 +148,7 @@ def _left_out(seen: RerunView) -> str:
     reasons = (
         (seen.already, "already sent again"),
         (seen.succeeded, "succeeded since"),
-        (seen.without_message, "without a message in the history"),
+        (seen.without_message, "without a message in the history (too large, or a chord's body)"),
         (seen.without_queue, "whose queue is gone"),
     )
     return ", ".join(f"{count:,} {why}" for count, why in reasons if count)

@@ -52,6 +52,7 @@ class TaskResult(msgspec.Struct, frozen=True, kw_only=True):
     kwargsrepr: str | None = None  #: the same for `kwargs`
     raftmq_run: list[int] | None = None
     """The run that stored it: publish time and id of its message, and its retries."""
+    raftmq_unsent: bool = False  #: it was never sent, because an earlier task did not succeed
 
 
 class TaskLoss(msgspec.Struct, frozen=True):

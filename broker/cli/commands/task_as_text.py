@@ -32,6 +32,8 @@ def task_text(seen: TaskView) -> str:
     state = f"{seen.state}: {loss_text(seen.lost)}" if seen.lost else seen.state
     if state == "FAILURE" and run is not None and run.state == "revoked":
         state = "FAILURE: it was revoked while it ran"
+    elif result is not None and result.raftmq_unsent and state == result.status:
+        state += ": it was never sent, because an earlier task did not succeed"
     known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]
     known += [("message", f"{place.id} of queue {place.queue}") for place in seen.found]
     known += [

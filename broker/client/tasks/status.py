@@ -62,6 +62,8 @@ class Evidence(NamedTuple):
 NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
 RUN_FIELD: Final = "raftmq_run"
 """In a result of RaftMQ's backend: publish time and id of the run's message, and its retries."""
+UNSENT_FIELD: Final = "raftmq_unsent"
+"""In such a result: true if the task was never sent, and has the state of an earlier task."""
 
 SLACK_MS: Final = 2000
 """Nodes know when a message was published only to about a second, and workers' clocks differ."""

@@ -80,6 +80,14 @@ def test_failures_without_a_deploy_say_for_how_long() -> None:
     assert not any(shard.tasks or shard.deploys for shard in hidden.values())
 
 
+def test_shortened_error_keeps_its_ellipsis() -> None:
+    cluster = Working()
+    failure = end(state=EndState.FAILURE, error="KeyError", message="word " * 50)
+    work(cluster, cluster.worker(), 18, [end(), failure])
+    (text,) = texts(cluster)
+    assert text.endswith(" w...")
+
+
 def test_a_task_that_runs_seldom_is_named_after_three_failures() -> None:
     cluster = Working()
     ann = cluster.worker()

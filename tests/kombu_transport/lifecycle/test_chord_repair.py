@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import pytest
-from celery import chord
+from celery import chord, group
 from celery.exceptions import ChordError
+from click.testing import CliRunner
 
 from broker.actions.tasks.retry import Again, send_again
+from broker.cli.commands.tasks import task as task_commands
 from broker.client import TaskFilter
 from broker.client.tasks.again import run_again
 from broker.client.tasks.lookup import TaskLookup
-from broker.errors import PreconditionFailed
+from broker.errors import PreconditionFailed, Refused
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
@@ -74,7 +76,7 @@ def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker
     assert (body.task, body.state, body.queue) == ("lifecycle.total", "failure", "celery")
     assert (body.error, body.sent_ms, body.ran_s) == ("ChordError", None, None)
     assert result.parent.results[1].id in body.message
-    with pytest.raises(PreconditionFailed, match="Retry the failed parts"):
+    with pytest.raises(PreconditionFailed, match="retrying the failed parts"):
         send_again(client, result.id, Again(), "test")
     shop.broken = {4}
     assert run_again(client, TaskFilter())["sent"] == 2
@@ -132,3 +134,29 @@ def test_part_retried_before_the_chord_ends_prevents_its_failure(app, client, st
     client.wake_messages("celery", [client.browse("celery", "scheduled").messages[0].id])
     assert app.AsyncResult(result.id).get(timeout=WAIT_S) == 3
     assert shop.bodies == [[1, 2]]
+
+
+def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
+    app.conf.result_extended = True
+    shop = Shop(app)
+    start_worker()
+    result = (shop.price.s(2) | shop.double.s()).delay()
+    eventually(result.ready, WAIT_S, "the state of the step")
+    with pytest.raises(Refused, match="was never sent, because an earlier task"):
+        send_again(client, result.id, Again(), "test")
+    shown = CliRunner().invoke(task_commands, ["show", result.id, "--url", app.conf.broker_url])
+    assert "FAILURE: it was never sent" in shown.stdout
+
+
+def test_chord_with_a_group_as_its_body_stays_failed(app, client, start_worker):
+    shop = Shop(app)
+    start_worker()
+    ids = ["first", "second"]
+    body = group([shop.total.s().set(task_id=id) for id in ids])
+    chord([shop.price.s(1), shop.price.s(2)], body)()
+    eventually(lambda: failures(client), WAIT_S, "the failure")
+    shop.settle()
+    shop.broken = set()
+    assert run_again(client, TaskFilter())["sent"] == 1
+    shop.settle()
+    assert [history_of(client, id, 1) for id in ids] == [["failure"]] * 2
