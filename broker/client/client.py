@@ -31,7 +31,6 @@ from broker.client.tasks.calls import Tasks
 from broker.errors import ConfigError, PreconditionFailed
 from broker.protocol import Describe
 from broker.wire.features import Feature
-from broker.wire.tasks import RecordRun
 
 
 class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, AccessCalls):
@@ -157,9 +156,6 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
         if core.feature is not None and core.feature < Feature.TASK_RECORDS:
             why = f"node {core.node} runs a version without one; update the nodes"
             raise PreconditionFailed(f"the cluster keeps no history of tasks yet: {why}")
-        is_too_old = core.feature is not None and core.feature < Feature.RECORDED_RUNS
-        if is_too_old and isinstance(build(0), RecordRun):  # it would end the session
-            raise PreconditionFailed(f"node {core.node} runs an earlier version: upgrade it first")
         return self.call(build, timeout)
 
     # --- caches ---------------------------------------------------------------------------

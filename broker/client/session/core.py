@@ -16,7 +16,7 @@ One thread (or a simulation) makes all calls. Times are in ms of any clock that 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast, get_args
 
 from msgspec.structs import replace
 
@@ -36,9 +36,20 @@ from broker.protocol import (
     Resync,
     Welcome,
 )
+from broker.wire.features import Feature
+from broker.wire.keys import HoldKey, ListKeys, SetKey
+from broker.wire.tasks import RecordRun, TaskOperation
 
 _OTHER_LINK = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
 """A `Denied` with one of these codes concerns only the link; the session may go on elsewhere."""
+
+_NEEDED: Final[Mapping[type, int]] = {
+    **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
+    **dict.fromkeys((ListKeys, SetKey, HoldKey), Feature.KEYS),
+    RecordRun: Feature.RECORDED_RUNS,
+}
+"""The feature that a node must have to decode an operation."""
+_NEWEST_NEEDED: Final = max(_NEEDED.values())
 
 Takers: TypeAlias = "Mapping[type[Any], Callable[[Any], None]]"
 SomePart = TypeVar("SomePart", bound="Part")
@@ -257,7 +268,19 @@ class SessionCore:
         """The operations of the next frame. Call this again until the list is empty."""
         if not self.in_service or self.error is not None:
             return []
-        return self.sender.take(now_ms)
+        operations = self.sender.take(now_ms)
+        if self.feature is None or self.feature >= _NEWEST_NEEDED or not operations:
+            return operations
+        return list(filter(self._check_supported, operations)) or self.take(now_ms)
+
+    def _check_supported(self, operation: Any) -> bool:
+        """Fail an operation that this node cannot decode, because it would end the session. That
+        is checked here, because a session can move to an older node while an operation waits."""
+        if (self.feature or 0) >= _NEEDED.get(type(operation), 0):
+            return True
+        text = f"node {self.node} runs an earlier version of RaftMQ: upgrade it first"
+        self.sender.refused(operation.seq, refusal(Code.PRECONDITION_FAILED, text))
+        return False
 
     # --- answers --------------------------------------------------------------------------
 

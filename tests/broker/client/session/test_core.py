@@ -8,7 +8,7 @@ from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Consumer, ConsumerCancelled, Delivery
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call, PublishGroup
-from broker.errors import AccessRefused, NotFound, SessionExpired
+from broker.errors import AccessRefused, NotFound, PreconditionFailed, SessionExpired
 from broker.protocol import (
     MEMORY_SHARD,
     AnyAnswer,
@@ -28,6 +28,8 @@ from broker.protocol import (
 )
 from broker.protocol import Delivery as DeliveryAnswer
 from broker.wire.commands import Outcome
+from broker.wire.features import Feature
+from broker.wire.tasks import RecordRun
 
 
 class Scene:
@@ -385,3 +387,17 @@ def test_large_payloads_have_frames_of_their_own(scene: Scene) -> None:
     while taken := scene.core.take(0):
         frames.append(len(taken))
     assert frames == [1, 1, 1]
+
+
+def test_operation_fails_if_the_session_moves_to_a_node_that_cannot_decode_it() -> None:
+    scene, call = Scene(), Call()
+
+    def welcome(node: str, feature: int) -> Welcome:
+        return Welcome(7, b"t", 1, node, 1, 5000, 1000, [], feature=feature)
+
+    scene.said(welcome("new", Feature.RECORDED_RUNS))
+    scene.core.sender.send(lambda seq: RecordRun(seq, "q", b""), call=call)
+    scene.publish()
+    assert list(map(type, scene.said())) == [RecordRun, Publish]
+    assert list(map(type, scene.said(welcome("old", Feature.KEYS)))) == [Publish]
+    assert isinstance(call.error, PreconditionFailed) and scene.core.error is None
