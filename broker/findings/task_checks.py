@@ -74,7 +74,7 @@ def retry_storm_size(task: TaskStatus) -> int:
 
 def crash_loops(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
     """Return the tasks that keep crashing their processes, the worst first."""
-    return _repeating(shards, crash_loop_size, "has crashed its process", "crashed", "crash")
+    return _repeating(shards, crash_loop_size, "has crashed", "crashed", "crash")
 
 
 def retry_storms(shards: Mapping[int, ShardTasks]) -> list[Trouble]:

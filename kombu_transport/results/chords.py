@@ -48,6 +48,8 @@ T = TypeVar("T")
 class Chords:
     """The methods of the backend for chords."""
 
+    counts_parts_once = True  #: however often a part is reported
+
     if TYPE_CHECKING:
         app: Any
         link: Any

@@ -35,6 +35,7 @@ from kombu_transport.worker.finalization import (
     task_context,
 )
 from kombu_transport.worker.records import record_run
+from kombu_transport.worker.workflows import has_many_followers
 
 logger = logging.getLogger(__name__)
 
@@ -160,7 +161,8 @@ class Finalizer:
         request.is_finalized = True
         job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
         deadline = time.monotonic() + GIVE_UP_S
-        if self._retries:  # a backend that is down may block each call for many seconds
+        # A backend that is down may block each call for many seconds.
+        if self._retries or _is_slow_to_fail(request):
             self._defer(0, job, reason, 0, deadline)
         elif message.is_connected or not message.ending:
             self._attempt(job, reason, 0, deadline)
@@ -211,6 +213,13 @@ class Finalizer:
                 message.end()
             else:
                 message.finish()
+
+
+def _is_slow_to_fail(request: Any) -> bool:
+    try:
+        return has_many_followers(request._context)
+    except (TypeError, RecursionError):  # its sender has written invalid signatures
+        return False
 
 
 def _store(job: Finalization, rule: Rule) -> None:

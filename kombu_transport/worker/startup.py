@@ -6,7 +6,6 @@ Workers of other brokers load this module too, so it imports `broker` only for a
 from __future__ import annotations
 
 import logging
-import re
 import sys
 from typing import Any, Final
 
@@ -15,6 +14,7 @@ import celery
 from celery import bootsteps, signals
 
 from kombu_transport.app.settings import assign_setting
+from kombu_transport.app.which_broker import is_raftmq_app
 from kombu_transport.install import Moment, install, missing_names
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.cancellation import note_keys, offer_to_tasks
@@ -61,19 +61,6 @@ def prepare_spawned_process() -> None:
         if is_raftmq_app(app):
             install(Moment.TRANSPORT)
             install(Moment.WORKER, app=app)
-
-
-def is_raftmq_app(app: Any) -> bool:
-    """Return whether an application consumes from RaftMQ. This does not connect."""
-    connection = app.connection_for_read()
-    transport = connection.get_transport_cls()
-    module = sys.modules.get("kombu_transport.transport")  # loaded by now if the URL is RaftMQ's
-    if module is not None and issubclass(transport, module.Transport):
-        return True
-    if re.match(r"raftmqs?:/(?!/)", str(connection.hostname)):
-        # Kombu uses the whole string as the host name of a RabbitMQ server.
-        logger.error("the broker's URL needs two slashes after the colon: raftmq://HOST//")
-    return False
 
 
 def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:

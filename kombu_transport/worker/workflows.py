@@ -10,6 +10,7 @@ backend that polls the header would take stored failures for results when the wo
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import wraps
@@ -19,24 +20,27 @@ from celery import states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
+from kombu.utils.functional import maybe_list
 
 from broker.wire.redaction import redact
 from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, cut, end_of
 from kombu_transport.app.client import client_of
-from kombu_transport.worker.startup import is_raftmq_app
+from kombu_transport.app.which_broker import is_raftmq_app
 
 logger = logging.getLogger(__name__)
 
 RECORD_TIMEOUT_S: Final = 5.0
+FEW_FOLLOWERS: Final = 50
+"""Each follower of a failed task costs a round trip to the result backend."""
 
 
 def tasks_in(signature: Any) -> Iterator[Any]:
     """Yield the plain tasks of a signature and of the chain that follows it, in the order in which
     they would run. The headers of chords are left out."""
-    if not isinstance(signature, Mapping):
-        return
-    yield from _own_tasks(signature)
-    yield from _tasks_of_chain(signature.get("options", {}).get("chain"))
+    match signature:
+        case {"options": {**options}, "kwargs": {}}:
+            yield from _own_tasks(signature)
+            yield from _tasks_of_chain(options.get("chain"))
 
 
 def _own_tasks(signature: Mapping[str, Any]) -> Iterator[Any]:
@@ -47,13 +51,20 @@ def _own_tasks(signature: Mapping[str, Any]) -> Iterator[Any]:
             members = signature["kwargs"].get("tasks") or ()
             for member in [members] if isinstance(members, Mapping) else members:
                 yield from tasks_in(member)
-        case _ if signature.get("options", {}).get("task_id"):
+        case _ if signature["options"].get("task_id"):
             yield signature
 
 
 def _tasks_of_chain(chain: Any) -> Iterator[Any]:
     for step in reversed(chain or ()):  # Celery keeps the next step last
         yield from tasks_in(step)
+
+
+def has_many_followers(request: Any) -> bool:
+    """Whether failing the tasks after a request could take long. request: a task's context."""
+    chain = request.chain if isinstance(request.chain, list | tuple) else ()
+    followers = itertools.chain(_tasks_of_chain(chain), tasks_in(request.chord))
+    return any(itertools.islice(followers, FEW_FOLLOWERS, None))
 
 
 def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -71,13 +82,19 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         state: str = states.FAILURE,
         **options: Any,
     ) -> Any:
-        marked = mark_as_failure(
-            self, task_id, exc, traceback, request, store_result, call_errbacks, state, **options
-        )
+        arguments = (self, task_id, exc, traceback, request, store_result, call_errbacks, state)
         chain = getattr(request, "chain", None)
-        if store_result and isinstance(chain, list | tuple) and _applies_to(self):
-            nested = [step for step in chain if step.get("subtask_type")]
-            _fail(self, _pending(self, _tasks_of_chain(nested)), exc, state)
+        steps = chain if store_result and isinstance(chain, list | tuple) else ()
+        nested = [step for step in steps if step.get("subtask_type")]
+        if not nested or not _applies_to(self):
+            return mark_as_failure(*arguments, **options)
+        # Celery gets only the plain steps, because it would count a group as one part of a chord.
+        request.chain = [step for step in steps if not step.get("subtask_type")]
+        try:
+            marked = mark_as_failure(*arguments, **options)
+        finally:
+            request.chain = chain
+        _fail(self, _tasks_of_chain(nested), exc, state)
         return marked
 
     return mark_with_chain
@@ -90,17 +107,37 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
     def fail_with_body(self: Any, callback: Any, exc: BaseException | None = None) -> Any:
         if exc is None or not _applies_to(self):
             return fail_chord(self, callback, exc)
-        body = list(_own_tasks(callback))
-        # First, so that the history has them by the time that `get()` raises.
-        for task in body if callback.get("subtask_type") == "group" else body[:1]:
-            _record_body(self.app, task, exc)
-        failed = fail_chord(self, callback, exc)
-        # Celery may have stored the state of a task of the body, but it never counts one.
-        _fail(self, _pending(self, body), exc, states.FAILURE, counted=body)
-        _fail(self, _pending(self, _tasks_of_chain(callback.options.get("chain"))), exc)
+        body, options = list(_own_tasks(callback)), callback["options"]
+        if body:  # first, so that the history has it by the time that `get()` raises
+            _record_body(self.app, body[0], exc)
+        callback["options"] = {**options, "chain": None, "link_error": _own_errbacks(callback)}
+        try:
+            failed = fail_chord(self, callback, exc)
+        finally:
+            callback["options"] = options
+        # Celery has stored the state of some tasks of the body, but has counted none.
+        for context in map(_context_of, body):
+            if not _is_ready(self, context.id):
+                self.store_result(context.id, exc, states.FAILURE, request=context)
+        for context in map(_context_of, body):
+            if context.chord:
+                self.on_chord_part_return(context, states.FAILURE, exc)
+        _fail(self, _tasks_of_chain(options.get("chain")), exc, states.FAILURE)
         return failed
 
     return fail_with_body
+
+
+def _own_errbacks(body: Mapping[str, Any]) -> list[Any]:
+    """Return a body's errbacks, without those that an enclosing chord calls when it fails."""
+    enclosing = (task["options"].get("chord") for task in tasks_in(body))
+    outer = next(filter(None, enclosing), None)
+    inherited = [] if outer is None else _errbacks_of(outer)
+    return [errback for errback in _errbacks_of(body) if errback not in inherited]
+
+
+def _errbacks_of(signature: Mapping[str, Any]) -> list[Any]:
+    return list(maybe_list(signature["options"].get("link_error")) or ())
 
 
 def _applies_to(backend: Any) -> bool:
@@ -108,32 +145,24 @@ def _applies_to(backend: Any) -> bool:
     return not isinstance(backend, DisabledBackend | RPCBackend) and is_raftmq_app(backend.app)
 
 
-def _pending(backend: Any, tasks: Iterable[Any]) -> list[Any]:
-    """Return the tasks that Celery has not failed."""
-    return [
-        task
-        for task in tasks
-        if backend.get_task_meta(task["options"]["task_id"], cache=False)["status"]
-        not in states.READY_STATES
+def _is_ready(backend: Any, task_id: str) -> bool:
+    return backend.get_task_meta(task_id, cache=False)["status"] in states.READY_STATES
+
+
+def _fail(backend: Any, tasks: Iterable[Any], error: BaseException, state: str) -> None:
+    """Store the state of tasks, and then count them in the chords of which they are parts."""
+    contexts = list(map(_context_of, tasks))
+    # With another backend, a part that has a state was counted when it got that state.
+    is_idempotent = getattr(backend, "counts_parts_once", False)
+    parts = [
+        context
+        for context in contexts
+        if context.chord and (is_idempotent or not _is_ready(backend, context.id))
     ]
-
-
-def _fail(
-    backend: Any,
-    tasks: list[Any],
-    error: BaseException,
-    state: str = states.FAILURE,
-    counted: list[Any] | None = None,
-) -> None:
-    """Store the state of tasks, and count them in the chords of which they are parts.
-
-    counted: the tasks to count, if those are others.
-    """
-    for context in map(_context_of, tasks):
+    for context in contexts:
         backend.store_result(context.id, error, state, request=context)
-    for context in map(_context_of, tasks if counted is None else counted):
-        if context.chord:
-            backend.on_chord_part_return(context, state, error)
+    for context in parts:
+        backend.on_chord_part_return(context, state, error)
 
 
 def _context_of(task: Mapping[str, Any]) -> Any:

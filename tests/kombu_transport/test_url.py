@@ -15,9 +15,9 @@ from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from kombu_transport import url
 from kombu_transport.app.client import address_of_app
+from kombu_transport.app.which_broker import is_raftmq_app
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.results import link as results_link
-from kombu_transport.worker.startup import is_raftmq_app
 from tests.support.ports import free_port
 
 ADAPTER = "kombu_transport.results:RaftMQBackend+"

@@ -60,15 +60,15 @@ class NewRun(NamedTuple):
 def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
     """Send a task like one that has ended. origin: the sender, as workers show it."""
     past = past_of(client, id, searching)
-    failed = next(filter(has_failed, past.runs), None)
-    if failed is None:
-        return _from_result(client, id, past, how.queue, origin)
-    if failed.sent_ms is None and failed.error == CHORD_ERROR and failed is past.end:
+    if past.end is not None and _is_failed_body(past.end):
         raise PreconditionFailed(
             f"task '{id}' is the body of a failed chord, and was never sent. With RaftMQ's "
             "result backend, retrying the failed parts completes the chord: "
             f"`{command_line('task story', id)}` lists them"
         )
+    failed = next((run for run in past.runs if has_failed(run) and not _is_failed_body(run)), None)
+    if failed is None:
+        return _from_result(client, id, past, how.queue, origin)
     content, priority = _message_of(client, failed, origin)
     run = FailedRun.of(failed, has_message=True, content=content)
     queue = how.queue or run.queue
@@ -85,6 +85,10 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
         new = NewMessage(run, renewed(content, run.new_id), priority)
         again.send_once(client, chosen, [new], queue)
     return _outcome(client, run, chosen.verdicts[run], queue)
+
+
+def _is_failed_body(run: TaskRun) -> bool:
+    return run.sent_ms is None and run.error == CHORD_ERROR
 
 
 def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> NewRun:

@@ -81,6 +81,8 @@ def _without_chord(body: bytes) -> bytes:
         args, kwargs, links = _decode_body(body)
         chain = _decode_chain(links.get("chain", _NULL))
         for link in chain or ():
+            if link.get("subtask_type", _NULL) != _NULL:
+                return _decoded_without_chord(body)
             options = _decode_object(link.get("options", b"{}"))
             if options.get("chord", _NULL) != _NULL:
                 kept = {name: value for name, value in options.items() if name not in _OF_CHORD}
@@ -97,16 +99,32 @@ def _naming_the_part(kept: _Object, options: _Object) -> dict[str, Any]:
 
 
 def _decoded_without_chord(body: bytes) -> bytes:
-    """Like `_without_chord`, for a body with a lone surrogate or NaN, which msgspec cannot skip."""
+    """Like `_without_chord`, for nested workflows, and for a lone surrogate or NaN, which msgspec
+    cannot skip."""
     try:
         args, kwargs, links = decode_task_json(body, tuple[Any, Any, dict[str, Any]], exact=True)
         for link in msgspec.convert(links.get("chain"), list[Any] | None) or ():
-            options = link.get("options") if isinstance(link, dict) else None
-            if isinstance(options, dict) and options.get("chord") is not None:
-                link["options"] = {name: options[name] for name in options.keys() - _OF_CHORD}
-                headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
-                ids = [options.get(name) for name in _PART_IDS]
-                link["options"]["headers"] = {**headers, REPAIRS_PART: ids}
+            _detach(link)
         return encode_task_json((args, kwargs, {**links, "chord": None}))
     except UNREADABLE:  # it may be compressed
         return body
+
+
+def _detach(signature: Any) -> None:
+    """Make a signature, and the tasks that finish it, repair their chord instead of joining it."""
+    match signature:
+        case {"subtask_type": "chord", "kwargs": {"body": body}}:
+            inner = [body]
+        case {"subtask_type": "chain" | "group", "kwargs": {"tasks": list(tasks)}}:
+            inner = tasks
+        case _:
+            inner = []
+    for each in inner:
+        _detach(each)
+    match signature:
+        case {"options": dict(options)} if options.get("chord") is not None:
+            signature["options"] = {name: options[name] for name in options.keys() - _OF_CHORD}
+            if not inner:
+                headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
+                ids = [options.get(name) for name in _PART_IDS]
+                signature["options"]["headers"] = {**headers, REPAIRS_PART: ids}

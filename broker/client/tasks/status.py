@@ -57,6 +57,7 @@ class Evidence(NamedTuple):
     sent_ms: int = 0  #: of the message that it is about; of a result, the latest possible time
     at_ms: int = 0  #: when the message was seen, or when the run ended
     message_id: int = 0  #: of the message that it is about; 0: unknown
+    is_unsent: bool = False  #: a run that had no message
 
 
 NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
@@ -80,6 +81,7 @@ def decide(evidence: Iterable[Evidence]) -> Evidence:
         found[each.source].append(each)
     # A retry can finish before the run that sent it is recorded, so the publish time counts first.
     runs = sorted(found[Source.RUN], key=lambda run: (run.sent_ms, run.at_ms))
+    runs = [run for run in runs if not _is_repaired(run, runs)]
     last_run = runs[-1] if runs else None
     result = next(iter(found[Source.RESULT]), None)
     if result is not None and last_run is not None and _precedes(result, last_run):
@@ -99,6 +101,14 @@ def decide(evidence: Iterable[Evidence]) -> Evidence:
 
 def _is_final(evidence: Evidence) -> bool:
     return evidence.status not in _UNFINISHED
+
+
+def _is_repaired(run: Evidence, runs: list[Evidence]) -> bool:
+    """Whether a failed chord's body has run since. Publish times are too inexact to show that, and
+    an ignored run may be that of the task that the chord replaced."""
+    return run.is_unsent and any(
+        each.at_ms > run.at_ms and each.status is not Status.IGNORED for each in runs
+    )
 
 
 def _precedes(result: Evidence, run: Evidence) -> bool:
@@ -214,8 +224,8 @@ def is_custom(stored_state: str | None) -> bool:
 
 
 def of_run(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
-    """sent_ms: none for the body of a failed chord, which precedes the message of a repair."""
-    return Evidence(Source.RUN, Status(state), sent_ms or ended_ms - SLACK_MS, ended_ms)
+    """sent_ms: none for the body of a failed chord."""
+    return Evidence(Source.RUN, Status(state), sent_ms or ended_ms, ended_ms, is_unsent=not sent_ms)
 
 
 def result_time_ms(meta: Mapping[str, Any]) -> int | None:

@@ -9,8 +9,9 @@ from broker.actions.tasks.timeline.views import TaskLine
 from broker.client.tasks.status import Evidence, Source, Status
 
 SENT_MS, SEEN_MS = 1_000, 60_000
+# Nodes estimate publish times, so a message and its run may differ.
 RUNNING = Trace(
-    TaskLine(task_id="a", state="running", sent_ms=SENT_MS),
+    TaskLine(task_id="a", state="running", sent_ms=SENT_MS - 300),
     evidence=Evidence(Source.MESSAGE, Status.RUNNING, SENT_MS, SEEN_MS),
 )
 

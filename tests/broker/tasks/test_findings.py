@@ -160,7 +160,7 @@ def test_crash_loop_is_reported_until_it_stops() -> None:
     ann.run([crash] * 4)
     assert texts(cluster) == []
     ann.run([crash])
-    assert texts(cluster) == ["shop.pay has crashed its process 5 times in the last 5 minutes."]
+    assert texts(cluster) == ["shop.pay has crashed 5 times in the last 5 minutes."]
     assert metric(cluster, "raftmq_task_recent_crashes") == [5]
     work(cluster, ann, 37, [end()])
     assert texts(cluster) == []

@@ -9,6 +9,12 @@ from celery import chain, chord, group
 
 Step = Callable[[str], Any]
 
+BODIES_OF_FAILED_CHORDS = (
+    *("first body", "inner body", "inner chain 1"),
+    *("outer body", "body after inner chain", "body after inner step"),
+)
+"""Celery calls the errbacks of these tasks, and of no other unsent one."""
+
 
 def nested_workflows(failing: Callable[[], Any], running: Callable[[], Any], unsent: Step) -> list:
     """The arguments return new signatures. Every task of `unsent` must fail without running."""

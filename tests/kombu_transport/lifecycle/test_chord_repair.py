@@ -159,4 +159,17 @@ def test_chord_with_a_group_as_its_body_stays_failed(app, client, start_worker):
     shop.broken = set()
     assert run_again(client, TaskFilter())["sent"] == 1
     shop.settle()
-    assert [history_of(client, id, 1) for id in ids] == [["failure"]] * 2
+    assert [history_of(client, id, 0) for id in ids] == [["failure"], []]
+
+
+def test_rerun_before_a_nested_chord_completes_the_enclosing_one(app, client, start_worker):
+    shop = Shop(app)
+    start_worker()
+    inner = chord([shop.double.s(), shop.double.s()], shop.total.s())
+    result = chord([shop.price.s(2) | inner, shop.price.s(3)], shop.total.s())()
+    assert history_of(client, result.id, 1) == ["failure"]
+    eventually(lambda: failures(client), WAIT_S, "the failure")
+    shop.broken = set()
+    assert run_again(client, TaskFilter())["sent"] == 1
+    assert history_of(client, result.id, 2) == ["failure", "success"]
+    assert shop.bodies == [[4, 4], [8, 3]]

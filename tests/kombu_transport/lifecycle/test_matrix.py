@@ -15,6 +15,7 @@ import pytest
 from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.kombu_transport.lifecycle.expected import expected_for
 from tests.kombu_transport.lifecycle.matrix import DIMENSIONS, Setup, all_cells, pairwise_cover
+from tests.kombu_transport.lifecycle.nested import BODIES_OF_FAILED_CHORDS
 from tests.kombu_transport.lifecycle.workers import python_path_for
 
 pytestmark = pytest.mark.slow
@@ -123,5 +124,6 @@ def test_failure_reaches_the_unsent_tasks_of_nested_workflows(observe, backend, 
     observed = observe(Setup(backend, celery, "solo", "cli"))
     print(observed["log"])
     assert observed["states"] == dict.fromkeys(observed["states"], "FAILURE")
-    assert all(events in ([], ["errback"]) for events in observed["events"].values())
-    assert observed["events"]["outer body"] == ["errback"]
+    assert {name: events for name, events in observed["events"].items() if events} == {
+        name: ["errback"] for name in BODIES_OF_FAILED_CHORDS
+    }

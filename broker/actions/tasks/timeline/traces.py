@@ -174,7 +174,7 @@ def age_of(trace: Trace) -> tuple[int, int, int]:
     """Sort key of a task's traces, the oldest first. A retry may end before the run that sent it
     has reported its end, so the time of the publish counts first."""
     line = trace.line
-    return line.sent_ms or 0, line.retries, line.ended_ms or 1 << 62
+    return line.sent_ms or line.ended_ms or 0, line.retries, line.ended_ms or 1 << 62
 
 
 def is_settled(message: Trace, runs: list[Trace]) -> bool:
@@ -185,7 +185,8 @@ def is_settled(message: Trace, runs: list[Trace]) -> bool:
     line, seen_ms = message.line, message.evidence.at_ms
     has_later_run = any(run.line.retries > line.retries for run in runs)
     return line.state != views.DEAD and any(
-        (run.sent_ms, run.retries) == (line.sent_ms, line.retries)
+        run.retries == line.retries
+        and abs((run.sent_ms or 0) - (line.sent_ms or 0)) < status.SLACK_MS
         and (run.ended_ms or 0) >= seen_ms - status.SLACK_MS
         and (run.state not in views.RUNS_AGAIN or has_later_run)
         for run in (each.line for each in runs)

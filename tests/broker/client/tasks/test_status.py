@@ -38,6 +38,12 @@ DELAYED = {"queue": "work", "deaths": [{"queue": "delay", "reason": "expired"}]}
 CASES = {
     "nothing": ([], Status.UNKNOWN),
     "waiting": ([message()], Status.QUEUED),
+    "replaced by a failed chord": (
+        [run("failure", None, 5500), run("ignored")],
+        Status.FAILED,
+    ),
+    "chord repaired quickly": ([run("failure", None, 5500), run("success")], Status.SUCCEEDED),
+    "body id used again": ([run("success"), run("failure", None, 9000)], Status.FAILED),
     "prefetched": ([message("checked_out")], Status.RESERVED),
     "waits for its ETA": ([message("checked_out", headers={"eta": FUTURE})], Status.SCHEDULED),
     "begun": ([message("checked_out", running=True)], Status.RUNNING),

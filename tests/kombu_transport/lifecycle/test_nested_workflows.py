@@ -1,0 +1,63 @@
+"""A failure inside a nested workflow reaches the enclosing chord once, and at the right time."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+from celery import chain, chord, group, signals
+
+from kombu_transport.worker.workflows import FEW_FOLLOWERS
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+from tests.kombu_transport.lifecycle.test_chord_repair import Shop
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+
+def test_errback_of_an_enclosing_chord_runs_once(app, start_worker):
+    shop, calls = Shop(app), []
+
+    def note(request, error, traceback):
+        calls.append(request.id)
+
+    errback = app.task(note, name="lifecycle.note", shared=False)
+    start_worker()
+    inner = chord([shop.price.s(1), shop.price.s(2)], shop.total.s())
+    outer = chord([shop.price.s(3), inner], shop.total.s())
+    outer.link_error(errback.s())
+    result = outer()
+    eventually(app.AsyncResult(result.id).ready, WAIT_S, "the outer body")
+    assert calls == [result.id]
+
+
+def test_group_after_a_failure_counts_once_for_each_member(app, client, start_worker):
+    shop = Shop(app)
+    start_worker()
+    broken = chain(shop.price.s(2), group(shop.double.s(), shop.double.s()))
+    result = chord([broken, shop.price.s(1).set(countdown=600)], shop.total.s())()
+    shop.settle()
+    progress = client.results.chord_progress(f"chord-unlock-{result.parent.id}")
+    assert (progress.count, progress.size) == (2, 3)
+    client.wake_messages("celery", [client.browse("celery", "scheduled").messages[0].id])
+    assert history_of(client, result.id, 1) == ["failure"]
+    assert "KeyError" in str(app.AsyncResult(result.id).get(timeout=WAIT_S, propagate=False))
+
+
+@pytest.mark.parametrize("followers", [FEW_FOLLOWERS, FEW_FOLLOWERS + 1])
+def test_task_with_many_followers_is_finalized_in_the_background(app, start_worker, followers):
+    shop, threads = Shop(app), []
+
+    def note_thread(**_):
+        threads.append(threading.current_thread().name)
+
+    members = group([shop.double.s() for _ in range(followers)])
+    result = chain(shop.price.s(1).set(expires=0.001), members).delay()
+    signals.task_revoked.connect(note_thread)
+    try:
+        start_worker()
+        eventually(lambda: threads, WAIT_S, "the signal")
+    finally:
+        signals.task_revoked.disconnect(note_thread)
+    assert (threads == ["raftmq-finalizer"]) == (followers > FEW_FOLLOWERS)
+    assert {app.AsyncResult(each.id).state for each in result.results} == {"REVOKED"}
