@@ -12,6 +12,7 @@ from typing import Any
 
 from amqp.exceptions import AMQPError
 from billiard.exceptions import Terminated, WorkerLostError
+from celery.app.task import Task
 from celery.exceptions import Ignore, Reject, Retry
 from kombu import Queue
 from kombu.exceptions import KombuError
@@ -34,11 +35,16 @@ def keeps_failed(app: Any) -> bool:
     return bool(getattr(app, "raftmq_keeps_failed", False))
 
 
+def retries_on_worker_lost(task: Any) -> bool:
+    """Celery ignores this option before 5.7, although a task can have the attribute."""
+    return hasattr(Task, "retry_on_worker_lost") and bool(task.retry_on_worker_lost)
+
+
 def has_failed_permanently(task: Any, message: Any, error: BaseException) -> bool:
     """Return whether Celery will not run the task again after this error."""
     if not isinstance(error, WorkerLostError):
         return not isinstance(error, UNFINISHED)
-    if getattr(task, "retry_on_worker_lost", False):
+    if retries_on_worker_lost(task):
         most = task.max_retries
         return most is not None and (message.headers.get("retries") or 0) >= most
     return not (task.acks_late and task.reject_on_worker_lost)

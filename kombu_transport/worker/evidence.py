@@ -19,6 +19,7 @@ from broker.wire.queues import DEAD_LETTER, DEATHS, FAILED_TASKS, MessageState
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.results.chords import Chords
+from kombu_transport.worker.dead_letters import retries_on_worker_lost
 from kombu_transport.worker.finalization import Action, Finalization, exception_info
 from kombu_transport.worker.records import record_run
 from kombu_transport.worker.report import reports_run
@@ -121,7 +122,7 @@ def check_worker_lost(job: Finalization) -> Action:
 
 def _retries_if_lost(request: Any) -> bool:
     task = request.task
-    if not (getattr(task, "retry_on_worker_lost", False) and request.is_readable):
+    if not (retries_on_worker_lost(task) and request.is_readable):
         return False
     return task.max_retries is None or (request._context.retries or 0) < task.max_retries
 

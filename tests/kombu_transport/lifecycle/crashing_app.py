@@ -19,6 +19,11 @@ def crash(path: str, times: int = 1000) -> str:
     return "survived"
 
 
+@app.task(name="retried if lost", retry_on_worker_lost=True)
+def retried_if_lost() -> str:
+    return "retried"
+
+
 @app.task(name="exit")
 def exit_process(path: str) -> None:
     append(path, "run")

@@ -8,7 +8,8 @@ from celery.exceptions import TaskRevokedError
 
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport.options import Options
-from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
+from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
 
@@ -17,13 +18,14 @@ pytestmark = pytest.mark.slow
 LIMIT = 2
 
 
-def worker_for(url, folder, pool, crash_limit=LIMIT, **settings):
+def worker_for(url, folder, pool, crash_limit=LIMIT, environment=None, **settings):
     options = {"crash_limit": crash_limit, "session_grace": 1}
     settings |= {"worker_proc_alive_timeout": 60}
     return Worker(
         url,
         folder,
         pool=pool,
+        environment=environment,
         application="tests.kombu_transport.lifecycle.crashing_app",
         configuration={"broker_transport_options": options, "worker_lost_wait": 0.1, **settings},
         arguments=("--without-mingle", "--without-gossip"),
@@ -91,6 +93,15 @@ def test_early_acknowledged_task_that_crashes_immediately_runs_once(app, url, tm
         restart_until_ready(worker, [result])
     assert isinstance(result.result, WorkerLostError)
     assert len(lines_of(tmp_path / "runs")) == 1
+
+
+def test_lost_task_fails_if_celery_lacks_retry_on_worker_lost(app, url, tmp_path):
+    if (path := python_path_for("5.6")) is None:
+        pytest.skip("needs Celery 5.6, which `make venv` installs")
+    result = app.send_task("retried if lost")
+    lose_next_task(url)
+    with worker_for(url, tmp_path, "solo", environment={"PYTHONPATH": path}):
+        assert isinstance(result.get(timeout=60, propagate=False), WorkerLostError)
 
 
 def test_spawned_process_sees_a_revocation(app, url, tmp_path):
