@@ -49,11 +49,19 @@ def log_settings() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def blocking_get_allowed() -> Iterator[None]:
-    """A Celery worker that a test creates in this process forbids `get()` for the whole process."""
+def worker_globals() -> Iterator[None]:
+    """Undo the global effects of a Celery worker that a test creates in this process.
+
+    It forbids `get()`, and it remembers the ids of revoked tasks, which another test may use.
+    """
     yield
     if (state := sys.modules.get("celery._state")) is not None:
         state._set_task_join_will_block(False)
+    if (state := sys.modules.get("celery.worker.state")) is not None:
+        state.revoked.clear()
+    module = sys.modules.get("kombu_transport.worker.shared_memory")
+    if module is not None and module.current is not None:
+        module.current.revoked[: module.REVOKED_BYTES] = bytes(module.REVOKED_BYTES)
 
 
 def pytest_xdist_auto_num_workers() -> int:

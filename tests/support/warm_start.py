@@ -38,6 +38,7 @@ from typing import IO, Any, NoReturn
 
 REQUEST_BYTES_MAX = 1 << 20
 _PR_SET_PDEATHSIG = 1
+_IMPORTED_EARLY = ("sitecustomize", "celery", "kombu", "broker", "kombu_transport", "raftlog")
 
 
 class Process:
@@ -86,6 +87,12 @@ def die_with_parent() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
+def _replaces_imported_module(folder: str) -> bool:
+    """Return whether the folder has its own version of a module that a server imports."""
+    names = (name + suffix for name in _IMPORTED_EARLY for suffix in ("", ".py"))
+    return any(Path(folder, name).exists() for name in names)
+
+
 class Starter:
     """Starts programs that need these modules; its server is started with the first one."""
 
@@ -94,8 +101,8 @@ class Starter:
 
     def __init__(self, *modules: str) -> None:
         self._modules = modules
-        self._servers: dict[str, socket.socket] = {}
-        """By the library that is loaded before libc, if any: all that it starts have that one."""
+        self._servers: dict[tuple[str, str], socket.socket] = {}
+        """By what a forked program cannot change: the checkout, and the preloaded library."""
 
     def start(
         self,
@@ -109,9 +116,11 @@ class Starter:
         new_session: bool = False,
     ) -> Process | subprocess.Popen[bytes]:
         """Start `python` with its -m, -c or FILE; errors: where they go if not to `output`."""
-        if self.warm and command[0] == sys.executable:
+        *folders, checkout = env.get("PYTHONPATH", "").split(os.pathsep)
+        can_fork = command[0] == sys.executable and not any(map(_replaces_imported_module, folders))
+        if self.warm and can_fork:
             streams = [input, output, errors or output]
-            return self._start_warm(command[1:], cwd, env, streams, new_session)
+            return self._start_warm(command[1:], checkout, cwd, env, streams, new_session)
         return subprocess.Popen(
             command,
             cwd=cwd,
@@ -143,33 +152,34 @@ class Starter:
     def _start_warm(
         self,
         words: list[str],
+        checkout: str,
         cwd: Path,
         env: dict[str, str],
         streams: list[IO[Any] | None],
         new_session: bool,
     ) -> Process:
-        library = env.get("LD_PRELOAD", "")
-        if library not in self._servers:
-            self._servers[library] = self._serve(env["PYTHONPATH"], library)
+        kind = checkout, env.get("LD_PRELOAD", "")
+        if kind not in self._servers:
+            self._servers[kind] = self._serve(*kind)
         asked = json.dumps([words, str(cwd), env, new_session]).encode()
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with its, open(os.devnull, "rb") as nothing:
             files = [its, *(stream or nothing for stream in streams)]
-            socket.send_fds(self._servers[library], [asked], [file.fileno() for file in files])
+            socket.send_fds(self._servers[kind], [asked], [file.fileno() for file in files])
         return Process(ours, words)
 
-    def _serve(self, path: str, library: str) -> socket.socket:
+    def _serve(self, checkout: str, library: str) -> socket.socket:
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES_MAX)
         with its:
             subprocess.Popen(
                 [sys.executable, "-m", __name__, str(its.fileno()), *self._modules],
-                cwd=path.split(os.pathsep)[-1],  # `-m` looks there first
+                cwd=checkout,  # `-m` looks there first
                 stdin=subprocess.DEVNULL,
                 env={
                     **os.environ,
                     **({"LD_PRELOAD": library} if library else {}),
-                    "PYTHONPATH": path,
+                    "PYTHONPATH": checkout,
                     "PYTHONUNBUFFERED": "1",
                 },
                 pass_fds=[its.fileno()],

@@ -1,0 +1,28 @@
+"""A forked program sees the same modules as a new one, whichever test has started the server."""
+
+from __future__ import annotations
+
+import sys
+
+from tests.support.cluster import ROOT, python_environment
+from tests.support.warm_start import Starter
+
+
+def output_of(starter, code, folder):
+    environment = python_environment(PYTHONPATH=f"{folder}:{ROOT}")
+    done = starter.run([sys.executable, "-c", code], cwd=ROOT, env=environment, timeout=60)
+    return done.stdout.strip()
+
+
+def test_program_imports_its_own_version_of_a_preloaded_module(tmp_path):
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own" / "kombu.py").write_text("")
+    starter, code = Starter("kombu"), "import kombu; print(hasattr(kombu, 'Connection'))"
+    folders = [tmp_path, tmp_path / "own", tmp_path]
+    assert [output_of(starter, code, each) for each in folders] == ["True", "False", "True"]
+
+
+def test_program_does_not_inherit_the_import_path_of_an_earlier_one(tmp_path):
+    starter, code = Starter(), f"import sys; print({str(tmp_path)!r} in sys.path)"
+    folders = [tmp_path, tmp_path / "other"]
+    assert [output_of(starter, code, each) for each in folders] == ["True", "False"]
