@@ -9,7 +9,6 @@ import logging
 from typing import Any, Final
 
 from celery import states
-from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.worker import state as worker_state
 
@@ -18,11 +17,11 @@ from broker.client.tasks.status import RUN_FIELD, SLACK_MS, result_time_ms
 from broker.wire.queues import DEAD_LETTER, DEATHS, FAILED_TASKS, MessageState
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
-from kombu_transport.results.chords import Chords
 from kombu_transport.worker.dead_letters import retries_on_worker_lost
 from kombu_transport.worker.finalization import Action, Finalization, exception_info
 from kombu_transport.worker.records import record_run
 from kombu_transport.worker.report import reports_run
+from kombu_transport.worker.workflows import counts_parts_once, is_readable
 
 logger = logging.getLogger(__name__)
 
@@ -143,9 +142,7 @@ def stored_result(request: Any, task_id: str) -> dict[str, Any]:
 
 def can_read_result(request: Any) -> bool:
     """Whether a failure of the task is stored where a worker can read it."""
-    return bool(request.store_errors) and not isinstance(
-        request.task.backend, DisabledBackend | RPCBackend
-    )
+    return bool(request.store_errors) and is_readable(request.task.backend)
 
 
 def own_result(request: Any) -> dict[str, Any] | None:
@@ -187,7 +184,7 @@ def count_in_chord(request: Any, meta: dict[str, Any]) -> None:
     Only RaftMQ's backend counts a part once, however often it is reported.
     """
     backend, context = request.task.backend, request._context
-    if not isinstance(backend, Chords):
+    if not counts_parts_once(backend):
         return
     if context.chord:
         backend.on_chord_part_return(context, meta["status"], meta["result"])

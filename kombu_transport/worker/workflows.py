@@ -140,9 +140,19 @@ def _errbacks_of(signature: Mapping[str, Any]) -> list[Any]:
     return list(maybe_list(signature["options"].get("link_error")) or ())
 
 
+def is_readable(backend: Any) -> bool:
+    """Return whether a worker can read results from a backend. With `rpc://`, only callers can."""
+    return not isinstance(backend, DisabledBackend | RPCBackend)
+
+
+def counts_parts_once(backend: Any) -> bool:
+    """Return whether reporting a part of a chord to a backend is idempotent."""
+    return bool(getattr(backend, "counts_parts_once", False))
+
+
 def _applies_to(backend: Any) -> bool:
-    """Whether a worker can read this backend. The process may also run apps on other brokers."""
-    return not isinstance(backend, DisabledBackend | RPCBackend) and is_raftmq_app(backend.app)
+    """The process may also run applications on other brokers."""
+    return is_readable(backend) and is_raftmq_app(backend.app)
 
 
 def _is_ready(backend: Any, task_id: str) -> bool:
@@ -153,7 +163,7 @@ def _fail(backend: Any, tasks: Iterable[Any], error: BaseException, state: str) 
     """Store the state of tasks, and then count them in the chords of which they are parts."""
     contexts = list(map(_context_of, tasks))
     # With another backend, a part that has a state was counted when it got that state.
-    is_idempotent = getattr(backend, "counts_parts_once", False)
+    is_idempotent = counts_parts_once(backend)
     parts = [
         context
         for context in contexts
