@@ -105,7 +105,11 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
 CRASHED: Final = "crashed"
 CRASH_ERROR: Final = "WorkerLostError"
 CHORD_ERROR: Final = "ChordError"
-"""A record with this error and without a publish time is that of a failed chord's body."""
+
+
+def is_failed_body(sent_ms: int | None, error: str) -> bool:
+    """Return whether a record is that of a chord's body that failed without being sent."""
+    return not sent_ms and error == CHORD_ERROR
 
 
 def outcome_of(end: TaskEnd) -> str:

@@ -20,6 +20,7 @@ from broker.errors import ConfigError
 from broker.wire import tasks as wire
 from broker.wire.access import Role
 from broker.wire.status import excerpt
+from broker.wire.task_ends import CHORD_ERROR
 from broker.wire.tasks import FailureCause, HistorySize, TaskFilter
 
 if TYPE_CHECKING:
@@ -163,7 +164,9 @@ class ListFailures(_Search, kw_only=True):
             return "\n".join(lines)
         listing = self.as_command("task history", **same, state=self.state or "failed")
         lines.append(f"  list them       {listing}")
-        if self.are_failed():
+        if first.error == CHORD_ERROR:  # a chord's body cannot be retried, but its parts can
+            lines.append(f"  failed parts    {command_line('task story', first.example_id)}")
+        elif self.are_failed():
             lines.append(f"  run them again  {self.as_command('task again', **same)}")
         return "\n".join(lines)
 

@@ -31,7 +31,7 @@ from broker.client.tasks.past import Past, has_failed, past_of
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
 from broker.wire.plain_values import escape_surrogates
-from broker.wire.task_ends import CHORD_ERROR, FAILED, KEPT_BYTES_MAX, RESULT_KEY
+from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, RESULT_KEY, is_failed_body
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -60,13 +60,14 @@ class NewRun(NamedTuple):
 def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
     """Send a task like one that has ended. origin: the sender, as workers show it."""
     past = past_of(client, id, searching)
-    if past.end is not None and _is_failed_body(past.end):
+    if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(
             f"task '{id}' is the body of a failed chord, and was never sent. With RaftMQ's "
             "result backend, retrying the failed parts completes the chord: "
             f"`{command_line('task story', id)}` lists them"
         )
-    failed = next((run for run in past.runs if has_failed(run) and not _is_failed_body(run)), None)
+    sent = (run for run in past.runs if not is_failed_body(run.sent_ms, run.error))
+    failed = next(filter(has_failed, sent), None)
     if failed is None:
         return _from_result(client, id, past, how.queue, origin)
     content, priority = _message_of(client, failed, origin)
@@ -85,10 +86,6 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
         new = NewMessage(run, renewed(content, run.new_id), priority)
         again.send_once(client, chosen, [new], queue)
     return _outcome(client, run, chosen.verdicts[run], queue)
-
-
-def _is_failed_body(run: TaskRun) -> bool:
-    return run.sent_ms is None and run.error == CHORD_ERROR
 
 
 def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> NewRun:

@@ -62,6 +62,10 @@ class Shop:
             self.double.delay(0).get(timeout=WAIT_S)
 
 
+def output_of(app, *words):
+    return CliRunner().invoke(task_commands, [*words, "--url", app.conf.broker_url]).stdout
+
+
 def failures(client):
     return [run for run in client.tasks.runs(TaskFilter()) if run.error == "KeyError"]
 
@@ -78,6 +82,9 @@ def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker
     assert result.parent.results[1].id in body.message
     with pytest.raises(PreconditionFailed, match="retrying the failed parts"):
         send_again(client, result.id, Again(), "test")
+    advice = output_of(app, "failures", "--task", "lifecycle.total")
+    assert f"task story {result.id}" in advice and "task again" not in advice
+    assert "Retries" not in output_of(app, "story", result.id)
     shop.broken = {4}
     assert run_again(client, TaskFilter())["sent"] == 2
     eventually(lambda: len(failures(client)) == 3, WAIT_S, "the second failure of one part")
@@ -89,6 +96,7 @@ def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker
     assert app.AsyncResult(result.id).get(timeout=WAIT_S) == 14
     assert shop.bodies == [[1, 2, 3, 8]]
     assert TaskLookup(client, result.id, lambda: None).read_history().state == "SUCCESS"
+    assert "Retries of the failed parts succeeded" in output_of(app, "story", result.parent.id)
 
 
 def test_repair_of_an_inner_chord_completes_the_enclosing_one(app, client, start_worker):
@@ -144,8 +152,7 @@ def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
     eventually(result.ready, WAIT_S, "the state of the step")
     with pytest.raises(Refused, match="was never sent, because an earlier task"):
         send_again(client, result.id, Again(), "test")
-    shown = CliRunner().invoke(task_commands, ["show", result.id, "--url", app.conf.broker_url])
-    assert "FAILURE: it was never sent" in shown.stdout
+    assert "FAILURE: it was never sent" in output_of(app, "show", result.id)
 
 
 def test_chord_with_a_group_as_its_body_stays_failed(app, client, start_worker):

@@ -30,6 +30,7 @@ from broker.actions.tasks.timeline.traces import (
     listed,
     present,
     unsent,
+    was_sent,
 )
 from broker.actions.tasks.timeline.views import GroupStory, TaskLine
 from broker.client import Client
@@ -201,7 +202,7 @@ class Gathering:
         traces = self._now.find([id]) or [
             *self._past.runs(TaskFilter(task_id=id, since_ms=since_ms), 1).traces
         ]
-        if all(views.is_failed_body(each.line) for each in traces):
+        if not was_sent(traces):
             return unsent(self._body)
         return current_line(traces, self._past.results([id]))
 

@@ -251,7 +251,10 @@ def _missing_clauses(
 def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: int) -> str:
     """Return what follows for the body of a chord; "" if it is none, or only waits."""
     if body is not None and body.state != views.NOT_SENT:
-        return f"The body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
+        text = f"The body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
+        # Only a repair sends the body of a chord with a failed part.
+        is_repaired = body.sent_ms and any(part.state in views.BROKEN for part in tally.parts)
+        return f"Retries of the failed parts succeeded. {text}" if is_repaired else text
     if body is None and tally.counted is None:
         return ""
     name = f"body {body.task}" if body is not None else "body"

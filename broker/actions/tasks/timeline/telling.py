@@ -29,6 +29,7 @@ from broker.actions.tasks.timeline.traces import (
     listed,
     present,
     unsent,
+    was_sent,
 )
 from broker.actions.tasks.timeline.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
 from broker.client import Client
@@ -61,7 +62,7 @@ class Teller:
         """Raise `NotFound` if nothing is known of the id."""
         runs = self._runs()
         leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
-        if not all(views.is_failed_body(each.line) for each in runs):
+        if was_sent(runs):
             return self._of_task(runs, leads)
         stored = runs[-1:] or self._past.results([self._id])
         if not leads and not stored:

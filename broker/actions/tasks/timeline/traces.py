@@ -24,6 +24,7 @@ from broker.wire.task_ends import (
     TaskEnd,
     cut,
     end_of,
+    is_failed_body,
     name_of,
     outcome_of,
 )
@@ -175,6 +176,11 @@ def age_of(trace: Trace) -> tuple[int, int, int]:
     has reported its end, so the time of the publish counts first."""
     line = trace.line
     return line.sent_ms or line.ended_ms or 0, line.retries, line.ended_ms or 1 << 62
+
+
+def was_sent(traces: Iterable[Trace]) -> bool:
+    """Return whether these traces of a task show a message or a run."""
+    return not all(is_failed_body(each.line.sent_ms, each.line.error) for each in traces)
 
 
 def is_settled(message: Trace, runs: list[Trace]) -> bool:

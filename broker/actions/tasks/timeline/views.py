@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from broker.wire.task_ends import CHORD_ERROR, CRASHED, STATE_NAMES
+from broker.wire.task_ends import CRASHED, STATE_NAMES
 
 RUNNING: Final = "running"
 HELD: Final = "held"
@@ -53,11 +53,6 @@ class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
     message: str = ""  #: of the error, or why it ended without running
     traceback: str = ""
     note: str = ""  #: for people
-
-
-def is_failed_body(line: TaskLine) -> bool:
-    """Whether a line is the record of a chord's body that failed without being sent."""
-    return line.sent_ms is None and line.error == CHORD_ERROR
 
 
 class StoryEvent(msgspec.Struct, frozen=True):
