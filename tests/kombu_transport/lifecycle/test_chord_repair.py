@@ -169,6 +169,16 @@ def test_chord_with_a_group_as_its_body_stays_failed(app, client, start_worker):
     assert [history_of(client, id, 0) for id in ids] == [["failure"], []]
 
 
+def test_timeline_does_not_count_a_group_body_as_parts(app, client, start_worker):
+    shop = Shop(app)
+    start_worker()
+    body = group(shop.total.s(), shop.total.s(), shop.total.s() | shop.double.s())
+    chord([shop.price.s(1), shop.price.s(3)], body)()
+    eventually(lambda: len(list(client.tasks.runs(TaskFilter()))) == 6, WAIT_S, "all runs")
+    part, _ = client.tasks.runs(TaskFilter(task="lifecycle.price"))
+    assert output_of(app, "story", part.group_id).startswith("2 of 2 have ended. The body")
+
+
 def test_rerun_before_a_nested_chord_completes_the_enclosing_one(app, client, start_worker):
     shop = Shop(app)
     start_worker()

@@ -43,6 +43,7 @@ CHORD_KEY: Final = "chord-unlock-"
 GROUP_KEY: Final = "celery-taskset-meta-"
 """Before a group's id: the keys of its chord and of its list of parts, as Celery names them."""
 UNLOCK: Final = "celery.chord_unlock"
+GROUP: Final = "celery.group"
 
 RUNS_MAX: Final = 10_000
 """Runs of one group that are read. Beyond them, only those that went wrong are."""
@@ -196,6 +197,9 @@ class Gathering:
     def _body_line(self) -> TaskLine | None:
         if self._body is None:
             return None
+        if members := present(self._body_members()):
+            line = min((each.line for each in members.values()), key=attention_of)
+            return replace(line, note="one of the tasks of a group")
         id = self._body.task_id
         sent = [each.line.sent_ms for each in self._traces if each.line.sent_ms]
         since_ms = max(0, min(sent, default=0) - 60_000)
@@ -205,6 +209,27 @@ class Gathering:
         if not was_sent(traces):
             return unsent(self._body)
         return current_line(traces, self._past.results([id]))
+
+    def _body_members(self) -> list[Trace]:
+        """Return the tasks of a body that is a group. Celery gives them the header's group id.
+
+        Unlike a part, such a task is not followed by the body. But the preview of a message may
+        omit the followers, so a task must have run, or must have been sent by a part.
+        """
+        if self._body is None or self._body.task != GROUP:
+            return []
+        own = [each for each in self._traces if each.line.group_id == self._id]
+        parts = {
+            each.line.task_id
+            for each in own
+            if any(f.header_id == self._id for f in each.followers)
+        }
+        return [
+            each
+            for each in own
+            if each.line.task_id not in parts
+            and (each.line.parent_id in parts or (each.line.begun_ms and each.line.ended_ms))
+        ]
 
     # --- counting -------------------------------------------------------------------------
 
@@ -220,10 +245,13 @@ class Gathering:
     def _parts(self) -> list[TaskLine]:
         """Return each part as it is now."""
         own = present(each for each in self._traces if each.line.group_id == self._id)
-        parts = {id: trace.line for id, trace in own.items() if id not in self._later}
+        members = {each.line.task_id for each in self._body_members()}
+        later = self._later | members
+        parts = {id: trace.line for id, trace in own.items() if id not in later}
         steps: dict[Follower, list[Trace]] = {}
         for trace in present(t for t in self._traces if t.line.group_id != self._id).values():
-            if (part := self._part_behind(trace)) is not None:
+            # Once the body is sent, such a step can only belong to a chain within the body.
+            if (part := self._part_behind(trace)) is not None and not members:
                 steps.setdefault(part, []).append(trace)
         for part, traces in steps.items():
             # A task that has replaced itself ends as ignored, and its id goes to the last step.

@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.groups import UNLOCK, Gathering
+from broker.actions.tasks.timeline.groups import GROUP, UNLOCK, Gathering
 from broker.actions.tasks.timeline.history import Limits, Past
 from broker.actions.tasks.timeline.queues import PREVIEW, Present, Unread, Window
 from broker.actions.tasks.timeline.sentences import events_of, task_sentence, unsent_sentence
@@ -68,7 +68,7 @@ class Teller:
         if not leads and not stored:
             leads = self._leads_in_queues()
         awaited = _follower(leads, self._id)
-        if stored or (awaited is not None and awaited.task != "celery.group"):
+        if stored or (awaited is not None and awaited.task != GROUP):
             return self._of_unsent(awaited, leads, stored)
         if (group := self._group(self._id, leads)) is not None:
             first = next(iter(group.parts.tasks), None)
