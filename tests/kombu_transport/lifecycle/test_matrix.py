@@ -32,7 +32,12 @@ def selected_cells():
     unknown = wanted.difference(*DIMENSIONS.values())
     assert not unknown, f"CELLS has unknown values {unknown}; the dimensions are {DIMENSIONS}"
     allowed = [wanted.intersection(values) or values for values in DIMENSIONS.values()]
-    return [cell for cell in all_cells() if all(map(lambda a, b: a in b, cell, allowed))]
+    return [
+        # Cells that share a worker run in the same process.
+        pytest.param(cell, marks=pytest.mark.xdist_group("-".join(cell.setup)))
+        for cell in all_cells()
+        if all(map(lambda a, b: a in b, cell, allowed))
+    ]
 
 
 def serve_cells(connection, settings, *arguments):
