@@ -128,7 +128,7 @@ PATCHES: Final = (
         Moment.WORKER,
         "celery.backends.base:Backend.mark_as_failure",
         "worker.workflows:failing_rest_of_chain",
-        "A group or chord that follows a failed task would stay pending.",
+        "Groups, chords and the followers of an ignored result would stay pending after a failure.",
     ),
     Patch(
         Moment.WORKER,

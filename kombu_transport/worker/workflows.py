@@ -1,8 +1,8 @@
 """Fails the tasks of a workflow that will never be sent, because an earlier task has failed.
 
 Celery does this for the plain steps of a chain and for a chord's body. Depending on its version, it
-misses groups, nested chains, the steps after a chord, and a chord that encloses a failed one. Their
-callers would wait forever.
+misses groups, nested chains, the steps after a chord, a chord that encloses a failed one, and all
+followers of a task with `ignore_result`. Their callers would wait forever.
 
 The header of a chord that was never started keeps no state. Callers wait for its body, and a
 backend that polls the header would take stored failures for results when the workflow is retried.
@@ -84,20 +84,41 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
     ) -> Any:
         arguments = (self, task_id, exc, traceback, request, store_result, call_errbacks, state)
         chain = getattr(request, "chain", None)
-        steps = chain if store_result and isinstance(chain, list | tuple) else ()
+        steps = chain if isinstance(chain, list | tuple) else ()
+        plain = [step for step in steps if not step.get("subtask_type")]
         nested = [step for step in steps if step.get("subtask_type")]
-        if not nested or not _applies_to(self):
+        if not (nested if store_result else steps) or not _applies_to(self):
             return mark_as_failure(*arguments, **options)
+        unsent = list(_tasks_of_chain(nested))
+        if not store_result:  # Celery would apply this task's `ignore_result` to its followers
+            unsent = [task for task in unsent if _needs_state(self.app, task)]
+            for task in _tasks_of_chain(plain):
+                if _needs_state(self.app, task):
+                    context = _context_of(task)
+                    self.store_result(context.id, exc, state, traceback, request=context)
         # Celery gets only the plain steps, because it would count a group as one part of a chord.
-        request.chain = [step for step in steps if not step.get("subtask_type")]
+        request.chain = plain
         try:
             marked = mark_as_failure(*arguments, **options)
         finally:
             request.chain = chain
-        _fail(self, _tasks_of_chain(nested), exc, state)
+        _fail(self, unsent, exc, state)
         return marked
 
     return mark_with_chain
+
+
+def _needs_state(app: Any, signature: Mapping[str, Any]) -> bool:
+    """Return whether a task is part of a chord, or would store a failure of its own."""
+    options, task = signature["options"], app.tasks.get(signature.get("task"))
+
+    def setting(name: str) -> Any:
+        return getattr(task, name, app.conf[f"task_{name}"])  # this worker may not have the task
+
+    is_ignored = options.get("ignore_result")
+    if is_ignored is None:
+        is_ignored = setting("ignore_result")
+    return bool(options.get("chord") or not is_ignored or setting("store_errors_even_if_ignored"))
 
 
 def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..., Any]:

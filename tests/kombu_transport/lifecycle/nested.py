@@ -11,7 +11,7 @@ Step = Callable[[str], Any]
 
 BODIES_OF_FAILED_CHORDS = (
     *("first body", "inner body", "inner chain 1"),
-    *("outer body", "body after inner chain", "body after inner step"),
+    *("outer body", "body after inner chain", "body after inner step", "body after ignored"),
 )
 """Celery calls the errbacks of these tasks, and of no other unsent one."""
 
@@ -22,7 +22,16 @@ def nested_workflows(failing: Callable[[], Any], running: Callable[[], Any], uns
     def failing_chord(body: Any) -> Any:
         return chord([running(), failing()], body)
 
+    def ignored() -> Any:
+        return failing().set(ignore_result=True)
+
     return [
+        chain(ignored(), unsent("after ignored 1"), unsent("after ignored 2")),
+        chain(ignored(), chord([running(), running()], unsent("chord after ignored"))),
+        chord(
+            [chain(ignored(), chord([running(), running()], unsent("ignored inner"))), running()],
+            unsent("body after ignored"),
+        ),
         chain(failing(), group(unsent("later group 1"), unsent("later group 2"))),
         chain(failing(), chord([running(), running()], unsent("later chord"))),
         chain(failing_chord(unsent("first body")), unsent("step 1"), unsent("step 2")),

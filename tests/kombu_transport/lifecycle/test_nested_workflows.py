@@ -44,6 +44,22 @@ def test_group_after_a_failure_counts_once_for_each_member(app, client, start_wo
     assert "KeyError" in str(app.AsyncResult(result.id).get(timeout=WAIT_S, propagate=False))
 
 
+@pytest.mark.parametrize(("options", "state"), [({}, "FAILURE"), ({"expires": 0.001}, "REVOKED")])
+def test_followers_of_an_ignored_result_use_their_own_setting(app, start_worker, options, state):
+    shop = Shop(app)
+    silent = app.task(shop.double.run, name="lifecycle.silent", ignore_result=True, shared=False)
+    first = shop.price.s(2).set(ignore_result=True, **options)
+    last = chain(first, silent.s(), shop.double.s().set(ignore_result=True), shop.double.s())()
+    part = chain(first.clone().set(task_id="part"), group(shop.double.s(), shop.double.s()))
+    body = chord([part, shop.price.s(1)], shop.total.s())()
+    start_worker()
+    eventually(lambda: last.ready() and body.ready(), WAIT_S, "final states")
+    shop.settle()
+    steps = [last.parent.parent.parent, last.parent.parent, last.parent, last]
+    assert [each.state for each in steps] == ["PENDING", "PENDING", "PENDING", state]
+    assert body.state == "FAILURE"
+
+
 @pytest.mark.parametrize("followers", [FEW_FOLLOWERS, FEW_FOLLOWERS + 1])
 def test_task_with_many_followers_is_finalized_in_the_background(app, start_worker, followers):
     shop, threads = Shop(app), []
