@@ -22,6 +22,7 @@ import lmdb
 from raftlog.store.disk_sync import sync_directory, sync_file
 from raftlog.store.environment import (
     DATA_FILE,
+    FULL_BELOW_BYTES,
     OFFLINE_SPARE_BYTES,
     check_meta_pages_of,
     commit,
@@ -32,6 +33,8 @@ from raftlog.store.environment import (
 )
 from raftlog.store.journal import JOURNAL_FILE
 from raftlog.store.privacy import DIRECTORY_MODE, close_to_others
+from raftlog.store.records import Records
+from raftlog.store.room import used_bytes
 from raftlog.store.stopped_journal import absorb_directory, make_journal_of_copy
 from raftlog.store.verify import Report, verify_locked
 from raftlog.store_errors import KEEP, StoreCorrupt, StoreFailed
@@ -99,12 +102,15 @@ def _whole(path: Path) -> Report:
 
 def _copy(path: Path, copy: Path) -> None:
     with open_readonly(path) as env:
-        info, page_bytes = env.info(), env.stat()["psize"]
-        needed = (info["last_pgno"] + 1) * page_bytes
+        records = Records(path)
+        records.open_existing(env)
+        journal = path / JOURNAL_FILE  # the copy gets a new one
+        needed = used_bytes(env, records) + FULL_BELOW_BYTES
+        needed += journal.stat().st_size if journal.exists() else 0
         if free_bytes(path) < needed:
             raise StoreFailed(
                 f"the disk has {free_bytes(path)} free bytes, but the compacted copy of {path} "
-                f"may need {needed}: free some space first"
+                f"needs about {needed}: free some space first"
             )
         env.copy(str(copy), compact=True)
     size = (copy / DATA_FILE).stat().st_size

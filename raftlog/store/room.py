@@ -23,10 +23,17 @@ def room(env: lmdb.Environment, records: Records, path: Path) -> Room:
 
     The file never shrinks: after a backlog it has much room, however full the disk is.
     """
-    page_bytes = env.stat()["psize"]
+    file_bytes = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
+    free_inside = file_bytes - used_bytes(env, records)
+    return Room(free_inside + room_in_map(env), free_inside + free_bytes(path))
+
+
+def used_bytes(env: lmdb.Environment, records: Records) -> int:
+    """Return the size of the pages that hold records."""
     with env.begin() as txn:
         trees = [getattr(records, name) for name in DATABASES]
         stats = [env.stat(), *(txn.stat(tree) for tree in trees if tree is not None)]
-    used = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
-    free_inside = (env.info()["last_pgno"] + 1 - used) * page_bytes
-    return Room(free_inside + room_in_map(env), free_inside + free_bytes(path))
+    pages = sum(
+        each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats
+    )
+    return pages * env.stat()["psize"]

@@ -15,6 +15,10 @@ from kombu import Connection
 import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
 from broker.client import Client
 from broker.errors import ResourceExhausted
+from raftlog.store.compaction import compact_directory
+from raftlog.store.store import Identity, LmdbStore
+from raftlog.store_errors import StoreFailed
+from raftlog.write import GroupWrite
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import queue_named
 from tests.support.cluster import Cluster, eventually
@@ -54,6 +58,25 @@ def small(disk: Path, size: int) -> Iterator[Path]:
         yield disk
     finally:
         subprocess.run(["umount", "--lazy", str(disk)], check=True)
+
+
+@pytest.mark.parametrize("kept", [10, 300])
+def test_compaction_needs_space_only_for_what_is_in_use(disk_of_one: Path, kept: int) -> None:
+    ids, identity = range(1, 321), Identity("cluster", "n1")
+    with LmdbStore.open(
+        disk_of_one, identity, {1: (1,)}, map_bytes=1 << 30, cache_bytes=1
+    ) as store:
+        for id in ids:
+            store.write([GroupWrite(1, bodies=[(id, bytes(BODY_BYTES))])])
+        for id in ids[kept:]:
+            store.write([GroupWrite(1, drop_bodies=[id])])
+    size = (disk_of_one / "data.mdb").stat().st_size
+    assert size > DISK_OF_ONE_BYTES / 2
+    if kept * BODY_BYTES < DISK_OF_ONE_BYTES - size:
+        assert compact_directory(disk_of_one).after < 2 * kept * BODY_BYTES
+    else:
+        with pytest.raises(StoreFailed, match="free some space first"):
+            compact_directory(disk_of_one)
 
 
 def test_a_full_disk_stops_its_node_alone(tmp_path: Path, small_disk: Path) -> None:
