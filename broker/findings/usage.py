@@ -129,6 +129,8 @@ def _limits(seen: Evidence) -> Found:
         if limit and most >= NEAR * limit:
             where = " in one shard" if "shard" in name else ""
             text = f"There are {most:,} {what}{where}, and {name} is {limit:,}."
+            if what == "results" and any(shard.results_evicted for shard in status.shards):
+                text += " The oldest results were evicted before they expired."
             yield WARNING, text, "/cluster/limits"
 
 

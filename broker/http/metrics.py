@@ -228,3 +228,6 @@ _OF_SHARDS: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
 def _raft_families(shards: list[ShardStatus]) -> Iterator[Metric]:
     for name, (text, number) in _OF_SHARDS.items():
         yield _gauges(name, text, "shard", ((str(each.shard), number(each)) for each in shards))
+    text = "Results that this node's replicas evicted because of `results_per_shard_max`."
+    evicted = sum(each.results_evicted for each in shards)
+    yield CounterMetricFamily("raftmq_results_evicted", text, value=evicted)

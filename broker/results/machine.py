@@ -3,7 +3,7 @@
     records   digest of a key -> 15 bytes, little-endian
 
               id or number  8   id: the command that carried the value, whose body stays in the log
-              flags         1   1 final . 2 a counter . 4 a chord that has ended
+              flags         1   1 final . 2 a counter . 4 a chord that has ended . 8 of a task
               expires_ms    6   entry time; 0: never
 
     chords    digest of a group -> `Chord`
@@ -16,12 +16,16 @@ value, not its body.
 Expiry times are rounded up so that many keys share a bucket. They grow by at most a 64th of the
 time to live, and by at most `WIDTH_MAX` ms. An expired value counts as gone at once. Later entries
 remove it, `EXPIRED_MAX` in each.
+
+A full store evicts the records that were written longest ago: final values, the states of tasks,
+and ended chords. Counters, open chords and other values, such as those of the scheduler, stay.
 """
 
 from __future__ import annotations
 
 from array import array
 from heapq import heapify, heappop, heappush
+from itertools import islice
 from typing import Any, NamedTuple, TypeAlias, get_args
 
 import msgspec
@@ -33,12 +37,18 @@ from broker.structures.sorted_ids import SortedIds, packed_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.effects import Reply, ValueStored
+from broker.wire.features import Feature
 
 Progress: TypeAlias = "tuple[int, int | None, bool, bool]"
 """(count, size, whether the caller has the claim, whether the chord has ended)"""
 
 EXPIRED_MAX = 10_000
 """Most expired results that one entry removes."""
+EVICTED_MAX = 1000
+"""A full store evicts a thousandth of its limit at a time, but no more than this. Finding the first
+key of a dict takes longer the more were deleted before it, so single evictions would be slow."""
+SEARCHED_MAX = 4 * EVICTED_MAX
+"""Most records that one eviction examines."""
 WIDTH_MAX = 1 << 16
 """Most ms of expiry times that share one bucket."""
 ENDED_MS = 86_400_000
@@ -51,7 +61,8 @@ RECORD_BYTES = 15
 Two of 10^9 keys have the same digest by chance in one of 10^18 clusters.
 """
 
-_FINAL, _COUNTER, _ENDED = 1, 2, 4
+_FINAL, _COUNTER, _ENDED, _OF_TASK = 1, 2, 4, 8
+_EVICTABLE = _FINAL | _ENDED | _OF_TASK
 
 
 class FoundResult(NamedTuple):
@@ -96,6 +107,7 @@ class ResultMachine(Machine):
         self._alive = SortedIds()
         self._parts = 0  #: total of all chords
         self._claims: dict[int, dict[bytes, None]] = {}  #: session -> the chords it has claimed
+        self._evicted = 0  #: since this node started; not part of the state
 
     def __len__(self) -> int:
         """Return the number that `results_per_shard_max` limits: values, counters, chords and
@@ -145,7 +157,7 @@ class ResultMachine(Machine):
         return self._alive.count_between(low, high)
 
     def sizes(self) -> dict[str, int]:
-        return {"results": len(self)}
+        return {"results": len(self), "results_evicted": self._evicted}
 
     def due_ms(self) -> int | None:
         """Return when something expires next."""
@@ -190,16 +202,18 @@ class ResultMachine(Machine):
         record = self._get(command.key)
         if record is not None and record.flags & _FINAL and command.unless_final:
             return False
-        if record is None and (refusal := self._full()):
+        if record is None and (refusal := self._make_space()):
             return refusal
         flags = _FINAL if command.final else 0
+        if command.is_of_task and self._evicts():
+            flags |= _OF_TASK
         self._set(command.key, self._context.id, flags, self._expiry(command.ttl_ms))
         self._context.effects.append(ValueStored(command.key, self._context.id, None))
         return True
 
     def _increment(self, command: c.ResultIncrement) -> int | Refusal:
         record = self._get(command.key)
-        if record is None and (refusal := self._full()):
+        if record is None and (refusal := self._make_space()):
             return refusal
         if record is not None and not record.flags & _COUNTER:
             text = "what is stored under this key is a value and no counter: use another key"
@@ -227,7 +241,7 @@ class ResultMachine(Machine):
     def _chord_part(self, command: c.ChordPart) -> Progress | Refusal:
         group, known = command.group, self._chord(command.group)
         is_new = known is None or command.part not in known.parts
-        if is_new and (refusal := self._full() or self._too_many(known)):
+        if is_new and (refusal := self._make_space() or self._too_many(known)):
             return refusal
         chord = self._begun(group, command.size, command.ttl_ms)
         if not isinstance(chord, Chord):
@@ -241,7 +255,7 @@ class ResultMachine(Machine):
     def _chord_grow(self, command: c.ChordGrow) -> Progress | Refusal:
         group, known = command.group, self._chord(command.group)
         is_new = known is None or command.part not in known.grown
-        if is_new and (refusal := self._full() or self._too_many(known)):
+        if is_new and (refusal := self._make_space() or self._too_many(known)):
             return refusal
         chord = self._begun(group, 0, command.ttl_ms)
         if not isinstance(chord, Chord):
@@ -272,7 +286,7 @@ class ResultMachine(Machine):
             return ended.place, ended.place, False, True
         chord = self._chord(group)
         if chord is None:
-            if refusal := self._full():
+            if refusal := self._make_space():
                 return refusal
             self._expire(group)  # an earlier chord that has expired
             chord = self._chords[group] = Chord()
@@ -332,6 +346,8 @@ class ResultMachine(Machine):
             if old.expires_ms != expires_ms:
                 self._unlist(old.expires_ms, key)
                 self._list(expires_ms, key)
+            if self._evicts():
+                del self._records[key]  # so that the dict stays in the order of the last writes
         else:
             self._list(expires_ms, key)
         if not flags & (_COUNTER | _ENDED):
@@ -348,8 +364,29 @@ class ResultMachine(Machine):
             self._alive.discard(record.place)
         return 1
 
-    def _full(self) -> Refusal | None:
-        if len(self) < self._context.limits.results_per_shard_max:
+    def _evicts(self) -> bool:
+        return self._context.features >= Feature.RESULT_EVICTION
+
+    def _evict(self, limit: int) -> bool:
+        """Remove the oldest evictable records. Return whether there were any."""
+        records, wanted = self._records, max(1, min(limit // 1000, EVICTED_MAX))
+        evicted: list[bytes] = []
+        skipped: list[bytes] = []
+        for key, packed in islice(records.items(), SEARCHED_MAX):
+            (evicted if packed[8] & _EVICTABLE else skipped).append(key)
+            if len(evicted) == wanted:
+                break
+        for key in evicted:
+            self._drop(key)
+        for key in skipped:  # the next search starts behind them
+            records[key] = records.pop(key)
+        self._evicted += len(evicted)
+        return bool(evicted)
+
+    def _make_space(self) -> Refusal | None:
+        """Make space for one more result, or return why there is none."""
+        limit = self._context.limits.results_per_shard_max
+        if len(self) < limit or (self._evicts() and self._evict(limit)):
             return None
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
         return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")

@@ -22,6 +22,7 @@ from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.placement import shard_of
 from broker.wire.results import ResultOperation
+from broker.wire.task_ends import RESULT_KEY
 
 Lookup: TypeAlias = p.GetResults | p.WatchResults | p.UnwatchResults
 
@@ -97,6 +98,11 @@ def result_shard(vhost: str, key: str, config: Config) -> int:
     return 1 + shard_of(vhost, key, config.shards - 1)
 
 
+def _is_of_task(key: str) -> bool:
+    """Return whether a key names the state of a task or group, with any `global_keyprefix`."""
+    return RESULT_KEY in key or "celery-taskset-meta-" in key or key.startswith("django-task-")
+
+
 def _check_key(field: str, key: str, config: Config) -> None:
     """Refuse a key, a group or the name of a part that is empty or too long."""
     plans.refuse_if(config.text_fault(field, key, "key_bytes_max") if key else f"{field} is empty")
@@ -126,18 +132,21 @@ def result_plan(
         return _lookup_plan(caller, epoch, operation, config)
     _check_fields(operation, config)
     vhost = caller.vhost
+    fields: dict[str, Any]
     match operation:
         case p.GetChordValues(group=name, start=start, progress=progress):
             question = ChordQuestion(group_digest(vhost, name), start, progress)
             return plans.ask(result_shard(vhost, name, config), CHORD_VALUES, question)
         case p.StartChord(group=name) | p.EndChord(group=name):
-            digests = {"group": group_digest(vhost, name)}
+            fields = {"group": group_digest(vhost, name)}
         case p.AddChordPart(group=name, part=part) | p.GrowChord(group=name, part=part):
-            digests = {"group": group_digest(vhost, name), "part": part_digest(part)}
+            fields = {"group": group_digest(vhost, name), "part": part_digest(part)}
         case _:
             name = operation.key
-            digests = {"key": key_digest(vhost, name)}
-    command = c.command_for(operation, caller, **digests)
+            fields = {"key": key_digest(vhost, name)}
+    if isinstance(operation, p.PutResult):
+        fields["is_of_task"] = _is_of_task(name)
+    command = c.command_for(operation, caller, **fields)
     return [plans.Send(result_shard(vhost, name, config), c.encode(command))]
 
 

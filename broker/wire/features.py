@@ -28,6 +28,7 @@ class Feature(IntEnum):
     EXEMPT_TASKS = 15  #: `keys.EXEMPT`: messages that no limit or hold applies to
     PASSWORD_COSTS = 16  #: `PasswordHash.cost`
     RECORDED_RUNS = 17  #: `RunRecord`: history rows without a settlement
+    RESULT_EVICTION = 18  #: a full result store evicts its oldest results instead of rejecting
 
 
 NEWEST = max(Feature)

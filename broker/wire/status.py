@@ -53,6 +53,7 @@ class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
     lock_waiters: int = 0
     lock_leases: int = 0
     cached: int = 0  #: keys of caches
+    results_evicted: int = 0  #: because the shard was full, since this node started
 
 
 class SessionStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,6 +103,7 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     demand: int | None = None
     """How many more worker slots would get work, given pauses, holds and limits. None: the node
     that counts does not report it."""
+    unfinalized: int = 0  #: removed or lost tasks whose final state a worker has yet to store
 
     @property
     def is_paused(self) -> bool:

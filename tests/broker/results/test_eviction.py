@@ -1,0 +1,97 @@
+"""A full result store evicts its oldest results, so that a new one is never lost."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.results.machine import SEARCHED_MAX, ResultMachine
+from broker.results.routes import group_digest, key_digest, part_digest
+from broker.server.services import MACHINES
+from broker.shard.limits import Limits
+from broker.shard.machine import ShardMachine
+from broker.wire import commands as c
+from broker.wire import effects as e
+from broker.wire.base import FeaturesReach
+from broker.wire.features import Feature
+
+
+class Store:
+    """Two replicas, one of which restarts from its checkpoint before each entry."""
+
+    def __init__(self, limit, feature=Feature.RESULT_EVICTION):
+        limits, self.seq = Limits(results_per_shard_max=limit), 0
+        self.machine, self._twin = (
+            ShardMachine(MACHINES, shard=1, shards=2, limits=limits, place=lambda *_: 1)
+            for _ in range(2)
+        )
+        self.apply(FeaturesReach(int(feature)))
+
+    def apply(self, *commands):
+        index = self.machine.applied + 1
+        self._twin.restore(self.machine.snapshot())
+        effects = self.machine.apply(index, index, list(commands))
+        self._twin.apply(index, index, list(commands))
+        assert self._twin.snapshot() == self.machine.snapshot()
+        self.machine.check()
+        return [each for each in effects if isinstance(each, e.Refuse)]
+
+    def head(self):
+        self.seq += 1
+        return 9, self.seq, self.seq
+
+    def put(self, *keys, final=False, of_task=True):
+        """Return the rejections."""
+        digests = [key_digest("/", key) for key in keys]
+        return self.apply(
+            *(c.ResultPut(*self.head(), key, 60_000, final, True, b"", of_task) for key in digests)
+        )
+
+    def present(self, keys):
+        return "".join(key for key in keys if self.results.find(key_digest("/", key)))
+
+    @property
+    def results(self):
+        return self.machine[ResultMachine]
+
+
+@pytest.mark.parametrize("kind", [{"final": True, "of_task": False}, {"of_task": True}])
+def test_oldest_result_makes_space_for_a_new_one(kind):
+    store = Store(3)
+    assert store.put(*"abc", **kind) == [] and store.present("abc") == "abc"
+    assert store.put("d", **kind) == [] and store.present("abcd") == "bcd"
+    assert store.results.sizes() == {"results": 3, "results_evicted": 1}
+    assert store.machine.count_between(0, 1 << 62) == 3
+
+
+def test_age_counts_from_the_last_write():
+    store = Store(3)
+    store.put(*"abc")
+    store.put("a", final=True)
+    store.put("d")
+    assert store.present("abcd") == "acd"
+
+
+def test_other_values_counters_and_open_chords_stay():
+    store, group = Store(5), group_digest("/", "g")
+    store.put("s", of_task=False)
+    store.apply(c.ResultIncrement(*store.head(), key_digest("/", "n"), 1, 0))
+    store.apply(c.ChordPart(*store.head(), group, part_digest("1"), 0, 3, 0, b""))
+    assert store.put(*"abc") == [] and store.present("snabc") == "snc"
+    assert store.apply(c.ChordPart(*store.head(), group, part_digest("2"), 1, 3, 0, b"")) == []
+    assert store.results.progress(group)[0] == 2
+    (rejection,) = store.put("d")
+    assert "results_per_shard_max" in rejection.text and store.present("snd") == "sn"
+
+
+def test_search_continues_behind_values_that_must_stay():
+    store = Store(SEARCHED_MAX + 1)
+    store.put(*map(str, range(SEARCHED_MAX)), of_task=False)
+    store.put("a")
+    assert len(store.put("b", "c")) == 1
+    assert store.present("abc") == "c"
+
+
+def test_nothing_is_evicted_until_all_nodes_can_do_it():
+    store = Store(2, Feature.RESULT_EVICTION - 1)
+    assert len(store.put(*"abc", final=True)) == 1
+    assert store.present("abc") == "ab"
