@@ -31,6 +31,8 @@ def queue_text(seen: QueueStatus) -> str:
         "per second": f"{seen.publish_rate:g} in, {seen.deliver_rate:g} out, "
         f"{seen.ack_rate:g} acked",
     }
+    if seen.unfinalized:
+        words["to finalize"] = f"{seen.unfinalized:,} removed or lost tasks"
     if seen.is_paused:
         words["paused"] = f"yes{seen.pause_text}: it takes messages and delivers none"
     if seen.ready_bytes is not None:

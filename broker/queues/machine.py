@@ -277,10 +277,7 @@ class QueueMachine(Machine):
 
         The cost grows with the number of ids returned and of messages checked out.
         """
-        parts: list[array[int]] = []
-        for queue in self._state.queues.values():
-            queue.between(low, high, parts)
-        self._state.transfers.between(low, high, parts)
+        parts = self._queued_between(low, high)
         for unended in self.unended.values():
             unended.between(low, high, parts)
         if len(parts) == 1:
@@ -295,6 +292,30 @@ class QueueMachine(Machine):
         queued = sum(queue.count_between(low, high) for queue in state.queues.values())
         queued += sum(unended.count_between(low, high) for unended in self.unended.values())
         return queued + state.transfers.count_between(low, high)
+
+    def removed_between(self, low: int, high: int) -> set[int]:
+        """Return the removed tasks of [low, high] that wait for a worker, and are nowhere else.
+
+        The same message may still be in another queue, be parked, or be on its way to one.
+        """
+        waiting = (ids for each in self.unended.values() for _, ids in each.waiting.groups)
+        removed = {id for ids in waiting for id in ids.between(low, high)}
+        if removed:
+            removed.difference_update(*self._queued_between(low, high))
+            for unended in self.unended.values():
+                removed.difference_update(unended.marked)
+        return removed
+
+    def count_removed(self, low: int, high: int) -> int:
+        waiting = (ids for each in self.unended.values() for _, ids in each.waiting.groups)
+        return sum(ids.count_between(low, high) for ids in waiting)
+
+    def _queued_between(self, low: int, high: int) -> list[array[int]]:
+        parts: list[array[int]] = []
+        for queue in self._state.queues.values():
+            queue.between(low, high, parts)
+        self._state.transfers.between(low, high, parts)
+        return parts
 
     def checkouts(self, session: int) -> list[tuple[int, int, int]]:
         """Return (queue, consumer, message id) of all messages that a session holds.

@@ -103,6 +103,11 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
         "1 for a queue that is paused; others have no series.",
         labels=["vhost", "queue"],
     )
+    unfinalized = GaugeMetricFamily(
+        "raftmq_queue_unfinalized_tasks",
+        "Removed or lost tasks that wait for a worker to store their final state; no series for 0.",
+        labels=["vhost", "queue"],
+    )
     keys = GaugeMetricFamily(
         "raftmq_queue_keys",
         "Keys that a queue knows; a queue without keys and limits has no series.",
@@ -122,6 +127,8 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
         oldest.add_metric(labels, queue.oldest_age_s or 0.0)
         if queue.is_paused:
             paused.add_metric(labels, 1)
+        if queue.unfinalized:
+            unfinalized.add_metric(labels, queue.unfinalized)
         for what in ("publish", "deliver", "ack"):
             rates.add_metric([*labels, what], getattr(queue, f"{what}_rate"))
         if queue.keys is not None:
@@ -129,7 +136,7 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
         for key in queue.largest_keys:
             of_keys.add_metric([*labels, key.key, "ready"], key.ready)
             of_keys.add_metric([*labels, key.key, "running"], key.running)
-    yield from (messages, consumers, oldest, rates, paused, keys, of_keys)
+    yield from (messages, consumers, oldest, rates, paused, unfinalized, keys, of_keys)
     yield GaugeMetricFamily("raftmq_queues", "Number of queues.", value=len(queues))
     yield GaugeMetricFamily(
         "raftmq_queues_without_series",

@@ -309,4 +309,5 @@ class QueueService(Service):
             keys=None if turns is None else len(turns.by_name),
             largest_keys=[] if turns is None else largest_keys(turns),
             demand=machine[QueueMachine].demand(record.id, self._cluster.unix_ms),
+            unfinalized=tally.unended,
         )

@@ -52,6 +52,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     keys: int | None = None
     largest_keys: list[KeyCount] = []
     demand: int | None = None
+    unfinalized: int = 0
 
 
 class Known(msgspec.Struct, array_like=True):

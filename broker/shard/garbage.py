@@ -3,6 +3,7 @@
 kept entry   no message in it is alive: dropped . half of its bytes or more are alive: stays
                  less: the living bodies are copied out, and the entry is dropped
     survivor     a body that was copied out: dropped when its message is dead
+    removed task trimmed in either place: see `trimming.py`
 
     AT REST --- the log's beginning has moved ---> looking at the entries passed ---> AT REST
     AT REST --- enough has died since ---> looking at all entries, then all survivors -+
@@ -17,9 +18,11 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
+from collections.abc import Container
 from typing import NamedTuple
 
 from broker.shard.shard import Shard
+from broker.shard.trimming import SMALL_BYTES, Trimmer
 from broker.wire import commands as c
 
 DIED_IN_TRAFFIC = 4
@@ -51,13 +54,14 @@ class SweepWrite(NamedTuple):
 class Sweeper:
     """Removes dead data from one shard, step by step."""
 
-    def __init__(self, shard: Shard, *, entries_max: int) -> None:
-        """entries_max: how many records one step looks at."""
+    def __init__(self, shard: Shard, *, entries_max: int, removed_bytes_max: int = 0) -> None:
+        """entries_max: how many records one step looks at. removed_bytes_max: see `Trimmer`."""
         self._shard = shard
+        self._trimmer = Trimmer(removed_bytes_max)
         self._entries_max = self._stride = entries_max
         self._entry: int | None = None  #: the next kept entry to look at
         self._body: int | None = None  #: the next survivor to look at, after the entries
-        self._living = 0  #: living messages in kept entries and survivors at the last full look
+        self._living = 0  #: `_count` of kept entries and survivors at the last full look
         self._before = 0  #: the log's beginning at the last `notice`
         self._applied = 0  #: the applied index at the last `compare`
         self._reach = 0  #: the highest living survivor that is not before the log's beginning
@@ -74,6 +78,7 @@ class Sweeper:
         """Begin to look at all records."""
         self._before = self._shard.storage.first_index() - 1
         self._entry = self._body = 0
+        self._trimmer.restart()
         self._freed = self._shard.machine.freed_bytes
         self._living = self._count(0, self._end)
 
@@ -119,8 +124,12 @@ class Sweeper:
         return max(c.command_id(self._before + 1, 0), self._reach + 1)
 
     def _count(self, first: int, end: int) -> int:
-        """Return the number of living messages from `first` on, before `end`."""
-        return self._shard.machine.count_between(first, end - 1) if first < end else 0
+        """Weigh the living messages from `first` on, before `end`: 2 each, and 1 for a removed
+        task. So both its removal and its finalization bring the next sweep closer."""
+        if first >= end:
+            return 0
+        machine = self._shard.machine
+        return 2 * machine.count_between(first, end - 1) - machine.count_removed(first, end - 1)
 
     # --- entries --------------------------------------------------------------------------
 
@@ -134,7 +143,8 @@ class Sweeper:
             return
         indices = self._few(indices, c.command_id(1, 0))
         machine = self._shard.machine
-        ids = machine.ids_between(c.command_id(indices[0], 0), c.command_id(indices[-1] + 1, 0) - 1)
+        span = c.command_id(indices[0], 0), c.command_id(indices[-1] + 1, 0) - 1
+        ids, removed = machine.ids_between(*span), machine.removed_between(*span)
         at = copied = weighed = 0
         for index in indices:
             # Between two kept entries there may be dropped entries that have left survivors.
@@ -147,18 +157,18 @@ class Sweeper:
                 self._entry = index
                 self._stride = min(self._entries_max, WEIGHED_MAX)
                 return
-            size, living = self._weigh(index, ids[at:end])
+            size, living, trimmable = self._weigh(index, ids[at:end], removed)
             weighed += 1
-            if 2 * living < size:
-                self._copy_out(index, ids[at:end], swept)
+            if 2 * (living - trimmable) < size:
+                self._copy_out(index, ids[at:end], removed, swept)
                 copied += living
             at = end
         self._entry = indices[-1] + 1
         if weighed < len(indices) // 2:
             self._stride = self._entries_max
 
-    def _weigh(self, index: int, ids: array[int]) -> tuple[int, int]:
-        """Return (bytes of the entry, bytes of its living messages)."""
+    def _weigh(self, index: int, ids: array[int], removed: set[int]) -> tuple[int, int, int]:
+        """Return the bytes of the entry, of its living messages, and of its large removed tasks."""
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
         try:
@@ -170,15 +180,21 @@ class Sweeper:
             head = storage.entry_bytes(index, start)
         ends = c.command_ends(head)
         size = start + (ends[-1] if ends else 0)
-        if len(ids) == len(ends):
-            return size, size
-        offsets = [c.offset_of(id) for id in ids]
-        return size, sum([ends[at] - (ends[at - 1] if at else 0) for at in offsets])
+        if len(ids) == len(ends) and not removed:
+            return size, size, 0
+        sizes = [ends[at] - (ends[at - 1] if at else 0) for at in map(c.offset_of, ids)]
+        large = (each for id, each in zip(ids, sizes, strict=True) if id in removed)
+        living = size if len(ids) == len(ends) else sum(sizes)
+        return size, living, sum(each for each in large if each > SMALL_BYTES)
 
-    def _copy_out(self, index: int, ids: array[int], swept: SweepWrite) -> None:
+    def _copy_out(
+        self, index: int, ids: array[int], removed: Container[int], swept: SweepWrite
+    ) -> None:
         # Check the entry first: each copy gets a new checksum, which must not hide damage.
         batch = c.Batch(self._shard.storage.entry(index).data)
-        swept.bodies.extend((id, bytes(batch.command(c.offset_of(id)))) for id in ids)
+        for id in ids:
+            body = bytes(batch.command(c.offset_of(id)))
+            swept.bodies.append((id, self._trimmer.trim(id, body) if id in removed else body))
         swept.drop_entries.append(index)
 
     # --- survivors ------------------------------------------------------------------------
@@ -194,8 +210,14 @@ class Sweeper:
             return
         ids = self._few(ids, 1)
         living = self._shard.machine.ids_between(ids[0], ids[-1])
-        at = 0
+        removed = self._shard.machine.removed_between(ids[0], ids[-1])
+        at = read = 0
         for id in ids:
+            if read > COPY_BYTES_MAX:
+                self._body = id
+                return
+            if id in removed:
+                read += self._trim_survivor(id, swept)
             at = bisect_left(living, id, at)
             if at == len(living) or living[at] != id:
                 swept.drop_bodies.append(id)
@@ -204,6 +226,14 @@ class Sweeper:
                 end, self._reach = self._end, id
                 self._living += self._count(end, self._end)
         self._body = ids[-1] + 1
+
+    def _trim_survivor(self, id: int, swept: SweepWrite) -> int:
+        """Replace the body of a removed task if that saves space. Return the bytes read."""
+        body = self._shard.storage.body(id)
+        assert body is not None, id
+        if len(trimmed := self._trimmer.trim(id, body)) < len(body):
+            swept.bodies.append((id, trimmed))
+        return len(body)
 
     # --- the living -----------------------------------------------------------------------
 

@@ -202,6 +202,14 @@ class ShardMachine:
         """
         return sum(machine.count_between(low, high) for machine in self._machines)
 
+    def removed_between(self, low: int, high: int) -> set[int]:
+        """Return the ids in [low, high] that are only needed to finalize a removed task."""
+        return {id for machine in self._machines for id in machine.removed_between(low, high)}
+
+    def count_removed(self, low: int, high: int) -> int:
+        """Return about the number of those, at a lower cost."""
+        return sum(machine.count_removed(low, high) for machine in self._machines)
+
     # --- checkpoints ----------------------------------------------------------------------
 
     def snapshot(self) -> bytes:

@@ -39,7 +39,9 @@ class _ShardMaintenance:
             bytes_max=config.log_bytes_max,
             commands_limit=config.replay_commands_max,
         )
-        self.sweeper = Sweeper(shard, entries_max=config.sweep_entries_max)
+        self.sweeper = Sweeper(
+            shard, entries_max=config.sweep_entries_max, removed_bytes_max=config.log_bytes_max
+        )
 
 
 class Maintenance:
@@ -98,7 +100,7 @@ class Maintenance:
             write = write._replace(compact_to=index)
         if keeping is self._sweeping:
             entries, bodies, gone = keeping.sweeper.step()
-            if entries or gone:
+            if entries or bodies or gone:
                 write = write._replace(drop_entries=entries, bodies=bodies, drop_bodies=gone)
         return write if write is not before else None
 

@@ -346,6 +346,8 @@ def request_to_finalize(message: Any) -> Any:
         decoded=True,
     )
     request.is_readable = body is not _NO_BODY
+    if not request.is_readable:  # with `result_extended`, a retry would run without arguments
+        request._context.update(args=None, kwargs=None)
     return request
 
 

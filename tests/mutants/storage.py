@@ -104,7 +104,7 @@ def sweep_drops_living_bodies(patch: pytest.MonkeyPatch) -> None:
         patch,
         Sweeper,
         "_copy_out",
-        "swept.bodies.extend(((id, bytes(batch.command(c.offset_of(id)))) for id in ids))",
+        "swept.bodies.append((id, self._trimmer.trim(id, body) if id in removed else body))",
         "pass",
     )
 

@@ -163,7 +163,8 @@ def again_of(id: str, result: TaskResult | None) -> NewTask:
     if not result.name or not isinstance(result.args, list) or not isinstance(result.kwargs, dict):
         text = (
             f"the result of task '{id}' has no name and arguments: set result_extended=True in "
-            "the Celery application, and use JSON as its serializer"
+            "the Celery application, and use JSON as its serializer. Large tasks that were "
+            "removed from their queue do not keep their arguments"
         )
         raise Refused(text, Code.PRECONDITION_FAILED)
     priority = min(max(result.priority or 0, 0), 9)

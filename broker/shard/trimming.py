@@ -1,0 +1,80 @@
+"""Shrinks the stored messages of removed tasks that wait for a worker to finalize them.
+
+Such a task never runs, so its arguments are not needed. Its callbacks, chain and chord are.
+
+    message                          what stays
+    small                            everything
+    large, plain JSON                everything but the arguments
+    still large, within the budget   that much
+    beyond the budget                the headers: the worker stores the task's own state only
+
+Each replica trims its own copy when it sweeps, so this needs no log entry. That is safe because
+bodies are not part of the replicated state, and a removed task never returns to a queue.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.protocol import Content, ProtocolError, decode_content, encode_content
+from broker.wire import commands as c
+
+SMALL_BYTES: Final = 4 << 10
+"""A command of up to this size is kept unchanged, and does not count against the budget."""
+
+_decode_body = msgspec.json.Decoder(tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw]).decode
+
+
+class Trimmer:
+    """Decides what one replica of a shard keeps of each removed task."""
+
+    def __init__(self, budget_bytes: int) -> None:
+        self._budget_bytes = self._left_bytes = budget_bytes
+        self._admitted: set[int] = set()  #: the messages that count against the budget
+
+    def restart(self) -> None:
+        """Release the budget, because a sweep of all records is about to count them again."""
+        self._left_bytes = self._budget_bytes
+        self._admitted.clear()
+
+    def trim(self, id: int, command: bytes) -> bytes:
+        """Return the encoded `Enqueue` to store in place of this one."""
+        if len(command) <= SMALL_BYTES or id in self._admitted:
+            return command
+        enqueue = c.decode(command)
+        assert isinstance(enqueue, c.Enqueue), id
+        try:
+            content = decode_content(enqueue.payload)
+        except ProtocolError:
+            return command
+
+        def with_body(body: bytes) -> bytes:
+            payload = encode_content(replace(content, body=body))
+            return c.encode(replace(enqueue, payload=payload))
+
+        if (body := _without_arguments(content)) is not None:
+            command = with_body(body)
+        if len(command) <= SMALL_BYTES:
+            return command
+        if len(command) > self._left_bytes:
+            return with_body(b"")
+        self._left_bytes -= len(command)
+        self._admitted.add(id)
+        return command
+
+
+def _without_arguments(content: Content) -> bytes | None:
+    """Return a task's body without its arguments; None if only a worker can decode it.
+
+    They become null instead of empty, so that the task cannot be retried without them.
+    """
+    if content.properties.get("content_type") != "application/json":
+        return None
+    try:
+        _, _, callbacks = _decode_body(content.body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # it may be compressed
+        return None
+    return b"[null, null, %b]" % bytes(callbacks)

@@ -1,0 +1,117 @@
+"""The sweeper keeps of a removed task only what a worker needs to finalize it."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker import protocol as p
+from broker.shard.garbage import Sweeper
+from broker.shard.trimming import SMALL_BYTES, Trimmer
+from broker.wire import commands as c
+from tests.broker.shard.test_garbage import Group
+
+CALLBACKS = b'{"callbacks": null, "errbacks": [{"task": "alert"}], "chain": null, "chord": null}'
+LARGE = b'[["%b"], {"a": 1}, %b]' % (b"x" * 50_000, CALLBACKS)
+TRIMMED = b"[null, null, %b]" % CALLBACKS
+JSON, PICKLE = "application/json", "application/x-python-serialize"
+HEADERS = {"task": "shop.pay", "id": "1"}
+
+
+def enqueue(body, content_type=JSON, queues=(1,), seq=1):
+    payload = p.encode_content(p.Content({"content_type": content_type}, HEADERS, body))
+    return c.Enqueue(7, seq, 0, queues, "", "q", 0, {"key": seq}, payload)
+
+
+class Tasks(Group):
+    """A shard with the queues "q" and "other", and a sweeper."""
+
+    def __init__(self, budget_bytes=0):
+        super().__init__()
+        names = enumerate(("q", "other"), 1)
+        self.entry(c.EndsBegin(), *(c.QueueCreate(n, 0, None, vhost="/", name=s) for n, s in names))
+        self.sweeper = Sweeper(self.shard, entries_max=100, removed_bytes_max=budget_bytes)
+
+    def send(self, *bodies, **options):
+        commands = [enqueue(body, seq=self.next_seq(), **options) for body in bodies]
+        index = self.entry(*commands)
+        return tuple(c.command_id(index, offset) for offset in range(len(bodies)))
+
+    def next_seq(self):
+        self.seq += 1
+        return self.seq
+
+    def purge(self, ids, queue=1, name="q"):
+        self.entry(c.Purge(7, self.next_seq(), 0, queue))
+        self.entry(c.EndsSort("/", name, ids, (b"",) * len(ids), ids))
+
+    def stored(self, ids):
+        """Let the node do its maintenance, and return the bodies that are on disk then."""
+        self.entry(c.Tick())
+        self.compact()
+        self.sweeper.notice()
+        self.sweep(self.sweeper)
+        self.sweeper.compare()
+        self.sweep(self.sweeper)
+        self.shard._batches.clear()
+        contents = [p.decode_content(self.shard.message(id).payload) for id in ids]
+        assert all(each.headers == HEADERS for each in contents)
+        return [each.body for each in contents]
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_purged_task_keeps_its_callbacks_but_not_its_arguments(is_old):
+    tasks, small = Tasks(), b"[[1], {}, %b]" % CALLBACKS
+    ids = tasks.send(LARGE, small)
+    if is_old:
+        assert tasks.stored(ids) == [LARGE, small]
+    tasks.purge(ids)
+    assert tasks.stored(ids) == [TRIMMED, small]
+    assert tasks.kept() == []
+
+
+def test_task_that_was_copied_out_of_its_entry_is_trimmed():
+    tasks = Tasks()
+    index = tasks.entry(enqueue(LARGE), enqueue(LARGE * 3, queues=(2,), seq=2))
+    tasks.seq, ids = 2, (c.command_id(index, 0),)
+    tasks.entry(c.Purge(7, tasks.next_seq(), 0, 2))
+    tasks.entry(c.EndsSort("/", "other", (ids[0] + 1,), (b"",), ()))
+    assert tasks.stored(ids) == [LARGE] and tasks.bodies() == list(ids)
+    tasks.purge(ids)
+    assert tasks.stored(ids) == [TRIMMED]
+
+
+def test_message_stays_whole_while_another_queue_has_it():
+    tasks = Tasks()
+    ids = tasks.send(LARGE, queues=(1, 2))
+    tasks.purge(ids)
+    assert tasks.stored(ids) == [LARGE]
+    tasks.purge(ids, 2, "other")
+    assert tasks.stored(ids) == [TRIMMED]
+
+
+def test_opaque_bodies_stay_within_the_budget_across_sweeps():
+    tasks = Tasks(budget_bytes=int(2.5 * len(LARGE)))
+    ids = tasks.send(*[LARGE] * 4, content_type=PICKLE)
+    tasks.purge(ids)
+    for _ in range(3):
+        assert tasks.stored(ids) == [LARGE, LARGE, b"", b""]
+        tasks.sweeper.look_at_all()
+
+
+def test_finalized_tasks_release_their_space_and_their_budget():
+    tasks = Tasks(budget_bytes=int(1.5 * len(LARGE)))
+    for _ in range(2):
+        ids = tasks.send(LARGE, content_type=PICKLE)
+        tasks.purge(ids)
+        assert tasks.stored(ids) == [LARGE]
+        tasks.entry(c.EndsForget("/", "q", 1 << 50))
+        tasks.stored(())
+        assert tasks.bodies() == []
+
+
+@pytest.mark.parametrize("extra", [0, 1])
+def test_small_command_is_kept_unchanged(extra):
+    overhead = len(c.encode(enqueue(bytes(1000)))) - 1000
+    command = c.encode(enqueue(bytes(SMALL_BYTES - overhead + extra)))
+    assert len(command) == SMALL_BYTES + extra
+    assert (Trimmer(0).trim(1, command) == command) is (extra == 0)

@@ -1,0 +1,65 @@
+"""Removed tasks free their disk space without a worker, and are still finalized."""
+
+from __future__ import annotations
+
+import urllib.request
+
+import pytest
+from celery import chain, chord
+
+from broker.actions.tasks.retry import Again, send_again
+from broker.errors import Refused
+from tests.kombu_transport.lifecycle.support import WAIT_S
+from tests.kombu_transport.lifecycle.test_chord_repair import Shop
+from tests.support.cluster import Cluster, eventually
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+STORE_BYTES = 200 * MIB
+LARGE = "x" * (MIB // 2)
+FILLERS = 40
+
+
+@pytest.fixture
+def single(tmp_path):
+    settings = {"RAFTMQ_LOG_BYTES_MAX": str(MIB), "RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES)}
+    with Cluster(tmp_path, nodes=1, shards=2, settings=settings) as cluster:
+        cluster.wait_ready()
+        yield cluster
+
+
+def metric(cluster, name):
+    with urllib.request.urlopen(f"{cluster.nodes[0].http_url}/metrics") as response:
+        lines = response.read().decode().splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_purge_frees_the_disk_and_tasks_are_finalized(
+    single, app, client, start_worker, serializer
+):
+    app.conf.update(task_serializer=serializer, accept_content=["json", "pickle"])
+    app.conf.result_extended = True
+    shop = Shop(app)
+    first = shop.price.s(LARGE).set(argsrepr="")
+    workflows = [chain(first.clone(), shop.double.s())(), chord([first.clone()], shop.total.s())()]
+    fillers = [first.delay() for _ in range(FILLERS)]
+
+    def used_mib():
+        return (1 - metric(single, "raftmq_store_free_ratio")) * STORE_BYTES / MIB
+
+    eventually(lambda: used_mib() > FILLERS / 2, WAIT_S, "the backlog on disk")
+    assert client.purge_queue("celery") == FILLERS + 2
+    eventually(lambda: used_mib() < 6, WAIT_S, "free space")
+    assert metric(single, "raftmq_queue_unfinalized_tasks") == FILLERS + 2
+
+    start_worker()
+    eventually(lambda: all(each.ready() for each in fillers), WAIT_S, "final states")
+    assert {each.state for each in fillers} == {"REVOKED"}
+    assert all("purged by" in str(each.result) for each in fillers)
+    if serializer == "json":  # a pickled workflow depends on the budget
+        eventually(lambda: all(each.ready() for each in workflows), WAIT_S, "the workflows")
+        assert [each.state for each in workflows] == ["REVOKED", "FAILURE"]
+    with pytest.raises(Refused, match="no name and arguments"):
+        send_again(client, fillers[FILLERS // 2].id, Again(), "test")
