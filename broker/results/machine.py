@@ -3,7 +3,8 @@
     records   digest of a key -> 15 bytes, little-endian
 
               id or number  8   id: the command that carried the value, whose body stays in the log
-              flags         1   1 final . 2 a counter . 4 a chord that has ended . 8 of a task
+              flags         1   1 final . 2 a counter . 4 a chord that has ended
+                                8 evictable . 16 protected
               expires_ms    6   entry time; 0: never
 
     chords    digest of a group -> `Chord`
@@ -17,15 +18,18 @@ Expiry times are rounded up so that many keys share a bucket. They grow by at mo
 time to live, and by at most `WIDTH_MAX` ms. An expired value counts as gone at once. Later entries
 remove it, `EXPIRED_MAX` in each.
 
-A full store evicts the records that were written longest ago: final values, the states of tasks,
-and ended chords. Counters, open chords and other values, such as those of the scheduler, stay.
+A full store evicts the records that were written longest ago: the states of tasks, and ended
+chords. Open chords stay, and so do counters and other values, such as the scheduler's. These
+records are in a dict of their own, so that no eviction has to skip them twice. A record from before
+`Feature.RESULT_EVICTION` has neither flag, and is evictable if it is final.
 """
 
 from __future__ import annotations
 
 from array import array
+from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple, TypeAlias, get_args
 
 import msgspec
@@ -61,8 +65,7 @@ RECORD_BYTES = 15
 Two of 10^9 keys have the same digest by chance in one of 10^18 clusters.
 """
 
-_FINAL, _COUNTER, _ENDED, _OF_TASK = 1, 2, 4, 8
-_EVICTABLE = _FINAL | _ENDED | _OF_TASK
+_FINAL, _COUNTER, _ENDED, _EVICTABLE, _PROTECTED = 1, 2, 4, 8, 16
 
 
 class FoundResult(NamedTuple):
@@ -100,7 +103,8 @@ class ResultMachine(Machine):
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._records: dict[bytes, bytes] = {}
+        self._records: dict[bytes, bytes] = {}  #: in the order of their eviction
+        self._protected: dict[bytes, bytes] = {}  #: the records with that flag
         self._chords: dict[bytes, Chord] = {}
         self._buckets: dict[int, dict[bytes, None]] = {}
         self._times: list[int] = []  #: a heap of the buckets' times; some buckets may be gone
@@ -112,7 +116,7 @@ class ResultMachine(Machine):
     def __len__(self) -> int:
         """Return the number that `results_per_shard_max` limits: values, counters, chords and
         parts."""
-        return len(self._records) + len(self._chords) + self._parts
+        return len(self._records) + len(self._protected) + len(self._chords) + self._parts
 
     def commands(self) -> dict[type[Command], Apply]:
         return {
@@ -205,8 +209,8 @@ class ResultMachine(Machine):
         if record is None and (refusal := self._make_space()):
             return refusal
         flags = _FINAL if command.final else 0
-        if command.is_of_task and self._evicts():
-            flags |= _OF_TASK
+        if self._evicts():
+            flags |= _EVICTABLE if command.is_of_task else _PROTECTED
         self._set(command.key, self._context.id, flags, self._expiry(command.ttl_ms))
         self._context.effects.append(ValueStored(command.key, self._context.id, None))
         return True
@@ -224,7 +228,8 @@ class ResultMachine(Machine):
         expires_ms = record.expires_ms if record is not None else 0
         if command.ttl_ms:
             expires_ms = self._expiry(command.ttl_ms)
-        self._set(command.key, number, _COUNTER, expires_ms)
+        flags = _COUNTER | _PROTECTED if self._evicts() else _COUNTER
+        self._set(command.key, number, flags, expires_ms)
         self._context.effects.append(ValueStored(command.key, self._context.id, number))
         return number
 
@@ -329,7 +334,7 @@ class ResultMachine(Machine):
     # --- records --------------------------------------------------------------------------
 
     def _get(self, key: bytes) -> _PackedResult | None:
-        packed = self._records.get(key)
+        packed = self._records.get(key) or self._protected.get(key)
         if packed is None:
             return None
         record = _unpacked(packed)
@@ -338,7 +343,7 @@ class ResultMachine(Machine):
         return record
 
     def _set(self, key: bytes, place: int, flags: int, expires_ms: int) -> None:
-        packed = self._records.get(key)
+        packed = self._records.get(key) or self._protected.get(key)
         if packed is not None:
             old = _unpacked(packed)
             if not old.flags & (_COUNTER | _ENDED) and old.place != place:
@@ -347,15 +352,21 @@ class ResultMachine(Machine):
                 self._unlist(old.expires_ms, key)
                 self._list(expires_ms, key)
             if self._evicts():
-                del self._records[key]  # so that the dict stays in the order of the last writes
+                del self._table_of(old.flags)[key]  # its age counts from the last write
         else:
             self._list(expires_ms, key)
         if not flags & (_COUNTER | _ENDED):
             self._alive.add(place)
-        self._records[key] = _packed(place, flags, expires_ms)
+        self._table_of(flags)[key] = _packed(place, flags, expires_ms)
+
+    def _table_of(self, flags: int) -> dict[bytes, bytes]:
+        return self._protected if flags & _PROTECTED else self._records
+
+    def _all_records(self) -> Iterator[tuple[bytes, bytes]]:
+        return chain(self._records.items(), self._protected.items())
 
     def _drop(self, key: bytes) -> int:
-        packed = self._records.pop(key, None)
+        packed = self._records.pop(key, None) or self._protected.pop(key, None)
         if packed is None:
             return 0
         record = _unpacked(packed)
@@ -367,26 +378,30 @@ class ResultMachine(Machine):
     def _evicts(self) -> bool:
         return self._context.features >= Feature.RESULT_EVICTION
 
-    def _evict(self, limit: int) -> bool:
-        """Remove the oldest evictable records. Return whether there were any."""
-        records, wanted = self._records, max(1, min(limit // 1000, EVICTED_MAX))
+    def _evict(self, limit: int) -> None:
+        """Remove the oldest evictable records, and protect the others that come before them."""
+        wanted = max(1, min(limit // 1000, EVICTED_MAX))
         evicted: list[bytes] = []
         skipped: list[bytes] = []
-        for key, packed in islice(records.items(), SEARCHED_MAX):
-            (evicted if packed[8] & _EVICTABLE else skipped).append(key)
+        for key, packed in islice(self._records.items(), SEARCHED_MAX):
+            (evicted if packed[8] & (_EVICTABLE | _FINAL | _ENDED) else skipped).append(key)
             if len(evicted) == wanted:
                 break
         for key in evicted:
             self._drop(key)
-        for key in skipped:  # the next search starts behind them
-            records[key] = records.pop(key)
+        for key in skipped:
+            place, flags, expires_ms = _unpacked(self._records[key])
+            self._set(key, place, flags | _PROTECTED, expires_ms)
         self._evicted += len(evicted)
-        return bool(evicted)
 
     def _make_space(self) -> Refusal | None:
         """Make space for one more result, or return why there is none."""
         limit = self._context.limits.results_per_shard_max
-        if len(self) < limit or (self._evicts() and self._evict(limit)):
+        if len(self) < limit:
+            return None
+        if self._evicts() and self._records:
+            # If this only skips records, the limit is exceeded by one. Each is skipped once.
+            self._evict(limit)
             return None
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
         return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")
@@ -431,8 +446,8 @@ class ResultMachine(Machine):
     def save(self) -> dict[str, Any]:
         """Return the state. Stores that behave alike have the same state."""
         state = ResultsState(
-            b"".join(self._records),
-            b"".join(self._records.values()),
+            b"".join(chain(self._records, self._protected)),
+            b"".join(chain(self._records.values(), self._protected.values())),
             [chord_state(group, chord) for group, chord in self._chords.items()],
             [(at, b"".join(self._buckets[at])) for at in sorted(self._buckets)],
         )
@@ -443,9 +458,12 @@ class ResultMachine(Machine):
         state = _decoder.decode(saved.results)
         keys, records = _parts_of(state.keys, KEY_BYTES), _parts_of(state.records, RECORD_BYTES)
         self._records = dict(zip(keys, records, strict=True))
+        self._protected = {key: each for key, each in self._records.items() if each[8] & _PROTECTED}
+        for key in self._protected:
+            del self._records[key]
         self._chords = {each.group: chord_from(each) for each in state.chords}
         # The digests of a bucket are those of the records and chords, not copies.
-        own = {key: key for key in (*self._records, *self._chords)}
+        own = {key: key for key in (*self._records, *self._protected, *self._chords)}
         self._buckets = {
             at: dict.fromkeys(own[key] for key in _parts_of(keys, KEY_BYTES))
             for at, keys in state.buckets
@@ -464,10 +482,10 @@ class ResultMachine(Machine):
         assert list(self._alive) == list(self._living())
         assert self._parts == sum(chord.weight for chord in self._chords.values())
         times: dict[bytes, int] = {
-            key: _unpacked(packed).expires_ms for key, packed in self._records.items()
+            key: _unpacked(packed).expires_ms for key, packed in self._all_records()
         }
         times.update({group: chord.expires_ms for group, chord in self._chords.items()})
-        assert len(times) == len(self._records) + len(self._chords)
+        assert len(times) == len(self) - self._parts
         listed = {key: at for at, bucket in self._buckets.items() for key in bucket}
         assert listed == {key: at for key, at in times.items() if at}
         assert all(self._buckets.values()) and set(self._buckets) <= set(self._times)
@@ -477,7 +495,7 @@ class ResultMachine(Machine):
     def _living(self) -> SortedIds:
         ids = [
             int.from_bytes(packed[:8], "little")
-            for packed in self._records.values()
+            for _, packed in self._all_records()
             if not packed[8] & (_COUNTER | _ENDED)
         ]
         for chord in self._chords.values():

@@ -99,8 +99,8 @@ def result_shard(vhost: str, key: str, config: Config) -> int:
 
 
 def _is_of_task(key: str) -> bool:
-    """Return whether a key names the state of a task or group, with any `global_keyprefix`."""
-    return RESULT_KEY in key or "celery-taskset-meta-" in key or key.startswith("django-task-")
+    """Return whether a key names the state of a task, with any `global_keyprefix`."""
+    return RESULT_KEY in key or key.startswith("django-task-")
 
 
 def _check_key(field: str, key: str, config: Config) -> None:

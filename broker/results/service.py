@@ -15,7 +15,7 @@ from broker.shard.shard import Shard
 from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.features import Feature
-from broker.wire.plans import KEYS_PER_QUESTION, TOPOLOGY, Caller, Plan, many
+from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, many
 from broker.wire.results import ResultOperation
 
 # --- Answer questions about results, as the leader of their shard ---
@@ -83,9 +83,9 @@ class ResultService(Service):
             command = self._cluster.shards[number].stored(effect.id)
             self.watchers.tell(number, effect.key, effect.id, command.value)
 
-    def look_after(self) -> None:
+    def tick(self) -> None:
         for shard in self._cluster.shards.values():
-            if shard.in_service and shard.number != TOPOLOGY:
+            if shard.in_service and len(shard.machine[ResultMachine]):
                 self._cluster.enable(shard, Feature.RESULT_EVICTION)
 
     def follow(self, number: int) -> None:

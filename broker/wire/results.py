@@ -45,7 +45,7 @@ class ResultPut(ToResults, ClientCommand, frozen=True, tag=110):
     final: bool
     unless_final: bool  #: whether a final value that is there stays
     value: bytes  #: opaque to the broker
-    is_of_task: bool = False  #: a full store may evict it, as it does final values
+    is_of_task: bool = False  #: a full store may evict it
 
 
 class DeleteResult(OnResult, frozen=True, tag=31):

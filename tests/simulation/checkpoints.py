@@ -26,8 +26,8 @@ from raftlog.write import Mark
 from tests.simulation.node import SimNode
 from tests.simulation.violation import Violation
 
-FINAL = 1
-"""The flag of a final value; other flags are of what has no body."""
+COUNTER, ENDED = 2, 4
+"""The flags of records without a body."""
 CACHED_MAX = 1000
 """Keys of a shard, more than there are."""
 EVERY = 16
@@ -165,8 +165,10 @@ def _living(machine: ShardMachine) -> set[int]:
     for each in machine[QueueMachine].unended.values():  # a deleted queue's may wait for days
         messages.update(each.unsorted, each.waiting, each.following, each.out, each.marked)
     results = machine[ResultMachine]
-    records = [record for key in results._records if (record := results._get(key)) is not None]
-    values = [record.place for record in records if record.flags in (0, FINAL)]
+    records = [
+        record for key, _ in results._all_records() if (record := results._get(key)) is not None
+    ]
+    values = [record.place for record in records if not record.flags & (COUNTER | ENDED)]
     parts = [id for chord in results._chords.values() for id in chord.ids()]
     cache = machine[CacheMachine]
     found = [cache.look(key) for key in cache.keys(b"", None, CACHED_MAX)]

@@ -54,7 +54,7 @@ class Store:
         return self.machine[ResultMachine]
 
 
-@pytest.mark.parametrize("kind", [{"final": True, "of_task": False}, {"of_task": True}])
+@pytest.mark.parametrize("kind", [{"final": True}, {"final": False}])
 def test_oldest_result_makes_space_for_a_new_one(kind):
     store = Store(3)
     assert store.put(*"abc", **kind) == [] and store.present("abc") == "abc"
@@ -73,7 +73,7 @@ def test_age_counts_from_the_last_write():
 
 def test_other_values_counters_and_open_chords_stay():
     store, group = Store(5), group_digest("/", "g")
-    store.put("s", of_task=False)
+    store.put("s", final=True, of_task=False)
     store.apply(c.ResultIncrement(*store.head(), key_digest("/", "n"), 1, 0))
     store.apply(c.ChordPart(*store.head(), group, part_digest("1"), 0, 3, 0, b""))
     assert store.put(*"abc") == [] and store.present("snabc") == "snc"
@@ -83,12 +83,15 @@ def test_other_values_counters_and_open_chords_stay():
     assert "results_per_shard_max" in rejection.text and store.present("snd") == "sn"
 
 
-def test_search_continues_behind_values_that_must_stay():
-    store = Store(SEARCHED_MAX + 1)
-    store.put(*map(str, range(SEARCHED_MAX)), of_task=False)
-    store.put("a")
-    assert len(store.put("b", "c")) == 1
-    assert store.present("abc") == "c"
+def test_of_results_from_before_the_upgrade_the_final_ones_are_evicted():
+    """The limit is about 4,000, so an eviction takes four."""
+    store = Store(SEARCHED_MAX + 7, Feature.RESULT_EVICTION - 1)
+    store.put(*map(str, range(SEARCHED_MAX)), "s")
+    store.put(*"abcdef", final=True)
+    store.apply(FeaturesReach(int(Feature.RESULT_EVICTION)))
+    assert store.put("x") == [] and store.present("sabcdefx") == "sabcdefx"
+    assert store.put("y") == [] and store.present("sabcdefxy") == "sefxy"
+    assert len(store.results) == SEARCHED_MAX + 5
 
 
 def test_nothing_is_evicted_until_all_nodes_can_do_it():

@@ -22,7 +22,7 @@ NAMES = {"queue", "key", "group", "part"}
 def test_a_command_gets_each_field_from_its_operation_or_the_session(operation, command) -> None:
     mine, given = {*operation.__struct_fields__}, {"session", "floor", "vhost"}
     wanted = (
-        {*command.__struct_fields__} - {"crowded", "has_limits"} - ({"by"} - mine)
+        {*command.__struct_fields__} - {"crowded", "has_limits", "is_of_task"} - ({"by"} - mine)
     )  # a node adds these
     assert wanted <= mine | given | NAMES
     # The place is chosen by these alone, or is part of what replaces a name.
