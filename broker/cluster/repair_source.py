@@ -67,8 +67,10 @@ class RepairSource:
         return self._read(f"entry {index} of shard {group}", lambda: storage.entry(index))
 
     def _body(self, storage: GroupStorage, group: int, id: int) -> bytes | None:
-        """Return a body from the table of bodies, or from its entry. Only for a removed task can
-        these differ, and then either will do."""
+        """Return a body from the table of bodies, or from its entry.
+
+        The bytes are the same, unless a removed task was trimmed. The receiver checks that.
+        """
         body = self._read(f"body {id} of shard {group}", lambda: storage.body(id))
         if body is not None:
             return body

@@ -296,19 +296,16 @@ class QueueMachine(Machine):
     def removed_between(self, low: int, high: int) -> set[int]:
         """Return the removed tasks of [low, high] that wait for a worker, and are nowhere else.
 
-        The same message may still be in another queue, be parked, or be on its way to one.
+        The same message may still be in another queue, be parked, or be on its way to one. A
+        merged call does not count, because its workflow continues.
         """
         waiting = (ids for each in self.unended.values() for _, ids in each.waiting.groups)
         removed = {id for ids in waiting for id in ids.between(low, high)}
         if removed:
             removed.difference_update(*self._queued_between(low, high))
-            for unended in self.unended.values():
-                removed.difference_update(unended.marked)
+            for each in self.unended.values():
+                removed -= (each.marked.keys() & removed) | (each.merged.keys() & removed)
         return removed
-
-    def count_removed(self, low: int, high: int) -> int:
-        waiting = (ids for each in self.unended.values() for _, ids in each.waiting.groups)
-        return sum(ids.count_between(low, high) for ids in waiting)
 
     def _queued_between(self, low: int, high: int) -> list[array[int]]:
         parts: list[array[int]] = []
@@ -456,6 +453,7 @@ class QueueMachine(Machine):
 
     def _sort(self, command: c.EndsSort, unended: Unended) -> None:
         """Count each of these tasks, unless an earlier command has."""
+        self._context.freed_bytes += command.message_bytes
         awaited, room = frozenset(command.awaited), WAITING_MAX - len(unended.waiting)
         for id, end in zip(command.ids, command.ends, strict=False):
             if unended.sort(id, is_awaited=id in awaited, has_room=room > 0):

@@ -184,10 +184,6 @@ class Machine(Protocol):
         """Return those of these ids that are only needed to finalize a removed task."""
         return set()
 
-    def count_removed(self, low: int, high: int) -> int:
-        """Return about the number of those, at a lower cost."""
-        return 0
-
     def has_ready(self, queue: int) -> bool:
         """Return whether messages of a queue wait only for a consumer with room."""
         return False

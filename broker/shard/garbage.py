@@ -31,7 +31,7 @@ DIED_IN_QUIET = 16
 """... or one in so many, if no entries are being applied."""
 
 FREED_BYTES = 32 << 20
-"""... or when so many bytes of the history have gone: its large blocks count as one each."""
+"""... or when so many bytes of the history or of removed tasks have gone, however few they are."""
 
 COPY_BYTES_MAX = 1 << 20
 """Bytes of bodies copied out in one step. The bodies of one entry always fit."""
@@ -54,14 +54,18 @@ class SweepWrite(NamedTuple):
 class Sweeper:
     """Removes dead data from one shard, step by step."""
 
-    def __init__(self, shard: Shard, *, entries_max: int, removed_bytes_max: int = 0) -> None:
-        """entries_max: how many records one step looks at. removed_bytes_max: see `Trimmer`."""
+    def __init__(self, shard: Shard, *, entries_max: int, log_bytes_max: int = FREED_BYTES) -> None:
+        """entries_max: how many records one step looks at.
+
+        log_bytes_max: removed tasks may take as much space as the log.
+        """
         self._shard = shard
-        self._trimmer = Trimmer(removed_bytes_max)
+        self._trimmer = Trimmer(log_bytes_max)
+        self._freed_max = min(FREED_BYTES, log_bytes_max)
         self._entries_max = self._stride = entries_max
         self._entry: int | None = None  #: the next kept entry to look at
         self._body: int | None = None  #: the next survivor to look at, after the entries
-        self._living = 0  #: `_count` of kept entries and survivors at the last full look
+        self._living = 0  #: living messages in kept entries and survivors at the last full look
         self._before = 0  #: the log's beginning at the last `notice`
         self._applied = 0  #: the applied index at the last `compare`
         self._reach = 0  #: the highest living survivor that is not before the log's beginning
@@ -101,7 +105,7 @@ class Sweeper:
         died_enough = died * (DIED_IN_QUIET if quiet else DIED_IN_TRAFFIC) >= self._living
         is_known = self._ahead and self._ahead <= self._known
         freed = self._shard.machine.freed_bytes - self._freed
-        if (died and died_enough) or is_known or freed >= FREED_BYTES:
+        if (died and died_enough) or is_known or freed >= self._freed_max:
             self.look_at_all()
 
     def step(self) -> SweepWrite:
@@ -124,12 +128,8 @@ class Sweeper:
         return max(c.command_id(self._before + 1, 0), self._reach + 1)
 
     def _count(self, first: int, end: int) -> int:
-        """Weigh the living messages from `first` on, before `end`: 2 each, and 1 for a removed
-        task. So both its removal and its finalization bring the next sweep closer."""
-        if first >= end:
-            return 0
-        machine = self._shard.machine
-        return 2 * machine.count_between(first, end - 1) - machine.count_removed(first, end - 1)
+        """Return the number of living messages from `first` on, before `end`."""
+        return self._shard.machine.count_between(first, end - 1) if first < end else 0
 
     # --- entries --------------------------------------------------------------------------
 

@@ -206,10 +206,6 @@ class ShardMachine:
         """Return the ids in [low, high] that are only needed to finalize a removed task."""
         return {id for machine in self._machines for id in machine.removed_between(low, high)}
 
-    def count_removed(self, low: int, high: int) -> int:
-        """Return about the number of those, at a lower cost."""
-        return sum(machine.count_removed(low, high) for machine in self._machines)
-
     # --- checkpoints ----------------------------------------------------------------------
 
     def snapshot(self) -> bytes:

@@ -40,7 +40,7 @@ class _ShardMaintenance:
             commands_limit=config.replay_commands_max,
         )
         self.sweeper = Sweeper(
-            shard, entries_max=config.sweep_entries_max, removed_bytes_max=config.log_bytes_max
+            shard, entries_max=config.sweep_entries_max, log_bytes_max=config.log_bytes_max
         )
 
 

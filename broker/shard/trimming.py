@@ -25,6 +25,8 @@ from broker.wire import commands as c
 SMALL_BYTES: Final = 4 << 10
 """A command of up to this size is kept unchanged, and does not count against the budget."""
 
+DISCARDED: Final = b"[null, null, null]"
+_JSON: Final = "application/json"
 _decode_body = msgspec.json.Decoder(tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw]).decode
 
 
@@ -51,19 +53,25 @@ class Trimmer:
         except ProtocolError:
             return command
 
-        def with_body(body: bytes) -> bytes:
-            payload = encode_content(replace(content, body=body))
-            return c.encode(replace(enqueue, payload=payload))
+        def encoded(trimmed: Content) -> bytes:
+            return c.encode(replace(enqueue, payload=encode_content(trimmed)))
 
         if (body := _without_arguments(content)) is not None:
-            command = with_body(body)
+            command = encoded(replace(content, body=body))
         if len(command) <= SMALL_BYTES:
             return command
         if len(command) > self._left_bytes:
-            return with_body(b"")
+            return encoded(_without_body(content))
         self._left_bytes -= len(command)
         self._admitted.add(id)
         return command
+
+
+def _without_body(content: Content) -> Content:
+    """The body stays valid, because older workers store empty arguments for an unreadable one."""
+    properties = {**content.properties, "content_type": _JSON, "content_encoding": "utf-8"}
+    headers = {name: value for name, value in content.headers.items() if name != "compression"}
+    return Content(properties, headers, DISCARDED)
 
 
 def _without_arguments(content: Content) -> bytes | None:
@@ -71,7 +79,7 @@ def _without_arguments(content: Content) -> bytes | None:
 
     They become null instead of empty, so that the task cannot be retried without them.
     """
-    if content.properties.get("content_type") != "application/json":
+    if content.properties.get("content_type") != _JSON:
         return None
     try:
         _, _, callbacks = _decode_body(content.body)

@@ -508,6 +508,7 @@ class EndsSort(Command, frozen=True, tag=39):
     ids: tuple[int, ...]
     ends: tuple[bytes, ...]  #: for each id an encoded `TaskEnd`, or b""
     awaited: tuple[int, ...]  #: the ids of the tasks for which somebody may wait
+    message_bytes: int = 0  #: of all these messages; replicas sweep when enough can be freed
 
 
 class EndsWake(Command, frozen=True, tag=28):

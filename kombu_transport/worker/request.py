@@ -356,6 +356,8 @@ def _body_of(message: Any) -> Any:
         args, kwargs, callbacks = message.decode()
     except Exception:  # noqa: BLE001  of any serializer
         return _NO_BODY
+    if args is None and callbacks is None:  # the broker has discarded them to save space
+        return _NO_BODY
     return (args, kwargs, callbacks) if isinstance(callbacks or {}, dict) else _NO_BODY
 
 

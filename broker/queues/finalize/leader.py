@@ -158,7 +158,7 @@ class EndSorting:
             size += len(message.payload)
             if shard.bytes_read + size >= read_max:
                 break
-        return c.EndsSort(*name, tuple(ids), tuple(ends), tuple(awaited))
+        return c.EndsSort(*name, tuple(ids), tuple(ends), tuple(awaited), size)
 
     def _needs_end(
         self,

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
+from broker.queues.machine import QueueMachine
 from broker.shard.garbage import Sweeper
-from broker.shard.trimming import SMALL_BYTES, Trimmer
+from broker.shard.trimming import DISCARDED, SMALL_BYTES, Trimmer
 from broker.wire import commands as c
 from tests.broker.shard.test_garbage import Group
 
@@ -17,19 +18,19 @@ JSON, PICKLE = "application/json", "application/x-python-serialize"
 HEADERS = {"task": "shop.pay", "id": "1"}
 
 
-def enqueue(body, content_type=JSON, queues=(1,), seq=1):
+def enqueue(body, content_type=JSON, queues=(1,), seq=1, **options):
     payload = p.encode_content(p.Content({"content_type": content_type}, HEADERS, body))
-    return c.Enqueue(7, seq, 0, queues, "", "q", 0, {"key": seq}, payload)
+    return c.Enqueue(7, seq, 0, queues, "", "q", 0, {"key": seq, **options}, payload)
 
 
 class Tasks(Group):
     """A shard with the queues "q" and "other", and a sweeper."""
 
-    def __init__(self, budget_bytes=0):
+    def __init__(self, budget_bytes=20_000):
         super().__init__()
         names = enumerate(("q", "other"), 1)
         self.entry(c.EndsBegin(), *(c.QueueCreate(n, 0, None, vhost="/", name=s) for n, s in names))
-        self.sweeper = Sweeper(self.shard, entries_max=100, removed_bytes_max=budget_bytes)
+        self.sweeper = Sweeper(self.shard, entries_max=100, log_bytes_max=budget_bytes)
 
     def send(self, *bodies, **options):
         commands = [enqueue(body, seq=self.next_seq(), **options) for body in bodies]
@@ -42,7 +43,7 @@ class Tasks(Group):
 
     def purge(self, ids, queue=1, name="q"):
         self.entry(c.Purge(7, self.next_seq(), 0, queue))
-        self.entry(c.EndsSort("/", name, ids, (b"",) * len(ids), ids))
+        self.entry(c.EndsSort("/", name, ids, (b"",) * len(ids), ids, len(ids) * len(LARGE)))
 
     def stored(self, ids):
         """Let the node do its maintenance, and return the bodies that are on disk then."""
@@ -61,12 +62,13 @@ class Tasks(Group):
 @pytest.mark.parametrize("is_old", [False, True])
 def test_purged_task_keeps_its_callbacks_but_not_its_arguments(is_old):
     tasks, small = Tasks(), b"[[1], {}, %b]" % CALLBACKS
+    tasks.send(*[small] * 100, queues=(2,))  # so the purge removes only few of the messages
     ids = tasks.send(LARGE, small)
     if is_old:
         assert tasks.stored(ids) == [LARGE, small]
     tasks.purge(ids)
     assert tasks.stored(ids) == [TRIMMED, small]
-    assert tasks.kept() == []
+    assert tasks.bodies() == list(ids)
 
 
 def test_task_that_was_copied_out_of_its_entry_is_trimmed():
@@ -89,12 +91,21 @@ def test_message_stays_whole_while_another_queue_has_it():
     assert tasks.stored(ids) == [TRIMMED]
 
 
+def test_merged_call_stays_whole():
+    tasks = Tasks()
+    tasks.send(LARGE, dedup_id="same", dedup_task="first")
+    ids = tasks.send(LARGE, dedup_id="same", dedup_task="second")
+    tasks.entry(c.EndsSort("/", "q", ids, (b"",), ids, len(LARGE)), c.EndsWake("/", "q", ids))
+    assert list(tasks.shard.machine[QueueMachine].unended["/", "q"].waiting) == list(ids)
+    assert tasks.stored(ids) == [LARGE]
+
+
 def test_opaque_bodies_stay_within_the_budget_across_sweeps():
     tasks = Tasks(budget_bytes=int(2.5 * len(LARGE)))
     ids = tasks.send(*[LARGE] * 4, content_type=PICKLE)
     tasks.purge(ids)
     for _ in range(3):
-        assert tasks.stored(ids) == [LARGE, LARGE, b"", b""]
+        assert tasks.stored(ids) == [LARGE, LARGE, DISCARDED, DISCARDED]
         tasks.sweeper.look_at_all()
 
 
