@@ -85,19 +85,15 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         arguments = (self, task_id, exc, traceback, request, store_result, call_errbacks, state)
         chain = getattr(request, "chain", None)
         steps = chain if isinstance(chain, list | tuple) else ()
-        plain = [step for step in steps if not step.get("subtask_type")]
-        nested = [step for step in steps if step.get("subtask_type")]
-        if not (nested if store_result else steps) or not _applies_to(self):
+        if not steps or not _applies_to(self):
             return mark_as_failure(*arguments, **options)
-        unsent = list(_tasks_of_chain(nested))
-        if not store_result:  # Celery would apply this task's `ignore_result` to its followers
-            unsent = [task for task in unsent if _needs_state(self.app, task)]
-            for task in _tasks_of_chain(plain):
-                if _needs_state(self.app, task):
-                    context = _context_of(task)
-                    self.store_result(context.id, exc, state, traceback, request=context)
-        # Celery gets only the plain steps, because it would count a group as one part of a chord.
-        request.chain = plain
+        if store_result:  # Celery would count a group as one part of a chord
+            delegated = [step for step in steps if not step.get("subtask_type")]
+            unsent = list(_tasks_of_chain([step for step in steps if step.get("subtask_type")]))
+        else:  # Celery would apply this task's `ignore_result` to its followers
+            delegated = []
+            unsent = [task for task in _tasks_of_chain(steps) if _needs_state(self.app, task)]
+        request.chain = delegated
         try:
             marked = mark_as_failure(*arguments, **options)
         finally:

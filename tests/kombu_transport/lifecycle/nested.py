@@ -12,6 +12,7 @@ Step = Callable[[str], Any]
 BODIES_OF_FAILED_CHORDS = (
     *("first body", "inner body", "inner chain 1"),
     *("outer body", "body after inner chain", "body after inner step", "body after ignored"),
+    "body after ignored step",
 )
 """Celery calls the errbacks of these tasks, and of no other unsent one."""
 
@@ -27,6 +28,9 @@ def nested_workflows(failing: Callable[[], Any], running: Callable[[], Any], uns
 
     return [
         chain(ignored(), unsent("after ignored 1"), unsent("after ignored 2")),
+        chord(
+            [chain(ignored(), unsent("ignored step")), running()], unsent("body after ignored step")
+        ),
         chain(ignored(), chord([running(), running()], unsent("chord after ignored"))),
         chord(
             [chain(ignored(), chord([running(), running()], unsent("ignored inner"))), running()],
