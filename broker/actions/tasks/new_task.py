@@ -162,9 +162,9 @@ def again_of(id: str, result: TaskResult | None) -> NewTask:
         raise Refused(text, Code.PRECONDITION_FAILED)
     if not result.name or not isinstance(result.args, list) or not isinstance(result.kwargs, dict):
         text = (
-            f"the result of task '{id}' has no name and arguments: set result_extended=True in "
-            "the Celery application, and use JSON as its serializer. Large tasks that were "
-            "removed from their queue do not keep their arguments"
+            f"the result of task '{id}' has no name and arguments. It needs result_extended=True "
+            "and JSON as the serializer, and a large task that was removed from its queue never "
+            "keeps its arguments"
         )
         raise Refused(text, Code.PRECONDITION_FAILED)
     priority = min(max(result.priority or 0, 0), 9)

@@ -63,8 +63,9 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
     if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(
             f"task '{id}' is the body of a failed chord, and was never sent. With RaftMQ's "
-            "result backend, retrying the failed parts completes the chord: "
-            f"`{command_line('task story', id)}` lists them"
+            "result backend, retrying the failed parts completes the chord, unless it contains "
+            "groups or a part was removed or revoked. "
+            f"`{command_line('task story', id)}` shows the cause"
         )
     sent = (run for run in past.runs if not is_failed_body(run.sent_ms, run.error))
     failed = next(filter(has_failed, sent), None)

@@ -7,9 +7,10 @@ import pytest
 from broker import protocol as p
 from broker.queues.machine import QueueMachine
 from broker.shard.garbage import Sweeper
+from broker.shard.maintenance import Maintenance
 from broker.shard.trimming import DISCARDED, SMALL_BYTES, Trimmer
 from broker.wire import commands as c
-from tests.broker.shard.test_garbage import Group
+from tests.broker.shard.test_garbage import Group, config, drive
 
 CALLBACKS = b'{"callbacks": null, "errbacks": [{"task": "alert"}], "chain": null, "chord": null}'
 LARGE = b'[["%b"], {"a": 1}, %b]' % (b"x" * 50_000, CALLBACKS)
@@ -79,7 +80,8 @@ def test_task_that_was_copied_out_of_its_entry_is_trimmed():
     tasks.entry(c.EndsSort("/", "other", (ids[0] + 1,), (b"",), ()))
     assert tasks.stored(ids) == [LARGE] and tasks.bodies() == list(ids)
     tasks.purge(ids)
-    assert tasks.stored(ids) == [TRIMMED]
+    drive(tasks, Maintenance(config(), {1: tasks.shard}), 10_000, 5)
+    assert p.decode_content(tasks.shard.message(ids[0]).payload).body == TRIMMED
 
 
 def test_message_stays_whole_while_another_queue_has_it():
