@@ -95,7 +95,7 @@ $(STAMP): setup.cfg setup.py pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable ".[dev]"
 	for version in $(OLDER_CELERY); do \
 		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade \
-			--target $(VENV)/celery-$$version "celery==$$version.*" "kombu==$$version.*" || exit; \
+			--no-compile --target $(VENV)/celery-$$version "celery==$$version.*" "kombu==$$version.*" || exit; \
 	done
 	rm -rf raftmq.egg-info  # of another installation: Python would find its entry points first
 	touch $@
@@ -135,13 +135,13 @@ test-lowest: $(STAMP)
 	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
 	$(BIN)/python tests/support/lowest_versions.py django dogpile > $(LOWEST)/versions.txt
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
-		--requirement $(LOWEST)/versions.txt $(TEST_TOOLS)
+		--no-compile --requirement $(LOWEST)/versions.txt $(TEST_TOOLS)
 	$(LOWEST)/bin/python $(PYTEST) -m "$(QUICK) and not timing" $(LOWEST_TESTS)
 	$(LOWEST)/bin/python $(PYTEST) -n 2 -m "not timing" $(LOWEST_SLOW_TESTS)
 	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m "$(QUICK) and timing" $(LOWEST_TESTS)
 	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m timing $(LOWEST_SLOW_TESTS)
 
-# All 18,000 cells take over an hour on two cores. CELLS="gevent redis terminated" selects some.
+# All 18,000 cells take about 75 minutes on two cores. CELLS="gevent redis terminated" selects some.
 matrix: $(STAMP)
 	MATRIX_CELLS="$(CELLS)" $(BIN)/python -m pytest -q -n $(AT_ONCE) --dist loadgroup \
 		tests/kombu_transport/lifecycle/test_matrix.py
