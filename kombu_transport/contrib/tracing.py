@@ -16,7 +16,7 @@ import importlib
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -43,6 +43,7 @@ def channel_class() -> type[Channel]:
     return _traced() if API in sys.modules else Channel
 
 
+@lru_cache(maxsize=64)
 def _server_attributes(node: str) -> dict[str, str | int]:
     host, _, port = node.rpartition(":")
     address = {"server.address": host.strip("[]")}
@@ -79,10 +80,11 @@ def _traced() -> type[Channel]:
             "messaging.operation.name": operation,
             "messaging.operation.type": _TYPES[operation],
             **_server_attributes(client.node_address or client.address.nodes[0]),
-            **_message_attributes(message),
         }
         name = f"{operation} {place}"
         with tracer.start_as_current_span(name, attributes=attributes, **options) as current:
+            if current.is_recording():  # samplers need only the attributes above
+                current.set_attributes(_message_attributes(message))
             try:
                 yield
             except Exception as error:
