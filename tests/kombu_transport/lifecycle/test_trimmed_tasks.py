@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import urllib.request
-
 import pytest
 from celery import chain, chord
 
@@ -29,30 +27,25 @@ def single(tmp_path):
         yield cluster
 
 
-def metric(cluster, name):
-    with urllib.request.urlopen(f"{cluster.nodes[0].http_url}/metrics") as response:
-        lines = response.read().decode().splitlines()
-    return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
-
-
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 def test_purge_frees_the_disk_and_tasks_are_finalized(
     single, app, client, start_worker, serializer
 ):
     app.conf.update(task_serializer=serializer, accept_content=["json", "pickle"])
     app.conf.result_extended = True
-    shop = Shop(app)
+    shop, node = Shop(app), single.nodes[0]
     first = shop.price.s(LARGE).set(argsrepr="")
     workflows = [chain(first.clone(), shop.double.s())(), chord([first.clone()], shop.total.s())()]
     fillers = [first.delay() for _ in range(FILLERS)]
 
     def used_mib():
-        return (1 - metric(single, "raftmq_store_free_ratio")) * STORE_BYTES / MIB
+        return (1 - node.metric("raftmq_store_free_ratio")) * STORE_BYTES / MIB
 
     eventually(lambda: used_mib() > FILLERS / 2, WAIT_S, "the backlog on disk")
     assert client.purge_queue("celery") == FILLERS + 2
     eventually(lambda: used_mib() < 6, WAIT_S, "free space")
-    assert metric(single, "raftmq_queue_unfinalized_tasks") == FILLERS + 2
+    queue = {"vhost": client.address.vhost, "queue": "celery"}
+    assert node.metric("raftmq_queue_unfinalized_tasks", **queue) == FILLERS + 2
 
     start_worker()
     eventually(lambda: all(each.ready() for each in fillers), WAIT_S, "final states")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import urllib.request
-
 import pytest
 from celery import Celery, chord
 
@@ -42,11 +40,5 @@ def test_new_results_replace_the_oldest_ones(tmp_path):
             assert app.backend.get(app.backend.get_key_for_task(first.id)) is None
             assert app.backend.client.results.get("of the scheduler") == b"kept"
             app.backend.client.close()
-
-        def evicted():
-            with urllib.request.urlopen(f"{cluster.nodes[0].http_url}/metrics") as response:
-                lines = response.read().decode().splitlines()
-            (line,) = (each for each in lines if each.startswith("raftmq_results_evicted_total"))
-            return float(line.split()[1])
-
-        eventually(lambda: evicted() > LIMIT, 10, "the metric")
+        node = cluster.nodes[0]
+        eventually(lambda: node.metric("raftmq_results_evicted_total") > LIMIT, 10, "the metric")
