@@ -4,7 +4,8 @@
 
 A message that already has a trace context keeps it, and the publish span links to that context.
 
-This happens only in programs that use OpenTelemetry. Other programs do not import it.
+This happens only in programs that have imported OpenTelemetry's API. Libraries such as redis-py do
+that too, so until a tracer provider is set, a message is traced only to pass on its context.
 
 Events and remote control of Celery's workers have no spans, because there would be too many: each
 worker sends a heartbeat every two seconds, and all other workers receive it.
@@ -67,8 +68,15 @@ def _error_type(error: Exception) -> str:
 @cache
 def _traced() -> type[Channel]:
     # Imported by name, because the package is not a dependency.
-    trace, propagate = map(importlib.import_module, (API, "opentelemetry.propagate"))
+    names = (API, "opentelemetry.propagate", "opentelemetry.context")
+    trace, propagate, contexts = map(importlib.import_module, names)
     tracer = trace.get_tracer("raftmq")
+
+    def has_provider() -> bool:
+        return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+
+    def has_context(headers: dict[str, Any]) -> bool:
+        return not headers.keys().isdisjoint(propagate.get_global_textmap().fields)
 
     @contextmanager
     def span(
@@ -107,7 +115,7 @@ def _traced() -> type[Channel]:
             *args: Any,
             **options: Any,
         ) -> None:
-            if is_of_workers(exchange):
+            if is_of_workers(exchange) or not (has_provider() or contexts.get_current()):
                 super().basic_publish(message, exchange, routing_key, *args, **options)
                 return
             given = message.headers if isinstance(message, Content) else {}
@@ -127,11 +135,11 @@ def _traced() -> type[Channel]:
             self, consumer_tag: str, no_ack: bool, callback: Callable[[Message], Any]
         ) -> Callable[[Any], None]:
             def process(message: Message) -> None:
-                info = message.delivery_info
-                if is_of_workers(info["exchange"]):
+                info, headers = message.delivery_info, message.headers or {}
+                if is_of_workers(info["exchange"]) or not (has_provider() or has_context(headers)):
                     callback(message)
                     return
-                context = context_in(message.headers or {})
+                context = context_in(headers)
                 place = info["exchange"] or info["routing_key"]
                 kind = trace.SpanKind.CONSUMER
                 with span("process", place, self._broker, message, kind=kind, context=context):

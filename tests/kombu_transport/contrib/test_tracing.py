@@ -79,3 +79,41 @@ def test_a_trace_goes_with_the_message(single: Cluster) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     assert done.stdout == "['publish traced', 'buy', 'process traced']\n"
+
+
+WITHOUT_PROVIDER = """
+import sys
+from kombu import Connection, Queue
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+
+parent = "00-" + "ab" * 16 + "-" + "cd" * 8 + "-01"
+with Connection(sys.argv[1]) as connection:
+    producer, passed_on = connection.Producer(), []
+    def forward(body, message):
+        producer.publish({}, routing_key="second")
+    def note(body, message):
+        passed_on.append(message.headers.get("traceparent"))
+    def send(headers):
+        producer.publish({}, routing_key="first", headers=headers)
+        count = len(passed_on)
+        while len(passed_on) == count:
+            connection.drain_events(timeout=10)
+    first = connection.Consumer([Queue("first")], callbacks=[forward], no_ack=True)
+    second = connection.Consumer([Queue("second")], callbacks=[note], no_ack=True)
+    with first, second:
+        send({})
+        send({"traceparent": parent})
+        trace.set_tracer_provider(TracerProvider())
+        send({})
+assert passed_on[:2] == [None, parent], passed_on
+assert passed_on[2].startswith("00-")
+"""
+
+
+@pytest.mark.slow
+def test_program_without_provider_passes_on_context_until_it_sets_one(single: Cluster) -> None:
+    pytest.importorskip("opentelemetry.sdk")
+    command = [sys.executable, "-c", WITHOUT_PROVIDER, single.url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
