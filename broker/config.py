@@ -34,6 +34,7 @@ MAY_BE_ZERO = (
     "journal_bytes",
     "write_thread_us",
     "spare_bytes",
+    "memory_bytes_max",
     "batch_delay_ms",
 )
 WILDCARDS = ("0.0.0.0", "::", "*", "")
@@ -269,12 +270,19 @@ class Config:
     sweep_entries_max: int = setting(
         512, "Records of one shard that are searched in a tick for space to free."
     )
-    store_bytes_max: int = setting(64 << 30, "Largest data file; the node stops when it is full.")
+    store_bytes_max: int = setting(
+        64 << 30, "Limit for the data file. Near it, the cluster rejects new messages."
+    )
     spare_bytes: int = setting(
         64 << 20,
-        "With less room on its disk or in its data file, the only node of a cluster refuses new "
-        "messages, so that the others can still be consumed. Of a small disk it is a tenth. 0: it "
-        "never refuses, and stops when the disk is full.",
+        "Reserve on the disk and in the data file, at most a tenth of each. With less free, the "
+        "cluster rejects new messages, and workers use the rest to drain the backlog. 0: the node "
+        "rejects nothing, and stops when it cannot write.",
+    )
+    memory_bytes_max: int = setting(
+        0,
+        "Memory that the node may use. At three quarters, the cluster rejects new messages. 0: the "
+        "limit of its container or systemd unit, or else the machine's memory.",
     )
     journal_bytes: int = setting(
         1 << 20, "Size of the journal, which makes small writes fast; 0 turns it off."

@@ -10,6 +10,7 @@ RaftMQError
     ContentTooLarge 311 · NoRoute 312 · MalformedFrame 501 · InvalidArgument 502
     CommandInvalid 503 · ResourceExhausted 506 · NotAllowed 530 · NotImplementedByBroker 540
     InternalError 541
+    StorageFull            a `ResourceExhausted`: a node is short of disk space or memory
   Unavailable              the world failed: nothing is known, or nothing was sent
     ConnectFailed          no node could be reached
     DeadlineExceeded       sent, but not confirmed in time: it may be done or not
@@ -48,9 +49,11 @@ class Code(IntEnum):
     INTERNAL_ERROR = 541
 
 
+NO_SPACE_FOR = "has no room for new"
+"""Follows "node NAME" in a rejection for lack of disk space or memory. The code is the same as for
+other limits, so clients recognize `StorageFull` by these words."""
 NO_ROOM = "no room for new messages"
-"""Is in the text of a refusal if the disk of the cluster's only node is nearly full. Clients wait
-then until there is room."""
+"""What clients of earlier releases search for in such a rejection."""
 
 
 class RaftMQError(Exception):
@@ -136,6 +139,10 @@ class CommandInvalid(Refused):
 
 class ResourceExhausted(Refused):
     code = Code.RESOURCE_EXHAUSTED
+
+
+class StorageFull(ResourceExhausted):
+    """A node is short of disk space or memory. Nothing was stored."""
 
 
 class NotAllowed(Refused):
@@ -227,7 +234,11 @@ class NotHolder(LockError):
 _BY_CODE: dict[int, type[Refused]] = {int(kind.code): kind for kind in Refused.__subclasses__()}
 
 
+def is_storage_full(code: int, text: str) -> bool:
+    return code == Code.RESOURCE_EXHAUSTED and text.split(" ", 2)[-1].startswith(NO_SPACE_FOR)
+
+
 def refusal(code: int, text: str) -> Refused:
     """The typed error for a refusal's code; an unknown code is a plain `Refused`."""
-    kind = _BY_CODE.get(code)
+    kind = StorageFull if is_storage_full(code, text) else _BY_CODE.get(code)
     return kind(text) if kind is not None else Refused(text, code)

@@ -37,8 +37,8 @@ groups:
         expr: max_over_time(raftmq_no_room[2m]) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no room and refuses new messages; `raftmq status` names the limit."
-          advice: Find the queue that grew with `raftmq queue list --all`.
+          summary: "{{ $labels.instance }} is full and new messages are rejected; `raftmq status` has the cause."
+          advice: Workers can still drain the backlog, and publishing resumes by itself.
           runbook: docs/runbook.md#a-disk-is-full
 
       - alert: RaftMQTasksFail
@@ -158,7 +158,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The disk of {{ $labels.instance }} is nearly full; a node without free space stops.
+          summary: The disk of {{ $labels.instance }} is nearly full; new messages will be rejected.
           advice: Free some space, and check the disks of the other nodes.
           runbook: docs/runbook.md#a-disk-is-full
 
@@ -170,6 +170,24 @@ groups:
           summary: The data file of {{ $labels.instance }} has nearly reached `--store-bytes-max`.
           advice: Consume or delete messages, or restart one node after the other with a higher limit.
           runbook: docs/runbook.md#a-disk-is-full
+
+      - alert: RaftMQFullSoon
+        expr: raftmq_full_in_seconds < 43200
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} will be full within 12 hours at this rate."
+          advice: Find what grows with `raftmq doctor`.
+          runbook: docs/runbook.md#a-disk-is-full
+
+      - alert: RaftMQMemoryLow
+        expr: raftmq_pressure_level{resource="memory"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is low on memory; new messages will be rejected."
+          advice: Give the node more memory, or find what grows with `raftmq doctor`.
+          runbook: docs/runbook.md#memory-is-full
 
       - alert: RaftMQFilesRunOut
         expr: raftmq_open_files / raftmq_open_files_max > 0.8

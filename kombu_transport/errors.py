@@ -14,10 +14,10 @@ receive" here.
 from __future__ import annotations
 
 from amqp import exceptions as amqp
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 
 import kombu_transport.require_broker  # noqa: F401
-from broker.errors import Code, RaftMQError, Refused, Unavailable
+from broker.errors import Code, RaftMQError, Refused, Unavailable, is_storage_full
 
 
 class BrokerRefused(amqp.IrrecoverableChannelError):
@@ -36,6 +36,17 @@ class ResourceExhausted(amqp.RecoverableChannelError):
     """A limit of the broker is reached. Nothing was done; a later try may succeed."""
 
     code = Code.RESOURCE_EXHAUSTED
+
+
+class LimitReached(ResourceExhausted):
+    """Such a limit that may pass within moments, so Kombu repeats the operation."""
+
+
+class StorageFull(ResourceExhausted, OperationalError):
+    """A node is short of disk space or memory, and the message was not stored.
+
+    Kombu does not repeat the publish, because a backlog does not drain within its retry policy.
+    """
 
 
 class BrokerUnavailable(amqp.RecoverableConnectionError):
@@ -61,7 +72,7 @@ _REFUSALS: dict[int, type[amqp.ChannelError]] = {
     Code.NOT_FOUND: amqp.NotFound,
     Code.RESOURCE_LOCKED: amqp.ResourceLocked,
     Code.PRECONDITION_FAILED: amqp.PreconditionFailed,
-    Code.RESOURCE_EXHAUSTED: ResourceExhausted,
+    Code.RESOURCE_EXHAUSTED: LimitReached,
 }
 
 
@@ -85,5 +96,5 @@ def refusal(text: str, code: int) -> amqp.ChannelError:
     """Return the channel error for the code of a refusal."""
     if code in _NAMED:
         text = f"{Code(code).name} - {text}"
-    kind = _REFUSALS.get(code)
+    kind = StorageFull if is_storage_full(code, text) else _REFUSALS.get(code)
     return kind(text, reply_code=code) if kind is not None else BrokerRefused(text, code)

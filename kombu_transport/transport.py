@@ -22,9 +22,10 @@ from broker.errors import RaftMQError
 from kombu_transport import options, url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
 from kombu_transport.connection import Connection
-from kombu_transport.errors import translated
+from kombu_transport.errors import LimitReached, translated
 from kombu_transport.install import Moment, install, install_for_apps
 from kombu_transport.publishing import quorum_queues
+from kombu_transport.publishing.missing_queues import QueueMissing
 from kombu_transport.worker.shutdown import end_if_told
 
 if "celery.app.backends" in sys.modules:
@@ -82,7 +83,12 @@ class Transport(base.Transport):
         amqp.MessageNacked,
         OSError,
     )
-    recoverable_channel_errors = (amqp.RecoverableChannelError,)
+    recoverable_channel_errors = (
+        LimitReached,
+        QueueMissing,
+        amqp.ContentTooLarge,
+        amqp.NoConsumers,
+    )  # all except `StorageFull`
 
     driver_type = quorum_queues.DriverType("amqp")
     driver_name = "raftmq"

@@ -21,12 +21,13 @@ import msgspec
 
 from broker.cache.owners import JoinedSession, JoinedSessionState, KeyOwners
 from broker.errors import Code
-from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal
+from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Owner, Refusal
 from broker.structures.key_table import KeyEntry, KeyTable
 from broker.structures.sorted_ids import SortedIds, packed_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.cache import OwnedChange, Written
+from broker.wire.pressure import CACHE
 
 NUMBER_MAX: Final = (1 << 63) - 1
 _NOTHING: Final = KeyEntry(0, None, 0)
@@ -138,6 +139,9 @@ class CacheMachine(Machine):
     def ids_between(self, low: int, high: int) -> array[int]:
         """The ids of [low, high] whose bodies are needed, ascending."""
         return self._alive.between(low, high)
+
+    def owners(self) -> list[Owner]:
+        return [Owner(CACHE, self.count_between, self.ids_between)]
 
     def count_between(self, low: int, high: int) -> int:
         return self._alive.count_between(low, high)

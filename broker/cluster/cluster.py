@@ -11,6 +11,7 @@ from broker.cluster.counters import Counters, MalformedFrames
 from broker.cluster.disk_speed import DiskSpeed
 from broker.cluster.leaders import Leaders
 from broker.cluster.peers import Head, RemoteNode
+from broker.cluster.pressure import Pressure
 from broker.cluster.replica_moves import Target
 from broker.config import Config, Peer, join_address, raft_id
 from broker.metadata.machine import MetadataMachine
@@ -108,7 +109,7 @@ class Cluster:
         self.after_write: list[Callable[[], None]] = []
         """What must not be done while a thread waits for a write, and waits for its end."""
         self.crowded = False  #: many clients wait to be let in here; see `GraceClock`
-        self.no_room = ""  #: why this node, the only one, refuses new messages; "": it does not
+        self.pressure = Pressure(self.node)
         self.dismissed: tuple[int, str] | None = None
         """If this node is to stop: (exit code, reason)."""
         self.shard_zero = shards[TOPOLOGY]
@@ -284,6 +285,17 @@ class Cluster:
         """Return the Raft ids of this node and of all nodes that take part in their groups."""
         live = {peer.raft_id for peer in self.peers.values() if self.takes_part(peer)}
         return live | {raft_id(self.node)}
+
+    def live_nodes(self) -> list[str]:
+        """Return the names of this node and of the peers that run."""
+        return [self.node, *(peer.node for peer in self.peers.values() if self.is_connected(peer))]
+
+    def live_voters(self, number: int) -> list[str]:
+        """Return those of them that vote in a shard, or are about to."""
+        voters = set(self.target(number).voters)
+        if (shard := self.shards.get(number)) is not None:
+            voters.update(shard.raft.membership.voters)
+        return [node for node in self.live_nodes() if raft_id(node) in voters]
 
     def led(self, number: int) -> Shard | None:
         """Return the shard if this node leads it, whether in service or not yet."""

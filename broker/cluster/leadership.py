@@ -91,6 +91,7 @@ class ShardLeadership:
             write_us=disk.write_us,
             is_slow=disk.is_slow,
             crowded=cluster.crowded,
+            pressure=cluster.pressure.report,
         )
         for peer in cluster.peers.values():
             peer.records.append(leads)

@@ -49,13 +49,16 @@ def _not_ready(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#a-disk-is-full",
-    "Find the queue that grew with `raftmq queue list --all`.",
+    "Workers can still drain the backlog, and publishing resumes by itself.",
     "RaftMQNoRoom",
-    "max_over_time(raftmq_no_room[2m])",  # at the limit, a node refuses and takes them in turns
+    "max_over_time(raftmq_no_room[2m])",  # at the limit, a node alternates between two levels
     "== 1",
-    "{{ $labels.instance }} has no room and refuses new messages; `raftmq status` names the limit.",
+    "{{ $labels.instance }} is full and new messages are rejected; `raftmq status` has the cause.",
     severity=CRITICAL,
 )
 def _no_room(seen: Evidence) -> Found:
-    if why := seen.status.signs.no_room:  # only a node without others refuses
-        yield CRITICAL, f"N{why[1:]}.", "/queues"
+    for signs in seen.signs.values():
+        if why := signs.no_room:
+            yield CRITICAL, f"N{why[1:]}.", "/queues"
+    if not seen.signs and seen.status.signs.no_room:  # the user may not see all queues
+        yield CRITICAL, f"Node {seen.status.node} is full and rejects new messages.", "/queues"

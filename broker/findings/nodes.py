@@ -8,6 +8,7 @@ from broker.findings.rules import (
     DISK_FREE,
     ELECTIONS,
     FILES,
+    FULL_SOON_S,
     HAS_LEADER,
     ONE_MACHINE_MS,
     WARNING,
@@ -18,6 +19,7 @@ from broker.findings.rules import (
     rule,
 )
 from broker.findings.text import count_text, list_text
+from broker.wire.pressure import MEMORY, Level, bytes_text, owner_text
 from broker.wire.status import age_text
 
 
@@ -169,7 +171,7 @@ def _severity_of_room(free: float) -> Severity:
     "RaftMQDiskFills",
     "raftmq_disk_free_ratio",
     f"< {DISK_FREE:g}",
-    "The disk of {{ $labels.instance }} is nearly full; a node without free space stops.",
+    "The disk of {{ $labels.instance }} is nearly full; new messages will be rejected.",
     lasts="5m",
 )
 def _disks(seen: Evidence) -> Found:
@@ -194,6 +196,43 @@ def _stores(seen: Evidence) -> Found:
         if free is not None and free < DISK_FREE and not signs.no_room:
             text = f"The data file of node {node} has {free:.0%} of store_bytes_max free."
             yield _severity_of_room(free), text, "/status"
+
+
+@rule(
+    "runbook.md#a-disk-is-full",
+    "Find what grows with `raftmq doctor`.",
+    "RaftMQFullSoon",
+    "raftmq_full_in_seconds",
+    f"< {FULL_SOON_S}",
+    f"{{{{ $labels.instance }}}} will be full within {FULL_SOON_S // 3600} hours at this rate.",
+    lasts="15m",
+)
+def _full_soon(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        if signs.full_in_s is not None and signs.full_in_s < FULL_SOON_S and not signs.no_room:
+            hours = round(signs.full_in_s / 3600)
+            when = f"about {count_text(hours, 'hour')}" if hours else "less than an hour"
+            text = f"Node {node} will be full in {when} at this rate"
+            if signs.usage:
+                text += f"; its largest user is {owner_text(signs.usage[0])}"
+            yield WARNING, f"{text}.", "/status"
+
+
+@rule(
+    "runbook.md#memory-is-full",
+    "Give the node more memory, or find what grows with `raftmq doctor`.",
+    "RaftMQMemoryLow",
+    'raftmq_pressure_level{resource="memory"}',
+    "== 1",
+    "{{ $labels.instance }} is low on memory; new messages will be rejected.",
+    lasts="5m",
+)
+def _memory(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        for gauge in signs.resources:
+            if gauge.resource == MEMORY and gauge.level == Level.LOW:
+                free, limit = bytes_text(gauge.free), bytes_text(gauge.capacity)
+                yield WARNING, f"Node {node} has {free} of its {limit} of memory free.", "/status"
 
 
 @rule(

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from aiohttp import web
 
-from broker.errors import Code, ConfigError, Refused, Unavailable
+from broker.errors import Code, ConfigError, Refused, StorageFull, Unavailable
 
 HTTP_STATUS: Final[dict[int, int]] = {
     Code.ACCESS_REFUSED: 403,
@@ -40,6 +40,8 @@ def error(status: int, text: str) -> web.Response:
 def failure(fault: Exception) -> web.Response | None:
     """The answer to a request that raised this exception; None: the exception is a bug."""
     match fault:
+        case StorageFull():
+            return error(507, str(fault))
         case Refused():
             return error(HTTP_STATUS.get(fault.code, 400), str(fault))
         case Unavailable():

@@ -17,6 +17,7 @@ collector converts them into the families below, in a thread.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import fields
@@ -33,7 +34,7 @@ from broker.locks.metrics import LockCounts, lock_families
 from broker.queues.metrics import QueueCounts, queue_families
 from broker.structures.metrics import filled
 from broker.tasks.metrics import task_families
-from broker.wire.status import NodeStatus, ShardStatus
+from broker.wire.status import NodeStatus, ShardStatus, Signs
 
 SAMPLES_AT_ONCE = 50
 """Number of samples between two pauses of the thread. Writing them takes about half a ms."""
@@ -189,8 +190,9 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield info
     yield _gauge("ready", "1 while this node serves clients.", status.ready)
     signs = status.signs
-    text = "1 while the only node refuses new messages, because its disk or data file is too full."
+    text = "1 while this node makes its shards reject new messages, for lack of space or memory."
     yield _gauge("no_room", text, bool(signs.no_room))
+    yield from _pressure_families(signs)
     text = "How long a write has hung, if that keeps this node out of service; otherwise 0."
     yield _gauge("disk_stalled_seconds", text, signs.stalled_s)
     text = "Files and connections that this node has open."
@@ -207,6 +209,22 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield _gauges("sessions", text, "state", states)
     peers = [(peer.node, peer.connected) for peer in status.peers]
     yield _gauges("peer_connected", "1 while the link to a peer is up.", "peer", peers)
+
+
+def _pressure_families(signs: Signs) -> Iterator[Metric]:
+    text = "Pressure on the disk, the store and the memory: 0 normal, 1 low, 2 full, 3 critical."
+    levels = ((gauge.resource, gauge.level) for gauge in signs.resources)
+    yield _gauges("pressure_level", text, "resource", levels)
+    text = "Bytes of the resource that the node can still use."
+    free = ((gauge.resource, gauge.free) for gauge in signs.resources)
+    yield _gauges("resource_free_bytes", text, "resource", free)
+    text = "Seconds until the disk or the store is full at the last hour's rate, if they fill."
+    yield _gauge("full_in_seconds", text, signs.full_in_s)
+    by_kind: Counter[str] = Counter()
+    for usage in signs.usage:
+        by_kind[usage.kind] += usage.bytes
+    text = "Estimated disk space of the queues, results, history, cache and removed tasks."
+    yield _gauges("stored_bytes", text, "owner", sorted(by_kind.items()))
 
 
 _OF_SHARDS: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
@@ -228,6 +246,6 @@ _OF_SHARDS: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
 def _raft_families(shards: list[ShardStatus]) -> Iterator[Metric]:
     for name, (text, number) in _OF_SHARDS.items():
         yield _gauges(name, text, "shard", ((str(each.shard), number(each)) for each in shards))
-    text = "Results that this node's replicas evicted because of `results_per_shard_max`."
+    text = "Results that this node's replicas evicted, for lack of space or at the limit."
     evicted = sum(each.results_evicted for each in shards)
     yield CounterMetricFamily("raftmq_results_evicted", text, value=evicted)

@@ -18,12 +18,24 @@ from broker.queues.pages import browse, held_count, seen, tally
 from broker.queues.queue import ENDINGS, Queue
 from broker.queues.state import SessionHolders, ShardQueues
 from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
-from broker.shard.contract import Answer, Apply, Context, Held, Last, Machine, MachineState, Refusal
+from broker.shard.contract import (
+    Answer,
+    Apply,
+    Context,
+    Held,
+    Last,
+    Machine,
+    MachineState,
+    Owner,
+    Refusal,
+)
 from broker.shard.machine import MISROUTED
 from broker.shard.sessions import DoneAnswer as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
+from broker.wire.pressure import QUEUE
+from broker.wire.pressure import REMOVED as REMOVED_TASKS
 from broker.wire.queues import (
     AWAITED,
     DEAD_LETTER,
@@ -307,6 +319,12 @@ class QueueMachine(Machine):
                 removed -= (each.marked.keys() & removed) | (each.merged.keys() & removed)
         return removed
 
+    def owners(self) -> Iterator[Owner]:
+        for queue in list(self._state.queues.values()):
+            yield Owner.of_parts(QUEUE, queue.count_between, queue.between, queue.vhost, queue.name)
+        for unended in list(self.unended.values()):
+            yield Owner.of_parts(REMOVED_TASKS, unended.count_between, unended.between)
+
     def _queued_between(self, low: int, high: int) -> list[array[int]]:
         parts: list[array[int]] = []
         for queue in self._state.queues.values():
@@ -575,6 +593,8 @@ class QueueMachine(Machine):
                 self._note_ends(command, queue)
             outcome = _ACK if command.outcome == _ENDED else command.outcome
             queue.settle(holder, outcome, command.ids)
+            if self._context.released is not None:
+                self._context.release(command.ids)
         session = state.sessions.get(holder)
         if session is not None and session.former_consumers:
             session.forget_former_consumers()

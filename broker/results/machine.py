@@ -36,12 +36,13 @@ import msgspec
 
 from broker.errors import Code
 from broker.results.chords import Chord, ChordState, chord_from, chord_state, place_of
-from broker.shard.contract import Apply, Context, Machine, MachineState, Refusal
+from broker.shard.contract import Apply, Context, Machine, MachineState, Owner, Refusal
 from broker.structures.sorted_ids import SortedIds, packed_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.effects import Reply, ValueStored
 from broker.wire.features import Feature
+from broker.wire.pressure import RESULTS
 
 Progress: TypeAlias = "tuple[int, int | None, bool, bool]"
 """(count, size, whether the caller has the claim, whether the chord has ended)"""
@@ -128,6 +129,7 @@ class ResultMachine(Machine):
             c.ChordPart: self._chord_part,
             c.ChordGrow: self._chord_grow,
             c.ChordEnd: self._chord_end,
+            c.ResultsEvict: lambda command: self._evict(command.count),
         }
 
     # --- views ----------------------------------------------------------------------------
@@ -159,6 +161,9 @@ class ResultMachine(Machine):
 
     def count_between(self, low: int, high: int) -> int:
         return self._alive.count_between(low, high)
+
+    def owners(self) -> list[Owner]:
+        return [Owner(RESULTS, self.count_between, self.ids_between)]
 
     def sizes(self) -> dict[str, int]:
         return {"results": len(self), "results_evicted": self._evicted}
@@ -378,9 +383,8 @@ class ResultMachine(Machine):
     def _evicts(self) -> bool:
         return self._context.features >= Feature.RESULT_EVICTION
 
-    def _evict(self, limit: int) -> None:
+    def _evict(self, wanted: int) -> None:
         """Remove the oldest evictable records, and protect the others that come before them."""
-        wanted = max(1, min(limit // 1000, EVICTED_MAX))
         evicted: list[bytes] = []
         skipped: list[bytes] = []
         for key, packed in islice(self._records.items(), SEARCHED_MAX):
@@ -388,6 +392,8 @@ class ResultMachine(Machine):
             if len(evicted) == wanted:
                 break
         for key in evicted:
+            if not self._records[key][8] & _ENDED:
+                self._context.release((_unpacked(self._records[key]).place,))
             self._drop(key)
         for key in skipped:
             place, flags, expires_ms = _unpacked(self._records[key])
@@ -401,7 +407,7 @@ class ResultMachine(Machine):
             return None
         if self._evicts() and self._records:
             # If this only skips records, the limit is exceeded by one. Each is skipped once.
-            self._evict(limit)
+            self._evict(max(1, min(limit // 1000, EVICTED_MAX)))
             return None
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
         return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")

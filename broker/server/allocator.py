@@ -1,4 +1,4 @@
-"""Makes glibc give the memory of a password check back to the system.
+"""Makes glibc give free memory back to the system, such as that of a password check.
 
 glibc maps a large block by itself, and unmaps it when it is freed. But then it raises its limit for
 "large" to that size, and keeps the next such block for good, in each thread that has had one. A
@@ -23,3 +23,9 @@ def return_large_blocks() -> None:
     if (set_option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         set_option(_M_MMAP_THRESHOLD, LARGE_BYTES)
         set_option(_M_TRIM_THRESHOLD, 2 * LARGE_BYTES)  # as glibc does when it raises the limit
+
+
+def release_free_memory() -> None:
+    """Return the free parts of the heap to the system."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)

@@ -39,6 +39,7 @@ from broker.metadata.users import UserRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.machine import QueueMachine
 from broker.server.peer_frames import PeerRecords
+from broker.server.pressure_updates import PressureUpdates
 from broker.server.services import MACHINES, OBSERVERS, SERVICES
 from broker.server.short_turns import ShortTurns
 from broker.server.turns import Turns
@@ -146,7 +147,8 @@ class Engine:
         self._leaving = Leaving(cluster, self._leadership)
         self._upkeep = Upkeep(cluster, clients, peers, self._leadership, limiter)
         self._housekeeping = Maintenance(config, self.shards)
-        self._is_short_of_room = False
+        self.pressure = cluster.pressure
+        self.note_resources = PressureUpdates(cluster, self._housekeeping, self._leadership).update
         self._clock = Clock(cluster)
         self._short_turns = ShortTurns(cluster)
         self._turns = turns = Turns(
@@ -332,27 +334,6 @@ class Engine:
             self._cluster.low_priority = False
             for shard in self.shards.values():
                 shard.flush()
-
-    @property
-    def is_alone(self) -> bool:
-        """Return whether this is the only node of its cluster."""
-        return len(self._cluster.listed()) == 1
-
-    def unwritten_bytes(self) -> int:
-        """Return the size of the commands that wait to be committed in the shards led here."""
-        return sum(
-            shard.inbox.size + shard.raft.uncommitted_bytes for shard in self.shards.values()
-        )
-
-    def refuse_messages(self, why: str) -> None:
-        """Refuse new messages from now on. why: what clients are told; "": take them again."""
-        self._cluster.no_room = why
-        self._housekeeping.makes_room = bool(why) or self._is_short_of_room
-
-    def shorten_logs(self, is_short_of_room: bool) -> None:
-        """Write checkpoints early from now on, or as usual again."""
-        self._is_short_of_room = is_short_of_room
-        self._housekeeping.makes_room = bool(self._cluster.no_room) or is_short_of_room
 
     def leave(self) -> None:
         """Begin to stop: hand over all shards led here. Continue to tick until `has_left`."""

@@ -128,7 +128,7 @@ class HistoryService(Service):
 
     def signs(self) -> Signs:
         """Return what this node has noticed about itself."""
-        history, counters = self._history, self._cluster.counters
+        history, counters, pressure = self._history, self._cluster.counters, self._cluster.pressure
         (files_open, files_max), disk = self._files, self._cluster.disk_speed
         commits, since_ms = history.lately("commits"), self._cluster.unix_ms - DAY_MS
         return Signs(
@@ -154,8 +154,11 @@ class HistoryService(Service):
             files_max=files_max,
             tasks_lost=history.lately("tasks_lost", ROWS),
             lost_workers=[each for each in counters.of(LostWorkers).last if each.at_ms > since_ms],
-            no_room=self._cluster.no_room,
+            no_room=pressure.rejection,
             store_free=counters.store_free,
+            resources=list(pressure.report.gauges),
+            usage=pressure.usage,
+            full_in_s=pressure.full_in_s,
         )
 
     def _lacks(self, led: Status) -> dict[str, int]:

@@ -43,7 +43,6 @@ from broker.http.aiohttp_version import aiohttp_warning
 from broker.security.credentials import Secret
 from broker.server.audit_lines import AuditLines
 from broker.server.client_auth import client_auth
-from broker.server.disk_room import DiskRoom
 from broker.server.engine import Engine
 from broker.server.exposure import Exposure, refuse_open
 from broker.server.founding import found
@@ -57,6 +56,7 @@ from broker.server.network_disk import remote_file_system
 from broker.server.other_cluster import other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.resident_memory import ResidentMemory
+from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, take_hangups
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
@@ -162,7 +162,7 @@ class Node:
         )
         data_file = Path(config.data_dir) / DATA_FILE
         self._resident_memory = ResidentMemory(data_file, config.mapped_bytes_max)
-        self._disk_room = DiskRoom(config, self.engine, self._store)
+        self._resources = ResourceMonitor(config, self.engine, self._store)
         self._is_of_turn = False  #: the write in the thread is the engine's, not the store's own
         self._scheduled = False
         self._flush_waits = False  #: `_flush` will be called soon
@@ -324,7 +324,7 @@ class Node:
             self.engine.tick(_boot_ms(), _unix_ms(), passed)
             if (due_ms := self.engine.due_in_ms()) is not None:
                 self._loop.call_later((due_ms + 1) / 1000, self._pass_time)  # timers are rounded
-            self._disk_room.look(now)
+            self._resources.check(now)
         self._follow()
         self._ticks += 1
         if self._ticks % RESIDENCE_TICKS == 0:
@@ -577,11 +577,13 @@ def _open_store(config: Config, charter: ClusterIdentity) -> LmdbStore:
     """
     path = Path(config.data_dir)
     founds = charter.cluster == config.cluster_id and stored_owner(path) is None
+    if (path / DATA_FILE).exists():
+        balance_ballast(config)  # opening the store writes to it
     store = LmdbStore.open(
         path,
         Identity(charter.cluster.hex(), config.node_id),
         voters(config) if founds else {},
-        map_bytes=config.store_bytes_max,
+        map_bytes=map_bytes(config),
         cache_bytes=config.cache_bytes_max,
         journal_bytes=config.journal_bytes,
     )

@@ -175,6 +175,7 @@ class PeerRecords:
                 peer.unheard = record.unheard if record.passes_on else None
                 peer.stopped, peer.is_stalled = record.stopped, record.is_stalled
                 peer.crowded = record.crowded
+                self._cluster.pressure.note(peer.node, record.pressure)
                 peer.write_us, peer.is_slow = record.write_us, record.is_slow
                 busy_ms = min(record.busy_ms, self._cluster.config.link_lost_ms)
                 peer.busy_until_ms = max(peer.busy_until_ms, self._cluster.now_ms + busy_ms)

@@ -13,6 +13,7 @@ from broker.metadata.machine import MetadataMachine
 from broker.queues.service import QueueService
 from broker.results.service import ResultService
 from broker.server.history import HistoryService
+from broker.server.space import SpaceService
 from broker.shard.contract import Machine
 from broker.tasks.service import TaskService
 
@@ -20,7 +21,7 @@ SERVICES: Final = (ResultService, CacheService, LockService, QueueService, TaskS
 """In this order, each entry makes time pass in the machines, and a session ends in them. Never
 change the order: replicas of different versions must do the same."""
 
-OBSERVERS: Final = (HistoryService,)
+OBSERVERS: Final = (HistoryService, SpaceService)
 """They keep no state in the shards."""
 
 MACHINES: Final[tuple[type[Machine], ...]] = (

@@ -342,6 +342,7 @@ class Handshakes:
         local.link = link
         if link is not None:
             link.session, local.others = moved.session, link.others
+            local.rejected.clear()
         local.lost_ms = now_ms
         self._permit(local)
         return local

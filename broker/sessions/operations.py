@@ -18,6 +18,8 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.metadata.listing import FILTERS
+from broker.sessions.admission import ADDS_DATA, Admission, expedited
+from broker.sessions.handshake import SEQ_MAX
 from broker.sessions.inspector import Inspector
 from broker.sessions.queries import Questions
 from broker.sessions.roles import AccessRules
@@ -75,6 +77,7 @@ class Operations:
         self.reads, self._access = reads, access
         self._cluster, self._sessions = cluster, sessions
         self._router, self._inspector, self._questions = router, inspector, questions
+        self._rejection = Admission(cluster).rejection
         self._before_log = services.before_log
         self._misrouted: dict[tuple[int, int], Place] = {}
         """(session, seq): the place that does not have the queue."""
@@ -85,6 +88,8 @@ class Operations:
             self._operate_here(local, operation)
         elif (running := local.sagas.get(operation.seq)) is not None:
             self._send(local, operation.seq, [running.step])
+        elif local.rejected and (why := local.rejected.get(operation.seq)):
+            local.say(p.RefusedAnswer(operation.seq, Code.RESOURCE_EXHAUSTED, why))
         else:
             self._route(local, operation, fresh=False)
 
@@ -200,14 +205,20 @@ class Operations:
         self._say(local, answer)
 
     def _route(self, local: LocalSession, operation: ClientOperation, *, fresh: bool) -> None:
+        if self._cluster.pressure.expedites and isinstance(operation, p.Publish):
+            operation = expedited(operation)
         plan = self._router.plan(local.caller, operation, fresh=fresh)
         if isinstance(plan, list):
             if operation.carries and self._is_full(local, plan):
                 self._refuse_for_now(local, operation.seq)
                 return
-            if self._cluster.no_room and isinstance(operation, p.Publish) and _is_stored(plan):
-                self._refuse_for_now(local, operation.seq, self._cluster.no_room)
-                return
+            if type(operation) in ADDS_DATA:
+                seq, vhost = operation.seq, local.caller.vhost
+                # An old client does not say which of its operations it repeats.
+                is_repeated = local.others != SEQ_MAX and local.may_be_done(seq)
+                if why := self._rejection(operation, plan, vhost, is_repeated=is_repeated):
+                    self._refuse_for_now(local, seq, why)
+                    return
             self._expect(local, operation, plan)
             self._send(local, operation.seq, plan)
         elif isinstance(plan, Unneeded) and local.may_be_done(operation.seq):
@@ -321,6 +332,7 @@ class Operations:
         The client repeats such an operation until it is answered.
         """
         if not local.may_be_done(seq):
+            local.rejected[seq] = why
             self._say(local, p.RefusedAnswer(seq, Code.RESOURCE_EXHAUSTED, why))
 
     def _send(self, local: LocalSession, seq: int, sends: list[Send]) -> None:
@@ -348,8 +360,3 @@ class Operations:
             shard.inbox.add(session, command, topology)
         else:
             before_log(shard, session, command, topology)
-
-
-def _is_stored(sends: list[Send]) -> bool:
-    """Return whether any part of an operation goes to disk."""
-    return any(isinstance(send.place, int) for send in sends)

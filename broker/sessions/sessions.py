@@ -82,6 +82,9 @@ class LocalSession:
     others: int = 0  #: `ClientLink.others` of the session's link
     repeated: set[int] = field(default_factory=set)
     """Seqs that the client has sent by this link more than once."""
+    rejected: dict[int, str] = field(default_factory=dict)
+    """Why operations were rejected on this link before they reached a log. The client may repeat
+    one before it has read the rejection, and that copy must not be stored."""
     role: int = Role.ADMIN  #: of the session's user in its virtual host
     closing: str = ""  #: why the session is to end, if that is decided
     confirms: list[int] = field(default_factory=list)
@@ -153,6 +156,8 @@ class LocalSession:
                     del table[seq]
         if self.unwritten is not None and self.unwritten[0] < floor:
             self.unwritten = None
+        if self.rejected:
+            self.rejected = {seq: why for seq, why in self.rejected.items() if seq >= floor}
         if self.repeated:
             self.repeated = {seq for seq in self.repeated if seq >= floor}
 

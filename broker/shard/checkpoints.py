@@ -22,6 +22,7 @@ from raftlog.write import CHUNK_BYTES_MAX, Mark
 
 LOG_PER_STATE = 4
 """The log must grow by so many times the last checkpoint's size before the next checkpoint."""
+URGENT_LOG_BYTES = 128 << 10
 
 
 class Piece(NamedTuple):
@@ -58,10 +59,10 @@ class Checkpointer:
         self._commands_limit = commands_limit
         self._writing: _Writing | None = None
         mark = shard.storage.checkpoint
-        self._state_bytes = 0
+        self.state_bytes = 0
         if mark is not None:
             last = mark.chunks - 1
-            self._state_bytes = last * CHUNK_BYTES_MAX + len(shard.storage.chunk(last))
+            self.state_bytes = last * CHUNK_BYTES_MAX + len(shard.storage.chunk(last))
 
     @property
     def writing(self) -> bool:
@@ -83,15 +84,15 @@ class Checkpointer:
         if replay.commands < self._commands_max and replay.bytes < self._bytes_max:
             return False
         return (
-            replay.bytes >= LOG_PER_STATE * self._state_bytes
+            replay.bytes >= LOG_PER_STATE * self.state_bytes
             or replay.commands >= self._commands_limit
         )
 
-    @property
-    def would_make_room(self) -> bool:
-        """Return whether a checkpoint now would take much less than the log that it replaces."""
-        log_bytes = self._shard.replay.bytes
-        return log_bytes >= max(CHUNK_BYTES_MAX, LOG_PER_STATE * self._state_bytes)
+    def would_free_space(self, *, is_urgent: bool) -> bool:
+        """Return whether the log that a checkpoint replaces is large enough to write one early."""
+        if is_urgent:
+            return self._shard.replay.bytes >= max(URGENT_LOG_BYTES, self.state_bytes // 2)
+        return self._shard.replay.bytes >= max(CHUNK_BYTES_MAX, LOG_PER_STATE * self.state_bytes)
 
     def begin(self) -> None:
         """Begin a checkpoint of the state as it is now, between two entries."""
@@ -101,7 +102,7 @@ class Checkpointer:
         state = shard.machine.snapshot()
         term, membership = shard.storage.term(index), shard.raft.membership
         self._writing = _Writing(index, term, membership, state, shard.replay)
-        self._state_bytes = len(state)
+        self.state_bytes = len(state)
         shard.replay = Replay()
 
     def step(self) -> Piece:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 import msgspec
@@ -13,6 +14,7 @@ from broker.shard.limits import Limits
 from broker.shard.sessions import DoneAnswer as Remembered
 from broker.shard.sessions import DoneOperations, SessionState
 from broker.wire.base import Command
+from broker.wire.commands import index_of
 from broker.wire.effects import Effect
 from broker.wire.queues import Transfer
 
@@ -70,6 +72,36 @@ class TaskLedger:
         """Note what a session held when it ended, in any order. lost: its running tasks."""
 
 
+class Owner(NamedTuple):
+    """Something that uses disk space, with the ids of its bodies. See `broker.wire.pressure`."""
+
+    kind: str
+    count_between: Callable[[int, int], int]
+    ids_between: Callable[[int, int], array[int]]
+    vhost: str = ""
+    name: str = ""
+
+    @classmethod
+    def of_parts(
+        cls,
+        kind: str,
+        count_between: Callable[[int, int], int],
+        add_between: Callable[[int, int, list[array[int]]], None],
+        *names: str,
+    ) -> Owner:
+        """Return an owner that adds its ids to a list, in parts."""
+
+        def ids_between(low: int, high: int) -> array[int]:
+            parts: list[array[int]] = []
+            add_between(low, high, parts)
+            return array("Q", chain.from_iterable(parts))
+
+        return cls(kind, count_between, ids_between, *names)
+
+
+RELEASED_MAX = 50_000
+
+
 @dataclass(slots=True)
 class Context:
     """What all machines of a shard share. The shard keeps these values up to date."""
@@ -92,6 +124,13 @@ class Context:
     applies a command differently than an earlier release does."""
     why_ended: str = ""  #: the reason of the `SessionDown` that is being applied
     ledger: TaskLedger = field(default_factory=TaskLedger)  #: the machine for tasks sets it
+    released: set[int] | None = None
+    """While the node is short of space: entries that may have dead bodies now, for the sweeper.
+    Not part of the state."""
+
+    def release(self, ids: Iterable[int]) -> None:
+        if self.released is not None and len(self.released) < RELEASED_MAX:
+            self.released.update(map(index_of, ids))
 
 
 _NOTHING = msgspec.Raw(b"\x90")
@@ -183,6 +222,10 @@ class Machine(Protocol):
     def removed_between(self, low: int, high: int) -> set[int]:
         """Return those of these ids that are only needed to finalize a removed task."""
         return set()
+
+    def owners(self) -> Iterable[Owner]:
+        """Return the owners of the bodies. Entries may be applied during the iteration."""
+        return ()
 
     def has_ready(self, queue: int) -> bool:
         """Return whether messages of a queue wait only for a consumer with room."""

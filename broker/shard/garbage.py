@@ -12,6 +12,9 @@ The sweeper keeps nothing in memory for a message or an entry. It asks the machi
 alive, by ranges of ids. Now and then it counts the living messages, to see whether enough have
 died. It looks at all records only after a fixed part of the messages has died. So each dead
 message costs a bounded number of looks at records.
+
+That is too late for a node that is short of space: a quarter of a large backlog takes hours. Then
+the machines report the entries of consumed messages, and every other step examines those.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from bisect import bisect_left
 from collections.abc import Container
 from typing import NamedTuple
 
+from broker.shard.contract import RELEASED_MAX
 from broker.shard.shard import Shard
 from broker.shard.trimming import SMALL_BYTES, Trimmer
 from broker.wire import commands as c
@@ -35,6 +39,9 @@ FREED_BYTES = 32 << 20
 
 COPY_BYTES_MAX = 1 << 20
 """Bytes of bodies copied out in one step. The bodies of one entry always fit."""
+CRITICAL_COPY_BYTES_MAX = 64 << 10
+"""The same when almost no space is left. Entries with more living bytes stay. Not copying at all
+would let one small result keep a large dead entry."""
 WEIGHED_MAX = 64
 """Entries with living messages that one step reads. Each may have to come from the disk."""
 HEAD_BYTES = 2048
@@ -71,11 +78,18 @@ class Sweeper:
         self._reach = 0  #: the highest living survivor that is not before the log's beginning
         self._ahead = 0  #: a survivor that the machine did not know yet
         self._freed = 0  #: the machine's `freed_bytes` at the last full look
+        self._released: list[int] = []  #: entries to examine first, ascending
+        self._is_released_next = False
+        self.is_urgent = self.is_critical = False  #: see `Maintenance.set_urgency`
         self.look_at_all()  # no record says how far the last sweep came
 
     @property
     def looking(self) -> bool:
         """Return whether a step would do anything."""
+        return self._is_in_pass or bool(self._released)
+
+    @property
+    def _is_in_pass(self) -> bool:
         return self._entry is not None or self._body is not None
 
     def look_at_all(self) -> None:
@@ -99,23 +113,40 @@ class Sweeper:
         """Begin to look at all records if enough messages have died since the last time."""
         applied = self._shard.applied
         quiet, self._applied = applied == self._applied, applied
-        if self.looking:
+        released = self._shard.machine.take_released(keep_tracking=self.is_urgent)
+        if released:
+            kept = (index for index in released if index <= self._before)
+            self._released = sorted({*self._released, *kept})[:RELEASED_MAX]
+        if self._is_in_pass and not self.is_urgent:
             return
         died = self._living - self._count(0, self._end)
         died_enough = died * (DIED_IN_QUIET if quiet else DIED_IN_TRAFFIC) >= self._living
         is_known = self._ahead and self._ahead <= self._known
         freed = self._shard.machine.freed_bytes - self._freed
-        if (died and died_enough) or is_known or freed >= self._freed_max:
+        is_wanted = is_known or (self.is_urgent and (died or freed))
+        is_due = (died and died_enough) or freed >= self._freed_max
+        if is_due or (is_wanted and not self._is_in_pass):
             self.look_at_all()
 
     def step(self) -> SweepWrite:
         """Look at the next few records."""
         swept = SweepWrite([], [], [])
-        if self._entry is not None:
-            self._look_at_entries(self._entry, swept)
+        self._is_released_next = not self._is_released_next
+        if self._released and (self._is_released_next or not self._is_in_pass):
+            self._sweep_released(swept)
+        elif self._entry is not None:
+            self._entry = self._look_at_entries(self._entry, swept)
         elif self._body is not None:
-            self._look_at_survivors(self._body, swept)
+            self._body = self._look_at_survivors(self._body, swept)
         return swept
+
+    def _sweep_released(self, swept: SweepWrite) -> None:
+        first = self._released[0]
+        entry = self._look_at_entries(first, swept)
+        body = self._look_at_survivors(c.command_id(first, 0), swept)
+        end = self._before + 1
+        reached = min(entry or end, end if body is None else c.index_of(body))
+        del self._released[: max(1, bisect_left(self._released, reached))]
 
     @property
     def _known(self) -> int:
@@ -133,19 +164,20 @@ class Sweeper:
 
     # --- entries --------------------------------------------------------------------------
 
-    def _look_at_entries(self, low: int, swept: SweepWrite) -> None:
+    def _look_at_entries(self, low: int, swept: SweepWrite) -> int | None:
+        """Examine some kept entries from `low` on. Return where to continue; None at the end."""
         storage = self._shard.storage
         # If the last step found much alive, this one reads fewer entries, and none that it does not
         # need.
         indices = storage.kept_entries(low, self._stride)
         if not indices:
-            self._entry = None
-            return
+            return None
         indices = self._few(indices, c.command_id(1, 0))
         machine = self._shard.machine
         span = c.command_id(indices[0], 0), c.command_id(indices[-1] + 1, 0) - 1
         ids, removed = machine.ids_between(*span), machine.removed_between(*span)
         at = copied = weighed = 0
+        copy_max = CRITICAL_COPY_BYTES_MAX if self.is_critical else COPY_BYTES_MAX
         for index in indices:
             # Between two kept entries there may be dropped entries that have left survivors.
             at = bisect_left(ids, c.command_id(index, 0), at)
@@ -153,19 +185,19 @@ class Sweeper:
             if end == at:
                 swept.drop_entries.append(index)
                 continue
-            if copied > COPY_BYTES_MAX or weighed == WEIGHED_MAX:
-                self._entry = index
+            if copied > copy_max or weighed == WEIGHED_MAX:
                 self._stride = min(self._entries_max, WEIGHED_MAX)
-                return
+                return index
             size, living, trimmable = self._weigh(index, ids[at:end], removed)
             weighed += 1
-            if 2 * (living - trimmable) < size:
+            kept = living - trimmable
+            if 2 * kept < size and not (self.is_critical and kept > copy_max):
                 self._copy_out(index, ids[at:end], removed, swept)
                 copied += living
             at = end
-        self._entry = indices[-1] + 1
         if weighed < len(indices) // 2:
             self._stride = self._entries_max
+        return indices[-1] + 1
 
     def _weigh(self, index: int, ids: array[int], removed: set[int]) -> tuple[int, int, int]:
         """Return the bytes of the entry, of its living messages, and of its large removed tasks."""
@@ -199,23 +231,22 @@ class Sweeper:
 
     # --- survivors ------------------------------------------------------------------------
 
-    def _look_at_survivors(self, low: int, swept: SweepWrite) -> None:
+    def _look_at_survivors(self, low: int, swept: SweepWrite) -> int | None:
+        """Examine some survivors from `low` on. Return where to continue; None at the end."""
         found = self._shard.storage.body_ids(low, self._entries_max)
         ids = [id for id in found if id <= self._known]
         if not ids:
-            self._body = None
             # This survivor came with a snapshot. The machine cannot say yet whether its message is
             # alive.
             self._ahead = found[0] if found else 0
-            return
+            return None
         ids = self._few(ids, 1)
         living = self._shard.machine.ids_between(ids[0], ids[-1])
         removed = self._shard.machine.removed_between(ids[0], ids[-1])
         at = read = 0
         for id in ids:
             if read > COPY_BYTES_MAX:
-                self._body = id
-                return
+                return id
             if id in removed:
                 read += self._trim_survivor(id, swept)
             at = bisect_left(living, id, at)
@@ -225,7 +256,7 @@ class Sweeper:
                 # This survivor came for a snapshot beyond the log's present beginning.
                 end, self._reach = self._end, id
                 self._living += self._count(end, self._end)
-        self._body = ids[-1] + 1
+        return ids[-1] + 1
 
     def _trim_survivor(self, id: int, swept: SweepWrite) -> int:
         """Replace the body of a removed task if that saves space. Return the bytes read."""

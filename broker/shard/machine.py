@@ -37,6 +37,7 @@ from broker.shard.contract import (
     Last,
     Machine,
     MachineState,
+    Owner,
     Place,
     Refusal,
 )
@@ -205,6 +206,14 @@ class ShardMachine:
     def removed_between(self, low: int, high: int) -> set[int]:
         """Return the ids in [low, high] that are only needed to finalize a removed task."""
         return {id for machine in self._machines for id in machine.removed_between(low, high)}
+
+    def owners(self) -> Iterable[Owner]:
+        return chain.from_iterable(machine.owners() for machine in self._machines)
+
+    def take_released(self, *, keep_tracking: bool) -> set[int]:
+        """Return and clear `Context.released`."""
+        released, self._context.released = self._context.released, set() if keep_tracking else None
+        return released or set()
 
     # --- checkpoints ----------------------------------------------------------------------
 

@@ -10,7 +10,9 @@ long, and a node with many shards does not write all their checkpoints at once.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from enum import IntEnum
 
 from broker.config import Config
 from broker.shard.checkpoints import Checkpointer
@@ -21,8 +23,19 @@ from raftlog.write import GroupWrite
 COMPARE_MS = 1000
 """How often to check whether logs can be shorter, and whether enough messages have died."""
 
+URGENT_COMPARE_MS = 200
+
 PULLED_MS = 10_000
 """How long a checkpoint stays after another node has read a part of it."""
+
+
+class Urgency(IntEnum):
+    """How much effort it is worth to free disk space. Each one includes those before it."""
+
+    NONE = 0
+    EARLY_CHECKPOINTS = 1  #: logs of the usual size could use up the free space
+    URGENT = 2  #: frequent checkpoints, and consumed messages are swept within a second
+    CRITICAL = 3  #: the sweeper copies very little
 
 
 class _ShardMaintenance:
@@ -58,8 +71,17 @@ class Maintenance:
         self._sweeping: _ShardMaintenance | None = None  #: the shard that is swept in the next turn
         self._swept = -1  #: the shard that was swept last: they take turns
         self.due: set[int] = set()  #: the shards that have something to write in the next turn
-        self.makes_room = False
-        """The store has little room: checkpoints come early, because the log before them can go."""
+        self._urgency = Urgency.NONE
+        self._free_bytes = math.inf
+
+    @property
+    def checkpoint_bytes(self) -> int:
+        """The size of the largest checkpoint."""
+        return max((each.checkpointer.state_bytes for each in self._kept.values()), default=0)
+
+    def set_urgency(self, urgency: Urgency, free_bytes: float) -> None:
+        """free_bytes: a larger checkpoint is not started, because it would stop the node."""
+        self._urgency, self._free_bytes = urgency, free_bytes
 
     def can_wait(self, now_ms: int) -> bool:
         """Return whether a tick would find nothing, if nothing was written since the last one."""
@@ -71,9 +93,12 @@ class Maintenance:
         self._now_ms = now_ms
         kept = self._keepings()
         due = self.due = set()
-        if now_ms - self._compared_ms >= COMPARE_MS:
+        is_urgent = self._urgency >= Urgency.URGENT
+        if now_ms - self._compared_ms >= (URGENT_COMPARE_MS if is_urgent else COMPARE_MS):
             self._compared_ms = now_ms
             for each in kept:
+                each.sweeper.is_urgent = is_urgent
+                each.sweeper.is_critical = self._urgency >= Urgency.CRITICAL
                 each.sweeper.compare()
             due.update(each.shard.number for each in kept if _compactable(each.shard))
         writer = self._writer = self._next_writer(kept)
@@ -148,7 +173,10 @@ class Maintenance:
 
     def _is_due(self, keeping: _ShardMaintenance) -> bool:
         checkpointer = keeping.checkpointer
-        return checkpointer.due or (self.makes_room and checkpointer.would_make_room)
+        if not self._urgency:
+            return checkpointer.due
+        is_useful = checkpointer.would_free_space(is_urgent=self._urgency >= Urgency.URGENT)
+        return (checkpointer.due or is_useful) and checkpointer.state_bytes < self._free_bytes
 
     def _next_sweeping(self, kept: list[_ShardMaintenance]) -> _ShardMaintenance | None:
         looking = [each for each in kept if each.sweeper.looking]

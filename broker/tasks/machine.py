@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.shard.contract import Apply, Context, Held, Machine, MachineState, TaskLedger
+from broker.shard.contract import Apply, Context, Held, Machine, MachineState, Owner, TaskLedger
 from broker.tasks.history import HistoryState, ShardHistory, history_from
 from broker.tasks.numbers import ShardNumbers
 from broker.tasks.recent_retries import RecentRetries
@@ -21,6 +21,7 @@ from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire import tasks as wire
 from broker.wire.base import Command
 from broker.wire.features import Feature
+from broker.wire.pressure import HISTORY
 from broker.wire.task_ends import EndState, decode_end, encode_end
 
 DEPLOYS_MAX: Final = 2000
@@ -178,6 +179,9 @@ class TaskMachine(Machine, TaskLedger):
             if low <= page.id <= high
         ]
         return array("Q", sorted([*blocks, *pages])) if pages else blocks
+
+    def owners(self) -> list[Owner]:
+        return [Owner(HISTORY, self.count_between, self.ids_between)]
 
     def count_between(self, low: int, high: int) -> int:
         return len(self.ids_between(low, high))

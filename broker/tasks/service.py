@@ -22,9 +22,6 @@ from broker.wire.effects import Reply
 from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY, Caller, Plan
 
-NO_ROOM_MS = 10_000
-"""Each time that the only node has refused messages for so long, the history shrinks by half."""
-
 
 class _Led(NamedTuple):
     """What this node keeps for a shard while it leads it."""
@@ -45,7 +42,6 @@ class TaskService(Service):
         self._cluster = cluster = host.cluster
         self._routes, self._views = routes.TaskRoutes(cluster), TaskViews(cluster)
         self._relay = host.relay
-        self._short_since_ms = cluster.now_ms  #: when the node last had room, or made some
         self._led: dict[int, _Led] = {}
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
@@ -153,9 +149,4 @@ class TaskService(Service):
         for shard in cluster.shards.values():
             if shard.in_service and shard.machine[TaskMachine].is_used:
                 cluster.enable(shard, Feature.FAIR_SHARES)
-        if not cluster.no_room:
-            self._short_since_ms = cluster.now_ms
-        makes_room = cluster.now_ms - self._short_since_ms >= NO_ROOM_MS
-        if makes_room:
-            self._short_since_ms = cluster.now_ms
-        trim(cluster, makes_room=makes_room)
+        trim(cluster)

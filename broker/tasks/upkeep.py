@@ -24,8 +24,6 @@ from broker.wire.tasks import HistoryTrim, NumbersSeal
 
 PAGE_BYTES: Final = 64 << 10
 """Closed slices of this size make a page."""
-KEPT_BYTES: Final = 1 << 20
-"""So much history stays on a disk that is nearly full."""
 LATE_MS: Final = 3_600_000
 """What is too old goes so much later, if it is no block: few tasks must not cost an entry each."""
 
@@ -89,18 +87,18 @@ def page_for(vhost: str, closed: list[Closed]) -> bytes:
     return pack_page((start_ms, counts[vhost]) for start_ms, counts in closed if vhost in counts)
 
 
-def trim(cluster: Cluster, *, makes_room: bool) -> None:
+def trim(cluster: Cluster, *, share: float = 0) -> None:
     """Propose to forget what exceeds the limits, in the shards that this node leads.
 
-    makes_room: forget the older half too, because the node has no room for messages.
+    share: of the history, to delete in any case because a node is short of space.
     """
     limits, now_ms = cluster.shard_zero.machine[TaskMachine].limits, cluster.unix_ms
     shards = [shard for shard in cluster.shards.values() if shard.number != TOPOLOGY]
     histories = [shard.machine[TaskMachine].history for shard in shards]
     bytes_max = limits.bytes_max
-    if makes_room and (half := sum(each.bytes_since(0) for each in histories) // 2) >= KEPT_BYTES:
-        bytes_max = min(bytes_max, half)
-        cluster.log(f"node {cluster.node} deletes the older half of the history to make room")
+    if share:
+        size = sum(each.bytes_since(0) for each in histories)
+        bytes_max = min(bytes_max, int((1 - share) * size))
 
     def fits(at_ms: int) -> bool:
         return sum(each.bytes_since(at_ms) for each in histories) <= bytes_max

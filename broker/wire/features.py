@@ -29,6 +29,7 @@ class Feature(IntEnum):
     PASSWORD_COSTS = 16  #: `PasswordHash.cost`
     RECORDED_RUNS = 17  #: `RunRecord`: history rows without a settlement
     RESULT_EVICTION = 18  #: a full result store evicts its oldest results instead of rejecting
+    PRESSURE = 19  #: `ResultsEvict`
 
 
 NEWEST = max(Feature)

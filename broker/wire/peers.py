@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, cast
 
 import msgspec
 
+from broker.wire.pressure import PressureReport
 from raftlog.messages import Entry, Membership
 
 VERSION = 1
@@ -110,6 +111,7 @@ class Leads(Record, frozen=True, tag=8):
     is_slow: bool = False  #: that is far longer than elsewhere: give the sender nothing to lead
     is_stalled: bool = False  #: a write of the sender does not end: it takes part in no group
     crowded: bool = False  #: many clients wait to be let in at the sender: graces do not count
+    pressure: PressureReport = PressureReport()
 
 
 class Lost(Record, frozen=True, tag=9):

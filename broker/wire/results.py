@@ -212,6 +212,13 @@ class ChordEnd(ToResults, ClientCommand, frozen=True, tag=116):
     group: bytes
 
 
+class ResultsEvict(ToResults, frozen=True, tag=140):
+    """Evict up to `count` of the oldest results, because a node is short of space."""
+
+    COUNT_MAX: ClassVar[int] = 2000
+    count: int
+
+
 _ValueOperation: TypeAlias = PutResult | DeleteResult | IncrementResult | ExpireResult | GetResults
 _ChordOperation: TypeAlias = StartChord | AddChordPart | GrowChord | GetChordValues | EndChord
 ResultOperation: TypeAlias = _ValueOperation | WatchResults | UnwatchResults | _ChordOperation

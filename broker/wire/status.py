@@ -14,6 +14,7 @@ import msgspec
 
 from broker.wire.cache import DirectoryView
 from broker.wire.keys import KeyCount
+from broker.wire.pressure import Gauge, Usage
 from broker.wire.tasks import Deploy, GoneWorker
 
 LATELY_MS: Final = 300_000
@@ -236,8 +237,12 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     slow_write_ms: float = 0.0  #: what a write takes, while the disk counts as slow; else 0
     stalled_s: int = 0  #: how long a write has hung, if that keeps the node out of service; else 0
     write_ms: float = 0.0  #: median of the last writes, or the longer one under way; 0: not known
-    no_room: str = ""  #: why the only node refuses new messages, and what to do; "": it takes them
+    no_room: str = ""  #: why the node rejects new messages, and what to do; "": it accepts them
     store_free: float | None = None  #: share of `store_bytes_max`, 0 to 1; None: not known
+    resources: list[Gauge] = []
+    usage: list[Usage] = []  #: the largest queues and all other owners, the largest first
+    full_in_s: float | None = None
+    """When the disk or the data file will reach its reserve, at the rate of the last hour."""
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

@@ -1,7 +1,7 @@
 """Repeats the publish of follow-up messages while the broker cannot accept them.
 
     the broker cannot be reached     repeat for as long as a task waits for its result to be stored
-    its disk is full                 repeat until there is free space
+    a node is critically full        repeat for `SPACE_WAIT_S`
 
 `worker.follow_ups` defines follow-up messages. This module repeats single messages. So if
 the first tasks of a group are confirmed, they are not sent again.
@@ -9,7 +9,6 @@ the first tasks of a group are confirmed, they are not sent again.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -17,20 +16,11 @@ from typing import Any, TypeVar
 
 from kombu.exceptions import OperationalError
 
-from broker.errors import NO_ROOM
-from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results.retry_policy import pause_s
-
-logger = logging.getLogger(__name__)
+from kombu_transport.errors import ResultsUnavailable, StorageFull
+from kombu_transport.results.retry_policy import SpaceWait, pause_s
 
 IS_FOLLOW_UP: ContextVar[bool] = ContextVar("raftmq_follows", default=False)
 """Whether the caller sends follow-up messages of a task."""
-
-ROOM_AGAIN_S = 1.0
-"""Time between two attempts while the disk is full."""
-
-ATTEMPTS_PER_LINE = 60
-"""Number of such attempts for each line in the log."""
 
 T = TypeVar("T")
 
@@ -40,19 +30,18 @@ def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
     follow-up messages, repeat the call until it succeeds or the retry policy ends."""
     if not IS_FOLLOW_UP.get():
         return send()
-    connection, lost, refused = producer.connection, 0, 0
+    connection, lost = producer.connection, 0
+    wait = SpaceWait("the next message of a task")
     while True:
         try:
             return send()
+        except StorageFull as error:
+            if not wait.pause(error):
+                raise
+            lost = 0
         except temporary_errors(app) as error:
-            if NO_ROOM in str(error):
-                if refused % ATTEMPTS_PER_LINE == 0:
-                    logger.error("the next message of a task waits for free space: %s", error)
-                lost, refused = 0, refused + 1
-                time.sleep(ROOM_AGAIN_S)
-            else:
-                lost += 1
-                time.sleep(_pause_s(app, error, lost))
+            lost += 1
+            time.sleep(_pause_s(app, error, lost))
         if connection is not None:
             producer.revive(connection)
 

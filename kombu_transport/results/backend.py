@@ -15,6 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 from uuid import UUID
@@ -31,7 +32,7 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
 from broker.client.tasks.status import RUN_FIELD, UNSENT_FIELD
-from broker.errors import InvalidArgument, Refused, SessionExpired, Unavailable
+from broker.errors import InvalidArgument, Refused, SessionExpired, StorageFull, Unavailable
 from kombu_transport import url as urls
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.install import install_for_apps
@@ -48,7 +49,7 @@ from kombu_transport.results.link import (
     masked,
     ssl_of_broker,
 )
-from kombu_transport.results.retry_policy import pause_s
+from kombu_transport.results.retry_policy import SpaceWait, pause_s
 from kombu_transport.results.states import refused
 from kombu_transport.results.unconfirmed import Unconfirmed, may_go_ahead
 
@@ -93,7 +94,7 @@ class Begun(threading.local):
             putting, act = self._puts.pop(0)
             try:
                 putting.wait()
-            except Unavailable:
+            except (Unavailable, StorageFull):
                 self._backend.ensured(act)
             except Refused as error:
                 raise refused(error) from error
@@ -145,7 +146,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             else self.prepare_expires(failure_expires, type=int)
         )
         self._begun = Begun(self)
-        self.unconfirmed = Unconfirmed(self.link, self.ensured)
+        self.unconfirmed = Unconfirmed(self.link, partial(self.ensured, is_background=True))
         self._member_states: dict[Any, tuple[float, Any]] = {}
         self.result_consumer = consumer_of(self)
         waiting = self.result_consumer.waiting
@@ -191,18 +192,25 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             except Refused as error:
                 raise refused(error) from error
 
-    def ensured(self, act: Callable[[Any], T]) -> T:
+    def ensured(self, act: Callable[[Any], T], *, is_background: bool = False) -> T:
         """Return `act(client.results)`. If the cluster cannot be reached, repeat the call as the
         retry policy says.
 
         `act` must be safe to repeat. Raise `ResultsUnavailable` after the last attempt, and
         Celery's `BackendStoreError` if the broker refuses the operation. In a task with late
         acknowledgement raise `Reject` instead: the task returns to its queue, and does not fail.
+
+        is_background: a worker's task has not waited for this. Both wait for free space.
         """
-        lost = 0
+        lost, wait = 0, None
         while True:
             try:
                 return act(self.link.client().results)
+            except StorageFull as error:
+                wait = wait or SpaceWait("a result")
+                may_wait = is_background or get_current_worker_task() is not None
+                if not (may_wait and wait.pause(error)):
+                    raise refused(error) from error
             except Unavailable as error:
                 lost += 1
                 if lost == 1 and isinstance(error, SessionExpired):

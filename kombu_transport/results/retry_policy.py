@@ -8,6 +8,7 @@ set no number of attempts            failed. After the worker was told to stop: 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -21,6 +22,30 @@ LAST_TRIES = 10
 
 LOGGED = 20
 """This many attempts are logged. After that, each 60th attempt is."""
+
+SPACE_WAIT_S = 60.0
+SPACE_RETRY_S = 0.25
+
+
+class SpaceWait:
+    """Lets a worker wait while the cluster frees space.
+
+    The wait is limited: if every worker waited for ever, no message would leave the full cluster.
+    """
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+        self._deadline: float | None = None
+
+    def pause(self, error: Exception) -> bool:
+        """Sleep until the next attempt. Return False if there is none."""
+        if self._deadline is None:
+            self._deadline = time.monotonic() + SPACE_WAIT_S
+            logger.error("%s waits for free space: %s", self._what, error)
+        elif time.monotonic() >= self._deadline:
+            return False
+        time.sleep(SPACE_RETRY_S)
+        return True
 
 
 def pause_s(

@@ -3,7 +3,7 @@
     send --> under way --confirmed-----------------------------> done
                 |  \\--confirmed, and work remains: `go_on`-----> done
                 |  \\--refused: `on_refusal`--------------------> done
-                \\----the session ended: sent again, in order----> done, or given up
+                \\----the session ended, or no space: sent again-> done, or given up
 
 The worker takes its next task meanwhile. The client's thread reports the answers, so no thread
 waits for them, except at the limits and when the worker ends.
@@ -28,7 +28,7 @@ from celery.signals import task_success, worker_process_shutdown, worker_shutdow
 from broker.client.results import Asked
 from broker.client.session.calls import Call
 from broker.client.session.waiting import Platform
-from broker.errors import Refused, Unavailable
+from broker.errors import Refused, StorageFull, Unavailable
 from broker.system.at_exit import at_exit
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
@@ -116,7 +116,7 @@ class Sent(Call):
         assert asked is not None
         if asked.error is None:
             self._owner.answered(self, asked.answer)
-        elif isinstance(asked.error, Refused):
+        elif isinstance(asked.error, Refused) and not isinstance(asked.error, StorageFull):
             self._owner.refused(self, asked.error)
         else:
             self._owner.lost(self)
@@ -248,7 +248,7 @@ class Unconfirmed:
         self._run(sent, lambda: sent.on_refusal(why))
 
     def lost(self, sent: Sent) -> None:
-        """Handle the end of the session. The operation may or may not have been done."""
+        """Repeat an operation: its session has ended, or the cluster had no space for it."""
         self._lost.append(sent)
         if not self._mending.locked():
             self._begin(self._repeat_lost)

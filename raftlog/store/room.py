@@ -18,13 +18,24 @@ class Room(NamedTuple):
     on_disk: int  #: until the disk is full
 
 
+class FileUsage(NamedTuple):
+    size: int
+    free: int  #: bytes of the pages in the file that hold no records
+    commits: int  #: the number of the last transaction
+
+
+def file_usage(env: lmdb.Environment, records: Records) -> FileUsage:
+    info = env.info()
+    size = (info["last_pgno"] + 1) * env.stat()["psize"]
+    return FileUsage(size, max(0, size - used_bytes(env, records)), info["last_txnid"])
+
+
 def room(env: lmdb.Environment, records: Records, path: Path) -> Room:
     """Add the size of the pages that are free in the file to what the file can grow by.
 
     The file never shrinks: after a backlog it has much room, however full the disk is.
     """
-    file_bytes = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
-    free_inside = file_bytes - used_bytes(env, records)
+    free_inside = file_usage(env, records).free
     return Room(free_inside + room_in_map(env), free_inside + free_bytes(path))
 
 

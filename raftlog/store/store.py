@@ -74,7 +74,7 @@ from raftlog.store.records import (
     Txn,
     of_node,
 )
-from raftlog.store.room import Room, room
+from raftlog.store.room import FileUsage, Room, file_usage, room
 from raftlog.store.verify import count_and_verify
 from raftlog.store_errors import (
     CorruptRecord,
@@ -278,6 +278,11 @@ class LmdbStore:
         """
         with complaining(self.path):
             return room(self._env, self.records, self.path)
+
+    def file_usage(self) -> FileUsage:
+        """Raise `StoreCorrupt` or `StoreFailed`."""
+        with complaining(self.path):
+            return file_usage(self._env, self.records)
 
     def room_bytes(self) -> int:
         """Return the lower limit of `room`."""

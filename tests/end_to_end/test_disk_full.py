@@ -1,4 +1,4 @@
-"""A disk that is full stops its node and nobody else. Operators learn which limit is near."""
+"""Real nodes on small file systems: they reject new messages, report why, and recover."""
 
 from __future__ import annotations
 
@@ -6,22 +6,30 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
+from celery import chain
 from kombu import Connection
+from kombu.exceptions import OperationalError
 
-import kombu_transport  # noqa: F401  makes raftmq:// known to Kombu
+import kombu_transport.errors
 from broker.client import Client
-from broker.errors import ResourceExhausted
+from broker.errors import ResourceExhausted, StorageFull
 from raftlog.store.compaction import compact_directory
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store_errors import StoreFailed
 from raftlog.write import GroupWrite
 from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import queue_named
+from tests.kombu_transport.results.test_backend import at, worker_of
+from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import found_in_this_process
 
 DISK_BYTES = 8 << 20
 DISK_OF_ONE_BYTES = 64 << 20
@@ -79,8 +87,8 @@ def test_compaction_needs_space_only_for_what_is_in_use(disk_of_one: Path, kept:
             compact_directory(disk_of_one)
 
 
-def test_a_full_disk_stops_its_node_alone(tmp_path: Path, small_disk: Path) -> None:
-    with Cluster(tmp_path) as cluster:
+def test_full_disk_without_a_reserve_stops_only_its_node(tmp_path: Path, small_disk: Path) -> None:
+    with Cluster(tmp_path, settings={"RAFTMQ_SPARE_BYTES": "0"}) as cluster:
         cluster.wait_ready()
         full = cluster.node("n3")
         queue = queue_named("work")
@@ -99,34 +107,84 @@ def test_a_full_disk_stops_its_node_alone(tmp_path: Path, small_disk: Path) -> N
         assert cluster.queue("work").ready == MESSAGES
 
 
-def test_the_only_node_refuses_messages_before_its_disk_is_full(
+def fill_disk(disk: Path, left: int = 0) -> Path:
+    """Let another program's file take the disk's free space."""
+    with (path := disk / "other").open("ab") as file:
+        free = os.statvfs(disk)
+        os.posix_fallocate(file.fileno(), file.tell(), free.f_bavail * free.f_frsize - left)
+    return path
+
+
+def accepts_messages(client: Client) -> bool:
+    with suppress(StorageFull):
+        client.publish(bytes(BODY_BYTES), "", "work")
+        return True
+    return False
+
+
+def test_node_starts_on_a_disk_without_free_space_and_a_purge_frees_it(
     tmp_path: Path, disk_of_one: Path
 ) -> None:
-    body = b"x" * BODY_BYTES
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
+        (node,) = cluster.nodes
         with Client(cluster.url) as client:
             client.declare_queue("work")
+            count = sum(1 for _ in iter(lambda: accepts_messages(client), False))
+            assert count * BODY_BYTES > 0.75 * DISK_OF_ONE_BYTES
+        cluster.kill(node)
+        fill_disk(disk_of_one)
+        cluster.restart(node)
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            with pytest.raises(StorageFull, match="because its disk is nearly full"):
+                client.publish(b"", "", "work")
+            assert client.purge_queue("work") == count
+            eventually(lambda: accepts_messages(client), 30.0, "free space")
+        assert cluster.running
 
-            def fill() -> None:
-                for _ in range(DISK_OF_ONE_BYTES // BODY_BYTES):
-                    client.publish(body, "", "work")
 
-            with pytest.raises(ResourceExhausted, match="no room for new messages") as refused:
-                fill()
-            assert "its disk is nearly full" in str(refused.value)
-            assert "store_bytes_max" not in str(refused.value)
-            assert cluster.running
-            assert client.purge_queue("work") > MESSAGES
+@pytest.fixture
+def three_disks(tmp_path: Path) -> Iterator[None]:
+    with ExitStack() as stack:
+        for name in ("n1", "n2", "n3"):
+            stack.enter_context(contextmanager(small)(tmp_path / name / "data", STORE_BYTES))
+        yield
 
-            def takes_more() -> bool:
-                with suppress(ResourceExhausted):
-                    client.publish(body, "", "work")
+
+@pytest.mark.usefixtures("three_disks")
+def test_full_cluster_survives_a_restart_and_a_worker_drains_it(tmp_path: Path) -> None:
+    text, results = "x" * BODY_BYTES, []
+    with Cluster(tmp_path, shards=2) as cluster, found_in_this_process(tmp_path / "installed"):
+        cluster.wait_ready()
+        with at(cluster.url) as app:
+
+            def send() -> bool:
+                """A chain whose second step and result are as large as its first message."""
+                with suppress(OperationalError):
+                    results.append(chain(tasks.add.s("a", "b"), tasks.add.s(text))())
                     return True
                 return False
 
-            eventually(takes_more, 30.0, "room for new messages")
-            assert cluster.running
+            while send():
+                assert len(results) < STORE_BYTES // BODY_BYTES
+            with pytest.raises(kombu_transport.errors.StorageFull, match="disk is nearly full"):
+                tasks.add.delay(text, text)
+            for node in cluster.nodes:
+                cluster.kill(node)
+            for node in cluster.nodes:
+                cluster.restart(node)
+            cluster.wait_ready()
+            queue = app.conf.task_default_queue
+            assert cluster.queue(queue).ready == len(results) > MESSAGES
+            with worker_of(cluster.url, tmp_path, queue, pool="solo") as worker:
+                assert results[-1].get(timeout=120) == f"ab{text}"
+                eventually(send, 30, "publishing to resume")
+                assert results[-1].get(timeout=30) == f"ab{text}"
+                assert "raised" not in worker.log()
+        with Client(cluster.url) as client:
+            runs = [run.state for run in client.tasks.runs()]
+        assert len(cluster.running) == 3 and set(runs) == {"success"}
 
 
 def small_stores(directory: Path, nodes: int) -> Cluster:
@@ -155,14 +213,23 @@ def test_operators_see_that_the_only_node_refuses_messages_and_why(tmp_path: Pat
                 """Commands that wait for a write count too, so the first refusal may not last."""
                 with pytest.raises(ResourceExhausted, match=why):
                     fill()
-                return "refuses new" in raftmq("status", "--url", cluster.url, cwd=tmp_path).stdout
+                return "are rejected" in raftmq("status", "--url", cluster.url, cwd=tmp_path).stdout
 
             why = "has no room for new messages, because its data file is near store_bytes_max"
             eventually(stays_full, 20.0, "the node to refuse messages")
-            assert f"WARNING raftmq.node: node n1 {why}" in node.log()
-            for command, code in (("status", 0), ("doctor", 1)):
+            eventually(lambda: f"WARNING raftmq.node: node n1 {why}" in node.log(), 5, "a warning")
+            stored = partial(node.metric, "raftmq_stored_bytes", owner="queue")
+            eventually(lambda: cluster.status(node).signs.usage, 10, "an estimate")
+            eventually(lambda: stored() > 0.8 * STORE_BYTES, 10, "a new estimate")
+            for command in ("status", "doctor"):
                 done = raftmq(command, "--url", cluster.url, cwd=tmp_path)
-                assert done.returncode == code and f"critical: Node n1 {why}" in done.stdout
+                assert done.returncode == 1 and f"critical: Node n1 {why}" in done.stdout
+                assert "Its largest user is queue 'work'" in done.stdout
+            assert node.metric("raftmq_pressure_level", resource="store") == 2
+            request = Request(f"{node.http_url}/queues/%2F/work/publish", b'{"body": "x"}')
+            request.add_header("Content-Type", "application/json")
+            with pytest.raises(HTTPError, match="507"):
+                build_opener(ProxyHandler({})).open(request)
             assert on_the_page(cluster) == ["RaftMQNoRoom"]
             assert node.metric("raftmq_no_room") == 1
             assert node.http("/ready")[0] == 200, "consumers must get in, to make room"
@@ -170,7 +237,7 @@ def test_operators_see_that_the_only_node_refuses_messages_and_why(tmp_path: Pat
             client.purge_queue("work")
             eventually(lambda: not on_the_page(cluster), 30.0, "room for new messages")
             assert node.metric("raftmq_no_room") == 0
-            assert "has room for new messages again" in node.log()
+            eventually(lambda: "accepts new messages again" in node.log(), 5, "a line in the log")
             assert "room" not in raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
 
 
@@ -194,7 +261,7 @@ def test_consumed_messages_do_not_fill_the_data_files_of_a_cluster(tmp_path: Pat
         assert len(cluster.running) == 3
 
 
-def test_a_cluster_warns_before_its_data_files_stop_all_nodes(tmp_path: Path) -> None:
+def test_a_cluster_warns_before_its_data_files_are_full(tmp_path: Path) -> None:
     with small_stores(tmp_path, 3) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:

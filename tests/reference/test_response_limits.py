@@ -26,6 +26,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 CONSTANT_SIZE = {"/", "/cluster/limits"}
 """Paths whose lists depend only on the release."""
 CONSTANT_LABELS = {"shard", "state", "reason", "what", "why", "was", "is", "le", "limit"}
+CONSTANT_LABELS |= {"resource", "owner"}
 NODE_LABELS = {"version", "node", "cluster", "peer"}
 
 LIMITS = {

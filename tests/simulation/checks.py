@@ -91,6 +91,9 @@ class Checker:
         for node in self.nodes.values():
             if node.engine is not None:
                 self.checkpoints.step(node)
+        for book in self.books.values():
+            if stored := self.history.rejected & book.payloads.keys():
+                raise Violation("what is rejected is not stored", f"{min(stored)!r} was both")
         if self.history.faults:
             raise Violation(*self.history.faults[0])
 

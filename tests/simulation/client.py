@@ -15,7 +15,7 @@ from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Consumer, Delivery, QueueCheckouts
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
-from broker.errors import RaftMQError, SessionExpired
+from broker.errors import RaftMQError, SessionExpired, StorageFull
 from broker.protocol import (
     AnyAnswer,
     AnyOperation,
@@ -41,6 +41,7 @@ class History:
 
     published: dict[bytes, str] = field(default_factory=dict)  #: payload -> queue
     confirmed: set[bytes] = field(default_factory=set)
+    rejected: set[bytes] = field(default_factory=set)  #: for lack of space
     delivered: dict[bytes, list[tuple[int, int]]] = field(default_factory=dict)
     """payload -> (message id, count) of each delivery into an application's hands."""
     acked: set[bytes] = field(default_factory=set)  #: the broker confirmed the settlement
@@ -349,6 +350,8 @@ class Confirmed:
 
     def set(self) -> None:
         error: RaftMQError | None = self._call.error
+        if isinstance(error, StorageFull):
+            self._history.rejected.add(self._payload)
         if error is not None:
             return
         history, payload = self._history, self._payload

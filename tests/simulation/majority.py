@@ -181,6 +181,8 @@ class Majority:
             if now - sent < AGAIN_MS or not client.may_publish:
                 return f"{payload!r} is not delivered"
             session = 0
+        if payload in history.rejected:  # the report of a full disk was still in force
+            session = 0
         if session != client.sessions and client.may_publish:
             payload = client.publish(queue, priority=9)
             self._sent[client.name, queue] = (client.sessions, payload, now)

@@ -21,14 +21,17 @@ from broker.shard.shard import Shard
 from broker.wire.commands import Batch
 from broker.wire.features import Feature
 from broker.wire.peers import decode_peer_frame, encode_peer_frame
+from broker.wire.pressure import DISK, Gauge
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import EntryKind
 from raftlog.write import GroupWrite
 from tests.simulation.network import Network
 from tests.simulation.steady_clock import SteadyClock
 from tests.simulation.world import World
+from tests.support.stored_bytes import stored_bytes
 
 EPOCH_MS = 1_700_000_000_000
+RESERVE = 200_000
 WRITE_MS = (0.2, 1.0)
 WAKE_MS = 0.1
 """From the first frame in a socket to the turn that takes it, with whatever came meanwhile."""
@@ -75,6 +78,7 @@ class SimNode:
         self._world, self._network, self._nodes = world, network, nodes
         self._chance = world.chance(self.name)
         self._write_ms, self._slow_until, self._stalled_until = WRITE_MS, 0.0, 0.0
+        self._capacity = 0  #: of its disk; 0: unlimited
         self.wiped = False  #: its disk was lost
         self.gone = False  #: it was told that it does not belong to the cluster
         self._cluster_id = (founding or config).cluster_id
@@ -183,13 +187,17 @@ class SimNode:
         """A write that begins now ends after this."""
         self._stalled_until = self._world.now + for_ms
 
+    def fill_disk(self, reserves: float) -> None:
+        """Another program leaves only this many times the reserve free; 0: it frees the disk."""
+        self._capacity = reserves and stored_bytes(self.disk) + int(reserves * RESERVE)
+
     def hold(self) -> None:
         """Whatever was to start it again or have it go on does not, until it is mended."""
         self.held = True
 
     def mend(self) -> None:
         """Everything about it is well again."""
-        self.held = False
+        self.held, self._capacity = False, 0
         self._slow_until = self._stalled_until = self.dies_installing_ms = 0.0
         self.resume()
         self.restart()
@@ -222,6 +230,12 @@ class SimNode:
     def _tick_engine(self, engine: Engine) -> None:
         self._tick_waits = False
         engine.tick(int(self.clock.now), self._unix_ms())
+        if self._capacity:
+            free = self._capacity - stored_bytes(self.disk)
+            gauge = Gauge(resource=DISK, capacity=self._capacity, free=free, reserve=RESERVE)
+            engine.note_resources([gauge])
+        elif engine.pressure.report.gauges:
+            engine.note_resources([])
 
     # --- frames ---------------------------------------------------------------------------
 

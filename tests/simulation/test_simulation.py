@@ -201,8 +201,5 @@ def test_a_sweep_that_drops_what_somebody_holds_is_caught(monkeypatch: pytest.Mo
 
 
 def test_a_sweep_that_overlooks_copied_bodies_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    def nothing(self: Sweeper, low: int, swept: object) -> None:
-        self._body = None
-
-    monkeypatch.setattr(Sweeper, "_look_at_survivors", nothing)
+    monkeypatch.setattr(Sweeper, "_look_at_survivors", lambda self, low, swept: None)
     assert _must_be_caught(range(20)).checker == "liveness"

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.actions.moments import now_ms
 from broker.tables import Columns, fields, table_of
+from broker.wire.pressure import bytes_text
 from broker.wire.status import moment_text, printable
 from broker.wire.tasks import DAY_MS, FailureCause, HistorySize
 
@@ -148,12 +149,6 @@ def numbers_text(numbers: TaskNumbers, until: str) -> str:
 # --- size and limits ----------------------------------------------------------------------
 
 
-def _bytes_text(count: int) -> str:
-    units = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 0))
-    unit, size = next(each for each in units if count >= each[1])
-    return f"{count / (size or 1):.1f}".removesuffix(".0") + f" {unit}"
-
-
 def _keep_text(keep_ms: int) -> str:
     units = (("day", DAY_MS), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000))
     whole = (counted(keep_ms // length, unit) for unit, length in units if not keep_ms % length)
@@ -161,7 +156,7 @@ def _keep_text(keep_ms: int) -> str:
 
 
 def limits_text(size: HistorySize) -> str:
-    return f"for {_keep_text(size.keep_ms)}, up to {_bytes_text(size.bytes_max)} on each node"
+    return f"for {_keep_text(size.keep_ms)}, up to {bytes_text(size.bytes_max)} on each node"
 
 
 def size_text(size: HistorySize) -> str:
@@ -171,7 +166,7 @@ def size_text(size: HistorySize) -> str:
         [
             ("runs", f"{size.tasks:,}"),
             ("oldest", None if size.oldest_ms is None else moment_text(size.oldest_ms)),
-            ("size", _bytes_text(size.bytes)),
+            ("size", bytes_text(size.bytes)),
             ("kept", limits_text(size)),
         ]
     )

@@ -34,6 +34,7 @@ from broker.errors import AccessRefused, ResourceExhausted
 from broker.findings import Finding, Measured, Pair, findings
 from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
+from broker.wire.pressure import Gauge, Level, bytes_text, owner_text
 from broker.wire.status import ClusterStatus, NodeStatus, decode_cluster, decode_status
 
 if TYPE_CHECKING:
@@ -205,6 +206,7 @@ def describe(seen: Examined) -> str:
     parts = [
         table(("NODE", "VERSION", "DISK SYNC MS", "DISK FREE", "FILES OPEN", "FILES MAX"), rows)
     ]
+    parts += _space_tables(seen.nodes)
     if seen.pairs:
         heads = ("BETWEEN", "ROUND TRIP MS", "CLOCKS APART MS")
         parts.append(
@@ -228,6 +230,26 @@ def describe(seen: Examined) -> str:
     return "\n\n".join(parts)
 
 
+def _space_tables(nodes: Mapping[str, NodeStatus]) -> list[str]:
+    """Return the free resources of each node, and the usage of the node that stores most."""
+    rows = [
+        (name, each.resource, bytes_text(each.free), bytes_text(each.capacity), _level_text(each))
+        for name, status in sorted(nodes.items())
+        for each in status.signs.resources
+    ]
+    tables = [table(("NODE", "RESOURCE", "FREE", "OF", "PRESSURE"), rows)] if rows else []
+    usages = ((name, status.signs.usage) for name, status in sorted(nodes.items()))
+    name, usage = max(usages, key=lambda each: sum(owner.bytes for owner in each[1]))
+    if usage:
+        owners = [(owner_text(each), each.count, bytes_text(each.bytes)) for each in usage]
+        tables.append(table((f"STORED ON {name}", "ITEMS", "ABOUT"), owners))
+    return tables
+
+
+def _level_text(gauge: Gauge) -> str:
+    return Level(min(gauge.level, Level.CRITICAL)).name.lower()
+
+
 def _sync_ms(status: NodeStatus) -> float:
     """Return what a write takes now. Nodes of earlier versions tell only the mean of 5 minutes."""
     return status.signs.write_ms or status.signs.commit_ms
@@ -242,6 +264,8 @@ def _plain(seen: Examined) -> dict[str, object]:
                 "disk_free": status.signs.disk_free,
                 "files_open": status.signs.files_open,
                 "files_max": status.signs.files_max,
+                "resources": status.signs.resources,
+                "usage": status.signs.usage,
             }
             for name, status in seen.nodes.items()
         },

@@ -38,7 +38,7 @@ class _Nodes(msgspec.Struct, frozen=True):
 def status(urls: tuple[str, ...], as_json: bool) -> None:
     """Show a node, its connections, its shards, and the problems of its cluster.
 
-    Exit code 1 if the node serves no clients.
+    Exit code 1 if the node serves no clients, or if the cluster rejects new messages.
     """
     search = NodeSearch(urls)
     seen, refused = None, ""
@@ -48,8 +48,13 @@ def status(urls: tuple[str, ...], as_json: bool) -> None:
             break
     if seen is None:
         raise click.ClickException(refused) if refused else NoAnswer(search.fault)
-    tell(seen, as_json, lambda: describe(seen, _signs_at(search.asked) if seen.peers else {}))
-    sys.exit(0 if seen.ready else 1)
+    signs = _signs_at(search.asked) if seen.peers else {}
+    tell(seen, as_json, lambda: describe(seen, signs))
+    sys.exit(0 if seen.ready and not _rejects_messages(seen, signs) else 1)
+
+
+def _rejects_messages(seen: NodeStatus, signs: Mapping[str, Signs]) -> bool:
+    return any(each.no_room for each in (seen.signs, *signs.values()))
 
 
 def _decoded(code: int, answer: bytes) -> NodeStatus | None:
@@ -73,8 +78,8 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     """Return the text for a terminal. signs: of the other nodes."""
     found = findings(seen, {**(signs or {}), seen.node: seen.signs})
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
-    if seen.ready and seen.signs.no_room:
-        state = "ready, but refuses new messages"
+    if seen.ready and _rejects_messages(seen, signs or {}):
+        state = "ready, but new messages are rejected"
     sessions = f"{sum(s.connected for s in seen.sessions)} of {len(seen.sessions)} connected"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",

@@ -2,7 +2,7 @@
 
     unsorted messages                             EndsSort: their records, and who may be awaited
     merged calls whose first call has left        EndsWake
-    no worker came for a day, or the disk is full EndsForget
+    no worker came for a day                      EndsForget
 
 A shard has one of these commands under way, and a node proposes one in a tick. So a purge of a
 million tasks costs the node a small part of its time, for some minutes.
@@ -130,8 +130,6 @@ class EndSorting:
 
     def _forget(self, shard: Shard, name: tuple[str, str], unended: Unended) -> c.EndsForget | None:
         now_ms = self._cluster.unix_ms
-        if self._cluster.no_room and unended.waiting:
-            return c.EndsForget(*name, max(each.until_ms for each, _ in unended.waiting.groups))
         has_queue = self._cluster.topology.queue_named(*name) is not None
         oldest_ms = unended.oldest_ms(has_queue=has_queue)
         if oldest_ms is None or oldest_ms > now_ms - KEPT_MS:

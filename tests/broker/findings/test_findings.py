@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from broker.findings import ALARMS, Measured, Pair, Severity, findings
 from broker.server.file_limit import shortage
 from broker.wire.keys import KeyCount
+from broker.wire.pressure import Gauge
 from broker.wire.status import (
     LostWorker,
     NodeStatus,
@@ -34,6 +35,7 @@ QUEUE = QueueStatus(
 )
 SHARD = ShardStatus(shard=1, role="leader", leader="n1", term=3, commit=9, applied=9, last=9)
 SESSION = SessionStatus(id=5, vhost="/", user="", node="n1", epoch=1, client={}, connected=True)
+LOW_MEMORY = Gauge(resource="memory", capacity=1 << 30, free=300 << 20, reserve=1, level=1)
 WELL = NodeStatus(
     version="1.0",
     node="n1",
@@ -120,6 +122,8 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         (replace(WELL, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
         (replace(WELL, signs=Signs(certificate_left_s=-1.0)), "has expired"),
         (replace(WELL, signs=Signs(disk_free=0.125)), "has 12% free"),
+        (replace(WELL, signs=Signs(full_in_s=7300.0)), "full in about 2 hours at this rate"),
+        (replace(WELL, signs=Signs(resources=[LOW_MEMORY])), "300 MiB of its 1 GiB of memory"),
         (replace(WELL, signs=Signs(store_free=0.125)), "has 12% of store_bytes_max free"),
         (replace(WELL, signs=Signs(store_free=0.0, no_room="node n1 is full")), "Node n1 is full"),
         (

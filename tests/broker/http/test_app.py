@@ -27,6 +27,7 @@ from broker.queues.metrics import QueueCounts
 from broker.sessions.combined_status import GatheredStatus, Known
 from broker.wire.access import Role
 from broker.wire.keys import KeyCount
+from broker.wire.pressure import Gauge
 from broker.wire.queues import Reason
 from broker.wire.status import (
     ClusterStatus,
@@ -284,7 +285,8 @@ def test_series_that_operators_are_to_watch_are_there(page: str) -> None:
     places = re.findall(r"`raftmq_\w+|^ +\"?expr\"?: [^|]+", text, re.MULTILINE)
     wanted = set(re.findall(r"\braftmq_\w+", " ".join(places)))
     shards = [msgspec.structs.replace(shard, in_service=True) for shard in STATUS.shards]
-    signs = Signs(files_open=5, files_max=10)
+    memory = Gauge(resource="memory", capacity=8, free=4, reserve=2)
+    signs = Signs(files_open=5, files_max=10, resources=[memory], full_in_s=1.0)
     keys = {"keys": 1, "largest_keys": [KeyCount("acme", 1, 0)]}
     queues = [msgspec.structs.replace(STATUS.queues[0], settings={"paused": True}, **keys)]
     gone = GoneWorker(worker="w1", host="web1", pid="7", vhost="/", session=1, since_ms=0)

@@ -260,14 +260,6 @@ def test_the_ends_that_wait_to_be_counted_are_bounded(monkeypatch: pytest.Monkey
     assert [id for id, *_ in shop.history()] == ["a", "b"]
 
 
-def test_a_purge_makes_room_on_a_full_disk() -> None:
-    shop = Shop()
-    shop.send("a")
-    shop.cluster.engines[shop.cluster.leader_of(1)].refuse_messages("the disk is full")
-    shop.ask(p.PurgeQueue, "q")
-    assert shop.bodies() == 0
-
-
 # --- dead letters -------------------------------------------------------------------------
 
 

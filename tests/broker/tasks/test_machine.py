@@ -211,21 +211,6 @@ def test_the_oldest_blocks_of_all_shards_go_first_if_the_history_is_too_large() 
     agree(cluster)
 
 
-def test_the_history_makes_room_for_messages(monkeypatch) -> None:
-    monkeypatch.setattr(upkeep, "KEPT_BYTES", 200_000)
-    cluster, chance = Working(nodes=("n1",)), random.Random(1)
-    ann = cluster.worker()
-    for part in range(16):
-        ann.run([noise(chance, f"{part}-{n}") for n in range(100)])
-        cluster.later(1000)
-    whole = ann.tasks.size().bytes
-    cluster.engines["n1"].refuse_messages("no room")
-    cluster.run(12 * 20)
-    assert 0.35 * whole < ann.tasks.size().bytes < 0.65 * whole
-    cluster.run(60 * 20)
-    assert 100_000 < ann.tasks.size().bytes < 0.45 * whole and ids(ann)[0] == "15-99"
-
-
 def test_what_is_too_old_goes_from_memory_and_disk() -> None:
     cluster, chance = Working(replay_commands_max=100), random.Random(1)
     ann = cluster.worker()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +11,7 @@ from pathlib import Path
 import pytest
 from celery import Celery, chain, states
 
-from tests.end_to_end.test_disk_full import DISK_OF_ONE_BYTES, small
+from tests.end_to_end.test_disk_full import DISK_OF_ONE_BYTES, fill_disk, small
 from tests.kombu_transport.results.test_backend import Request, at, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
@@ -77,29 +76,31 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     yield from small(tmp_path / "n1" / "data", DISK_OF_ONE_BYTES)
 
 
-def test_what_follows_a_task_waits_for_room(tmp_path: Path, disk: Path) -> None:
-    """The node lives, so it takes the settlement of a task whose retry it has refused."""
+def test_follow_ups_and_results_wait_until_a_critical_node_has_space(
+    tmp_path: Path, disk: Path
+) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster, found_in_this_process(tmp_path / "i"):
         cluster.wait_ready()
         with at(cluster.url) as app:
             runs, errbacks = tmp_path / "runs", tmp_path / "errbacks"
+            large = "x" * 40_000
+            small_chain = chain(tasks.add.s(1, 2), tasks.add.s(3))()
             tasks.fail.apply_async(("now",), link_error=tasks.flaky.si(str(errbacks)))
             results = [
                 tasks.flaky.delay(str(runs)),
-                tasks.replaced.delay(3, 4),
-                chain(tasks.add.s(1, 2), tasks.add.s(3))(),
+                tasks.replaced.delay(large, "r"),
+                chain(tasks.add.s("a", "b"), tasks.add.s(large))(),
+                tasks.add.delay(large, "z"),
             ]
-            ballast = disk / "ballast"
-            with ballast.open("wb") as file:
-                room = os.statvfs(disk)
-                left = room.f_bavail * room.f_frsize - DISK_OF_ONE_BYTES // 20
-                os.posix_fallocate(file.fileno(), 0, left)
+            other = fill_disk(disk, left=DISK_OF_ONE_BYTES // 110)  # and the ballast
             eventually(lambda: "no room" in cluster.nodes[0].log(), 20, "the node to refuse")
             queue = app.conf.task_default_queue
             with worker_of(cluster.url, tmp_path, queue, concurrency=4) as worker:
                 worker.wait_ready()
-                eventually(lambda: worker.log().count("no room") >= 4, 30, "all to wait")
-                assert [result.state for result in results] == [states.PENDING] * 3
-                ballast.unlink()
-                assert [result.get(timeout=40) for result in results] == ["done", 7, 6]
+                assert small_chain.get(timeout=40) == 6 and results[0].get(timeout=40) == "done"
                 eventually(errbacks.exists, 20, "the errback")
+                eventually(lambda: worker.log().count("waits for free") >= 3, 30, "all to wait")
+                assert [result.state for result in results[1:]] == [states.PENDING] * 3
+                other.unlink()
+                values = [result.get(timeout=40) for result in results[1:]]
+                assert values == [f"{large}r", f"ab{large}", f"{large}z"]

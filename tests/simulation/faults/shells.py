@@ -30,6 +30,15 @@ def stalled_disk(scene: Scenario, node: str, for_ms: float) -> None:
     scene.nodes[node].stall_disk(for_ms)
 
 
+@CLUSTER.kind(
+    12_000, node=a_node, reserves=one_of(0.1, 0.4, 0.9, 1.02, 1.5), for_ms=between(500, 5_000)
+)
+def full_disk(scene: Scenario, node: str, reserves: float, for_ms: float) -> None:
+    """Another program fills the disk, so the node rejects data and frees its own space early."""
+    scene.nodes[node].fill_disk(reserves)
+    scene.world.after(for_ms, lambda: scene.nodes[node].fill_disk(0))
+
+
 @CLUSTER.kind(8_000, node=a_node, skew_ms=one_of(-60_000, 0, 60_000))
 def clock_jump(scene: Scenario, node: str, skew_ms: int) -> None:
     """Somebody sets the time of day."""

@@ -1,0 +1,43 @@
+"""Predicts when a node's disk or data file will be full, from the last hour."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from statistics import median
+from typing import Final
+
+from broker.wire.pressure import Gauge
+
+STEP_S: Final = 60.0
+SAMPLES_MIN: Final = 15
+SAMPLES_MAX: Final = 60
+
+
+class Forecast:
+    def __init__(self) -> None:
+        self._samples: defaultdict[str, deque[tuple[float, int]]] = defaultdict(
+            lambda: deque(maxlen=SAMPLES_MAX)
+        )
+
+    def update(self, now_s: float, gauges: Sequence[Gauge]) -> float | None:
+        """Return the seconds until the first resource reaches its reserve; None if none fills."""
+        times = []
+        for gauge in gauges:
+            samples = self._samples[gauge.resource]
+            if not samples or now_s - samples[-1][0] >= STEP_S:
+                samples.append((now_s, gauge.free))
+            if (rate := _fill_rate(list(samples))) > 0:
+                times.append(max(0, gauge.free - gauge.reserve) / rate)
+        return min(times, default=None)
+
+
+def _fill_rate(samples: list[tuple[float, int]]) -> float:
+    """Return bytes per second. The slower half counts, so that one burst is not a trend."""
+    if len(samples) < SAMPLES_MIN:
+        return 0
+    size = len(samples) // 3
+    thirds = [samples[:size], samples[size:-size], samples[-size:]]
+    points = [(median(at for at, _ in part), median(free for _, free in part)) for part in thirds]
+    (t0, free0), (t1, free1), (t2, free2) = points
+    return min((free0 - free1) / (t1 - t0), (free1 - free2) / (t2 - t1))

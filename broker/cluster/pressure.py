@@ -1,0 +1,185 @@
+"""Pressure levels: how close this node and its peers are to running out of disk space or memory.
+
+    free    capacity ........ low mark ........ reserve ........ reserve / 2 ........ 0
+    level        NORMAL      |       LOW       |      FULL      |      CRITICAL
+
+A resource leaves a level only when it is `HYSTERESIS` times the level's mark again. Levels change
+which operations are admitted and which commands leaders propose, never how a command is applied, so
+replicas cannot diverge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from broker.errors import NO_SPACE_FOR
+from broker.wire.pressure import (
+    CACHE,
+    DISK,
+    HISTORY,
+    MEMORY,
+    QUEUE,
+    REMOVED,
+    RESULTS,
+    STORE,
+    Gauge,
+    Level,
+    PressureReport,
+    Usage,
+    bytes_text,
+    owner_text,
+)
+
+HYSTERESIS: Final = 1.25
+LOW_SHARE: Final = 0.2
+LOW_BYTES_MAX: Final = 8 << 30
+"""The low mark is this share of the capacity, but a large disk is not low with this much free."""
+CHECKPOINT_COPIES: Final = 3
+"""A checkpoint needs this many times its size in memory while it is encoded."""
+MEMORY_BYTES: Final = {QUEUE: 40, REMOVED: 40, RESULTS: 300, CACHE: 250, HISTORY: 100}
+"""Approximate memory for each item of an owner."""
+
+_CAUSES: Final = {
+    DISK: ("its disk is nearly full", "free some space on the disk"),
+    STORE: (
+        "its data file is near store_bytes_max ({capacity})",
+        "restart the node with a higher store_bytes_max",
+    ),
+    MEMORY: ("its memory is near the limit of {capacity}", "give the node more memory"),
+}
+_REMEDIES: Final = {
+    QUEUE: "start workers or delete messages",
+    CACHE: "clear the cache",
+}
+
+
+def low_mark(gauge: Gauge) -> float:
+    return max(min(LOW_SHARE * gauge.capacity, LOW_BYTES_MAX), 1.4 * gauge.reserve)
+
+
+def level_of(gauge: Gauge, previous: int) -> Level:
+    """Return the level of a resource that had the level `previous` before."""
+    marks = [(Level.LOW, low_mark(gauge))]
+    if gauge.reserve:
+        marks = [(Level.CRITICAL, gauge.reserve / 2), (Level.FULL, gauge.reserve), *marks]
+    for level, mark in marks:
+        if gauge.free < mark * (HYSTERESIS if previous >= level else 1):
+            return level
+    return Level.NORMAL
+
+
+def scarcity(gauge: Gauge) -> tuple[int, float]:
+    """Sort key: the resource that runs out first is the greatest."""
+    return gauge.level, -gauge.free / gauge.reserve if gauge.reserve else -float("inf")
+
+
+def size_in(resource: str, usage: Usage) -> int:
+    """Return how many bytes of a resource an owner uses."""
+    return usage.count * MEMORY_BYTES.get(usage.kind, 0) if resource == MEMORY else usage.bytes
+
+
+def shortage_text(
+    node: str, gauge: Gauge, largest: Usage | None, what: str = "messages", vhost: str | None = None
+) -> str:
+    """Return why a node rejects data, and what to do.
+
+    vhost: of the client that gets the text, which must not see the queues of others.
+    """
+    cause, remedy = _CAUSES.get(gauge.resource, (f"it is short of {gauge.resource}", "add some"))
+    cause = cause.format(capacity=bytes_text(gauge.capacity))
+    text = f"node {node} {NO_SPACE_FOR} {what}, because {cause}"
+    if largest is None:
+        return f"{text}: {_REMEDIES[QUEUE]}, or {remedy}"
+    if largest.kind == QUEUE and vhost not in (None, largest.vhost):
+        owner = "a queue of another virtual host"
+    else:
+        size = bytes_text(size_in(gauge.resource, largest))
+        count = f"{largest.count:,} messages, " if largest.kind == QUEUE else ""
+        owner = f"{owner_text(largest)} ({count}about {size})"
+    first = f"{_REMEDIES[largest.kind]}, or " if largest.kind in _REMEDIES else ""
+    return f"{text}. Its largest user is {owner}: {first}{remedy}"
+
+
+class Known(NamedTuple):
+    """The latest report of a node."""
+
+    report: PressureReport
+    admitted: int  #: `Pressure.admitted` when the report was made or received
+
+
+class Pressure:
+    """The pressure on this node, and the reports of its peers."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self.known: dict[str, Known] = {node: Known(PressureReport(), 0)}
+        self.usage: list[Usage] = []  #: of this node's replicas, the largest first
+        self.admitted = 0  #: bytes that this node's clients have sent to shards since its start
+        self.unchecked_until = 0.0
+        """While `admitted` is below this, all nodes have space for every purpose."""
+        self.expedites = False  #: see `broker.sessions.admission`
+        self.full_in_s: float | None = None  #: see `Signs`
+
+    @property
+    def report(self) -> PressureReport:
+        """This node's own."""
+        return self.known[self._node].report
+
+    @property
+    def scarcest(self) -> Gauge | None:
+        """This node's resource that runs out first; None before the first measurement."""
+        return max(self.report.gauges, key=scarcity, default=None)
+
+    @property
+    def level(self) -> Level:
+        """This node's worst level."""
+        return Level(max((gauge.level for gauge in self.report.gauges), default=0))
+
+    @property
+    def rejection(self) -> str:
+        """Why this node makes its shards reject new messages; "" if it does not."""
+        gauge = self.scarcest
+        if gauge is None or gauge.level < Level.FULL:
+            return ""
+        return shortage_text(self._node, gauge, self.report.largest)
+
+    def measure(
+        self, measured: Sequence[Gauge], *, unwritten: int, elsewhere: int, checkpoint: int
+    ) -> None:
+        """Take new measurements of this node's resources.
+
+        unwritten, elsewhere: bytes that wait to be committed at this node and at other leaders.
+        checkpoint: the size of the largest one.
+        """
+        previous = {gauge.resource: gauge.level for gauge in self.report.gauges}
+        gauges = []
+        for gauge in measured:
+            due = unwritten + elsewhere + checkpoint
+            if gauge.resource == MEMORY:
+                due = CHECKPOINT_COPIES * checkpoint
+            gauge = replace(gauge, free=max(0, gauge.free - due))
+            gauges.append(replace(gauge, level=level_of(gauge, previous.get(gauge.resource, 0))))
+        self.note(self._node, PressureReport(tuple(gauges), unwritten, self._largest(gauges)))
+
+    def note(self, node: str, report: PressureReport) -> None:
+        self.known[node] = Known(report, self.admitted)
+        self.unchecked_until = 0.0
+
+    def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, Known, Gauge]]:
+        """Return the resources of these nodes that can reject operations."""
+        return [
+            (node, known, gauge)
+            for node in nodes
+            if (known := self.known.get(node)) is not None
+            for gauge in known.report.gauges
+            if gauge.reserve
+        ]
+
+    def _largest(self, gauges: list[Gauge]) -> Usage | None:
+        if not gauges or not self.usage:
+            return None
+        resource = max(gauges, key=scarcity).resource
+        return max(self.usage, key=lambda usage: size_in(resource, usage))

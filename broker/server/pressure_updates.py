@@ -1,0 +1,70 @@
+"""Turns measurements of a node's resources into its pressure level, and acts on that."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from broker.cluster.cluster import Cluster
+from broker.cluster.leadership import ShardLeadership
+from broker.shard.maintenance import Maintenance, Urgency
+from broker.wire.pressure import MEMORY, Gauge, Level
+
+LOGS_SHARE: Final = 0.75
+"""With this share of a small disk or data file free, checkpoints are written as usual."""
+URGENT_RESERVES: Final = 2
+"""With less than this many reserves free, freeing space is urgent."""
+EXPEDITE_RESERVES: Final = 0.75
+NEWS_SHARE: Final = 8
+"""Peers get a report immediately if the free space has changed by this part of the reserve."""
+
+
+class PressureUpdates:
+    def __init__(
+        self, cluster: Cluster, maintenance: Maintenance, leadership: ShardLeadership
+    ) -> None:
+        self._cluster, self._maintenance, self._leadership = cluster, maintenance, leadership
+        self._announced: tuple[Gauge, ...] = ()
+
+    def update(self, measured: Sequence[Gauge]) -> None:
+        """Take the measurements of one tick. Their levels are not set."""
+        cluster, pressure = self._cluster, self._cluster.pressure
+        nodes = cluster.live_nodes()
+        reports = (pressure.known.get(node) for node in nodes if node != cluster.node)
+        pressure.measure(
+            measured,
+            unwritten=sum(
+                shard.inbox.size + shard.raft.uncommitted_bytes for shard in cluster.shards.values()
+            ),
+            elsewhere=sum(known.report.unwritten for known in reports if known is not None),
+            checkpoint=self._maintenance.checkpoint_bytes,
+        )
+        every = (gauge for *_, gauge in pressure.gauges_of(nodes))
+        pressure.expedites = any(each.free < EXPEDITE_RESERVES * each.reserve for each in every)
+        gauges = pressure.report.gauges
+        self._maintenance.set_urgency(
+            max(map(self._urgency, gauges), default=Urgency.NONE),
+            min((each.free for each in measured if each.resource != MEMORY), default=math.inf),
+        )
+        if len(gauges) != len(self._announced) or any(map(_is_news, gauges, self._announced)):
+            self._announced = gauges
+            self._leadership.announce()
+
+    def _urgency(self, gauge: Gauge) -> Urgency:
+        config = self._cluster.config
+        if gauge.resource == MEMORY:
+            return Urgency.NONE
+        if gauge.level >= Level.CRITICAL:
+            return Urgency.CRITICAL
+        if gauge.free < URGENT_RESERVES * gauge.reserve:
+            return Urgency.URGENT
+        for_logs = min(config.shards * config.log_bytes_max, LOGS_SHARE * gauge.capacity)
+        return Urgency.EARLY_CHECKPOINTS if gauge.free < for_logs else Urgency.NONE
+
+
+def _is_news(gauge: Gauge, before: Gauge) -> bool:
+    if gauge.level != before.level:
+        return True
+    is_near = gauge.free < 16 * gauge.reserve
+    return is_near and abs(gauge.free - before.free) > gauge.reserve / NEWS_SHARE

@@ -1,0 +1,160 @@
+"""Measures a node's disk, data file and memory, for `broker.cluster.pressure`.
+
+Two emergency reserves let a node start and delete data even after it has run out of space: a
+ballast file on the disk, and LMDB's map, which is larger than `store_bytes_max`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from collections import deque
+from pathlib import Path
+from typing import Final
+
+from broker.cluster.forecast import Forecast
+from broker.config import Config
+from broker.server.allocator import release_free_memory
+from broker.server.engine import Engine
+from broker.system.process_limits import memory_limit, own_memory
+from broker.wire.pressure import DISK, MEMORY, STORE, Gauge, Level, bytes_text
+from raftlog.store.room import FileUsage
+from raftlog.store.store import LmdbStore
+
+DISK_SHARE: Final = 10
+"""The reserve is at most this part of the disk and of the data file."""
+MEMORY_SHARE: Final = 4
+"""The reserve of memory is this part of the limit."""
+SLOW_CHECK_S: Final = 1.0
+LIMIT_CHECK_S: Final = 30.0
+"""How often the memory limit is read, because a container can be resized."""
+REUSE_COMMITS: Final = 3
+"""LMDB reuses a page only this many commits after it was freed."""
+BALLAST_FILE: Final = "ballast"
+BALLAST_SHARE: Final = 8
+"""The ballast is this part of the reserve."""
+
+log = logging.getLogger("raftmq.node")
+
+
+def map_bytes(config: Config) -> int:
+    return config.store_bytes_max + config.spare_bytes
+
+
+def balance_ballast(config: Config) -> None:
+    """Delete the ballast file if the disk is nearly full. Create it if there is enough space."""
+    path = Path(config.data_dir) / BALLAST_FILE
+    try:
+        disk = os.statvfs(config.data_dir)
+        reserve = _reserve(config, disk.f_blocks * disk.f_frsize)
+        free = disk.f_bavail * disk.f_frsize
+        if free < reserve / 4 or not reserve:
+            path.unlink(missing_ok=True)
+        elif free > 2 * reserve and not path.exists() and hasattr(os, "posix_fallocate"):
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                os.posix_fallocate(file.fileno(), 0, max(1, reserve // BALLAST_SHARE))
+    except OSError as error:
+        log.debug("cannot manage %s: %s", path, error)
+
+
+def _reserve(config: Config, capacity: int) -> int:
+    return min(config.spare_bytes, capacity // DISK_SHARE)
+
+
+class FreePages:
+    """Estimates how much of the free space in the data file can be used.
+
+    The file never shrinks, so after a backlog it has space however full the disk is. But a large
+    value needs adjacent pages. If the file grows although it has had free pages for some commits,
+    those are too fragmented, and only what is freed later counts.
+    """
+
+    def __init__(self) -> None:
+        self._recent: deque[FileUsage] = deque(maxlen=REUSE_COMMITS + 1)  #: of different commits
+        self._fragmented = 0
+
+    def usable(self, file: FileUsage, *, is_at_end: bool) -> int:
+        """is_at_end: the file can hardly grow any more."""
+        recent = self._recent
+        if not recent or file.commits != recent[-1].commits:
+            if is_at_end and len(recent) == recent.maxlen and file.size > recent[-1].size:
+                self._fragmented = min(each.free for each in recent)
+            recent.append(file)
+        self._fragmented = min(self._fragmented, file.free) if is_at_end else 0
+        return file.free - self._fragmented
+
+
+class ResourceMonitor:
+    """Reports the free resources to the engine, and logs changes of the pressure level."""
+
+    def __init__(self, config: Config, engine: Engine, store: LmdbStore) -> None:
+        self._config, self._engine, self._store = config, engine, store
+        self._memory_limit = 0
+        self._slow_check_s = self._limit_check_s = -math.inf
+        self._logged = Level.NORMAL
+        self._forecast = Forecast()
+        self._free_pages = FreePages()
+
+    def check(self, now_s: float) -> None:
+        """Call this at each tick. now_s: of a monotonic clock."""
+        is_slow_check = now_s >= self._slow_check_s
+        if is_slow_check:
+            self._slow_check_s = now_s + SLOW_CHECK_S
+            balance_ballast(self._config)
+        if now_s >= self._limit_check_s:
+            self._limit_check_s = now_s + LIMIT_CHECK_S
+            self._memory_limit = self._config.memory_bytes_max or memory_limit()
+        storage = self._measure_storage()
+        self._engine.note_resources([*storage, *self._measure_memory(is_slow_check)])
+        if is_slow_check:
+            self._engine.pressure.full_in_s = self._forecast.update(now_s, storage)
+            self._log_level()
+
+    def _measure_storage(self) -> list[Gauge]:
+        """Return [] if the system does not tell. The open files may work all the same."""
+        config, counters = self._config, self._engine.counters
+        try:
+            disk = os.statvfs(config.data_dir)
+        except OSError:
+            counters.disk_free = None
+            return []
+        file = self._store.file_usage()
+        growth = {STORE: (config.store_bytes_max, config.store_bytes_max - file.size)}
+        if disk.f_blocks:
+            growth[DISK] = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
+            counters.disk_free = round(disk.f_bavail / disk.f_blocks, 3)
+        counters.store_free = round(max(0, 1 - (file.size - file.free) / config.store_bytes_max), 3)
+        reserves = {resource: _reserve(config, whole) for resource, (whole, _) in growth.items()}
+        is_at_end = any(growth[resource][1] < reserves[resource] / 2 for resource in growth)
+        usable = self._free_pages.usable(file, is_at_end=is_at_end)
+        # Small writes fit into any gap, and they are enough to drain most backlogs.
+        usable = max(usable, min(file.free, max(reserves.values()) // 4))
+        return [
+            Gauge(resource=name, capacity=whole, free=max(0, free + usable), reserve=reserves[name])
+            for name, (whole, free) in growth.items()
+        ]
+
+    def _measure_memory(self, may_release: bool) -> list[Gauge]:
+        limit, used = self._memory_limit, own_memory()
+        if not limit or used is None:
+            return []
+        if may_release and used > limit / 2:
+            release_free_memory()
+            used = own_memory() or used
+        free = max(0, limit - used)
+        return [Gauge(resource=MEMORY, capacity=limit, free=free, reserve=limit // MEMORY_SHARE)]
+
+    def _log_level(self) -> None:
+        pressure, node = self._engine.pressure, self._config.node_id
+        level, before, gauge = pressure.level, self._logged, pressure.scarcest
+        if level == before or gauge is None:
+            return
+        self._logged = level
+        if level >= Level.FULL:
+            log.warning("%s (pressure level: %s)", pressure.rejection, level.name.lower())
+        elif before >= Level.FULL:
+            log.info("node %s accepts new messages again", node)
+        elif level > before:
+            free = f"{bytes_text(gauge.free)} of {bytes_text(gauge.capacity)}"
+            log.warning("node %s is low on %s space: %s free", node, gauge.resource, free)

@@ -1,0 +1,186 @@
+"""Tracks what uses a node's space, and deletes expendable data before the space runs out.
+
+    estimate the usage, in small steps --> is a resource near its reserve? --> shed data --> pause
+
+Old results and old history are expendable, and as a last resort so are removed tasks that still
+wait to be finalized. Messages and cached values never are. Nothing is shed for a backlog that is
+much larger, unless the level is critical, because that would gain only minutes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.cluster.pressure import HYSTERESIS, scarcity, size_in
+from broker.queues.machine import QueueMachine
+from broker.results.machine import ResultMachine
+from broker.sessions.service import Host, Service
+from broker.shard.shard import Shard
+from broker.shard.usage import estimate_usage
+from broker.tasks.upkeep import trim
+from broker.wire.commands import EndsForget, ResultsEvict
+from broker.wire.features import Feature
+from broker.wire.pressure import HISTORY, MEMORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
+
+COST_PER_TICK: Final = 1000
+"""See `estimate_usage`. A tick spends about a millisecond."""
+PAUSE_MS: Final = 30_000
+SHORT_PAUSE_MS: Final = 2000
+"""Time between two estimates; the short one under pressure. It lets the sweeper free shed data."""
+QUEUES_MAX: Final = 10
+"""Most queues that are listed by name."""
+SHED_UNTIL: Final = 1.75
+"""Shedding starts at `HYSTERESIS` times the reserve, before publishes are rejected, and ends with
+this many times the reserve free."""
+KEPT_SHARE: Final = 1 / 16
+"""Each owner keeps its newest data up to this share of the reserve."""
+BACKLOG_RATIO: Final = 3
+"""An owner is spared if the queues hold more than this many times its size."""
+HISTORY_SHARE: Final = 0.1
+"""From the level `LOW`, the history may use this share of the capacity."""
+
+
+def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
+    """Return which share of its data each kind of owner must delete."""
+    sizes = dict.fromkeys((QUEUE, RESULTS, HISTORY, REMOVED), 0)
+    for each in usage:
+        if each.kind in sizes:
+            sizes[each.kind] += size_in(gauge.resource, each)
+    backlog, shares = sizes.pop(QUEUE), {}
+    if gauge.level < Level.FULL:
+        del sizes[REMOVED]
+    if gauge.free < HYSTERESIS * gauge.reserve:
+        spare = {
+            kind: size - KEPT_SHARE * gauge.reserve
+            for kind, size in sizes.items()
+            if size > KEPT_SHARE * gauge.reserve
+            and (gauge.level >= Level.CRITICAL or BACKLOG_RATIO * size >= backlog)
+        }
+        part = min(1, (SHED_UNTIL * gauge.reserve - gauge.free) / (sum(spare.values()) or 1))
+        shares = {kind: part * size / sizes[kind] for kind, size in spare.items()}
+    excess = sizes[HISTORY] - HISTORY_SHARE * gauge.capacity
+    if gauge.level >= Level.LOW and gauge.resource != MEMORY and excess > 0:
+        shares[HISTORY] = max(shares.get(HISTORY, 0), excess / sizes[HISTORY])
+    return shares
+
+
+class SpaceService(Service):
+    """Estimates the usage of this node's replicas, and sheds data in the shards that it leads."""
+
+    def __init__(self, host: Host) -> None:
+        self._cluster = host.cluster
+        self._steps: Generator[int, None, None] | None = None
+        self._finished_ms = self._cluster.now_ms
+        self._free = 0  #: of the scarcest resource, at the start of the last estimate
+        self._estimates: dict[int, tuple[int, list[Usage]]] = {}  #: by shard, with its index
+        self._evictions: dict[int, int] = {}  #: by shard: results that are left to evict
+
+    def tick(self) -> None:
+        if self._evictions:
+            self._evict_results()
+        if self._steps is None:
+            if not self._is_due():
+                return
+            self._steps = self._estimate()
+        left = COST_PER_TICK
+        for cost in self._steps:
+            if (left := left - cost) <= 0:
+                return
+        self._steps, self._finished_ms = None, self._cluster.now_ms
+        self._shed()
+
+    def _scarcest(self) -> tuple[str, Gauge] | None:
+        gauges = self._cluster.pressure.gauges_of(self._cluster.live_nodes())
+        pairs = ((node, gauge) for node, _, gauge in gauges)
+        return max(pairs, key=lambda each: scarcity(each[1]), default=None)
+
+    def _is_due(self) -> bool:
+        waited_ms = self._cluster.now_ms - self._finished_ms
+        if waited_ms < SHORT_PAUSE_MS:
+            return False
+        if (scarcest := self._scarcest()) is None:
+            return waited_ms >= PAUSE_MS
+        _, gauge = scarcest
+        has_moved = abs(gauge.free - self._free) > gauge.capacity / 20
+        if waited_ms < PAUSE_MS and not has_moved and gauge.free >= SHED_UNTIL * gauge.reserve:
+            return False
+        self._free = gauge.free
+        return True
+
+    def _estimate(self) -> Generator[int, None, None]:
+        shards, estimates = self._cluster.shards, self._estimates
+        for number, shard in list(shards.items()):
+            index = shard.applied
+            if number in estimates and estimates[number][0] == index:
+                continue
+            steps = estimate_usage(shard)
+            try:
+                while shards.get(number) is shard and not shard.receiving:
+                    yield next(steps)
+            except StopIteration as done:
+                estimates[number] = index, done.value
+        for number in estimates.keys() - shards.keys():
+            del estimates[number]
+        parts = [part for _, of_shard in estimates.values() for part in of_shard]
+        self._cluster.pressure.usage = _merged(parts)
+
+    def _shed(self) -> None:
+        cluster = self._cluster
+        if (scarcest := self._scarcest()) is None:
+            return
+        node, gauge = scarcest
+        shares = shares_to_shed(gauge, cluster.pressure.usage)
+        led = [
+            shard
+            for shard in cluster.shards.values()
+            if shares and shard.in_service and node in cluster.live_voters(shard.number)
+        ]
+        if not led:
+            return
+        if RESULTS in shares and cluster.uses(Feature.PRESSURE):
+            for shard in led:
+                if count := math.ceil(shares[RESULTS] * len(shard.machine[ResultMachine])):
+                    self._evictions[shard.number] = count
+        if HISTORY in shares:
+            trim(cluster, share=shares[HISTORY])
+        if REMOVED in shares:
+            for shard in led:
+                _forget_removed(shard)
+        what = " and ".join(f"{share:.0%} of the {kind}" for kind, share in shares.items())
+        cluster.log(f"node {node} is short of {gauge.resource} space: deleting the oldest {what}")
+
+    def _evict_results(self) -> None:
+        number, left = self._evictions.popitem()
+        shard = self._cluster.shards.get(number)
+        if shard is not None and shard.in_service:
+            shard.submit(ResultsEvict(min(left, ResultsEvict.COUNT_MAX)))
+            if left > ResultsEvict.COUNT_MAX:
+                self._evictions[number] = left - ResultsEvict.COUNT_MAX
+
+
+def _forget_removed(shard: Shard) -> None:
+    for name, unended in shard.machine[QueueMachine].unended.items():
+        if unended.waiting:
+            until_ms = max(cause.until_ms for cause, _ in unended.waiting.groups)
+            shard.submit(EndsForget(*name, until_ms))
+
+
+def _merged(parts: list[Usage]) -> list[Usage]:
+    """Add up the parts that an owner has in several shards. The largest owner comes first."""
+    owners: dict[tuple[str, str, str], Usage] = {}
+    for part in parts:
+        key = part.kind, part.vhost, part.name
+        if (other := owners.get(key)) is not None:
+            part = replace(part, count=part.count + other.count, bytes=part.bytes + other.bytes)
+        owners[key] = part
+    queues = [usage for usage in owners.values() if usage.kind == QUEUE]
+    queues.sort(key=lambda usage: -usage.bytes)
+    kept = [*queues[:QUEUES_MAX], *(usage for usage in owners.values() if usage.kind != QUEUE)]
+    if rest := queues[QUEUES_MAX:]:
+        count, size = sum(each.count for each in rest), sum(each.bytes for each in rest)
+        kept.append(Usage(kind=QUEUE, count=count, bytes=size))
+    return sorted(kept, key=lambda usage: -usage.bytes)

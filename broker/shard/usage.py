@@ -1,0 +1,69 @@
+"""Estimates how much disk space each owner uses in a shard.
+
+Machines keep only the ids of their bodies, because sizes would double their memory. So the estimate
+is the number of ids times the mean size of an evenly spaced sample.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Final
+
+from broker.shard.contract import Owner
+from broker.shard.shard import Shard
+from broker.wire import commands as c
+from broker.wire.pressure import Usage
+from raftlog.errors import Compacted
+from raftlog.store_errors import CorruptRecord
+
+SAMPLES: Final = 8
+READ_COST: Final = 10
+IDS_PER_COST: Final = 2000
+"""Counting the ids of a small owner costs 1. A read from disk and a large owner cost more."""
+
+
+def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
+    """Yield the cost of each step, and return the usage. Entries may be applied between steps."""
+    found = []
+    for owner in shard.machine.owners():
+        count = owner.count_between(0, c.last_id(shard.applied))
+        yield (cost := 1 + count // IDS_PER_COST)
+        samples, sizes = min(count, SAMPLES), []
+        for number in range(samples):
+            id = yield from _find(shard, owner, (2 * number + 1) * count // (2 * samples), cost)
+            if id and (size := _size_of(shard, id)):
+                sizes.append(size)
+            yield READ_COST
+        if sizes:
+            kind, vhost, name = owner.kind, owner.vhost, owner.name
+            total = count * sum(sizes) // len(sizes)
+            found.append(Usage(kind=kind, vhost=vhost, name=name, count=count, bytes=total))
+    return found
+
+
+def _find(shard: Shard, owner: Owner, rank: int, cost: int) -> Generator[int, None, int]:
+    """Return an id with about `rank` lower ones; 0 if it has gone meanwhile."""
+    low, high = 0, shard.applied
+    while low < high:
+        middle = (low + high) // 2
+        if owner.count_between(0, c.last_id(middle)) > rank:
+            high = middle
+        else:
+            low = middle + 1
+        yield cost
+    ids = owner.ids_between(c.command_id(low, 0), c.last_id(low))
+    return ids[rank % len(ids)] if ids else 0
+
+
+def _size_of(shard: Shard, id: int) -> int:
+    """Return the size of a command from its entry's table; 0 if it cannot be read."""
+    storage, index, offset = shard.storage, c.index_of(id), c.offset_of(id)
+    try:
+        try:
+            head = storage.entry_bytes(index, c.TABLE_START)
+        except Compacted:
+            return len(storage.body(id) or b"")
+        ends = c.command_ends(storage.entry_bytes(index, c.table_bytes(head)))
+        return ends[offset] - (ends[offset - 1] if offset else 0)
+    except (CorruptRecord, c.BatchError, IndexError):  # the scrubber reports damage
+        return 0

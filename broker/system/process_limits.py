@@ -1,0 +1,48 @@
+"""Reads how much memory this process uses and may use. Only Linux reports these."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+
+def own_memory() -> int | None:
+    """Return the resident bytes that belong to no file, so that the kernel cannot drop them."""
+    try:
+        statm = os.open("/proc/self/statm", os.O_RDONLY)  # a file object is much slower
+    except OSError:
+        return None
+    try:
+        _, resident, of_files = os.read(statm, 256).split()[:3]
+    finally:
+        os.close(statm)
+    return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
+
+
+def memory_limit(root: Path = Path("/")) -> int:
+    """Return the lowest limit of this process's control groups, at most the machine's memory."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for folder in cgroup_folders("memory", root):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # a file of the other cgroup version, or "max"
+                limits.append(int((folder / name).read_text()))
+    return min(limits)
+
+
+def cgroup_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
+    """Yield the folders of this process's control group and of its ancestors, for cgroup 1 and 2.
+
+    In a container some do not exist, because its own group is mounted as the root.
+    """
+    try:
+        lines = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, group = line.split(":", 2)
+        if not controllers or controller in controllers.split(","):
+            mount = root / "sys/fs/cgroup" / (controller if controllers else "")
+            path = PurePosixPath(group.lstrip("/"))
+            yield from (mount / each for each in (path, *path.parents))

@@ -1,0 +1,122 @@
+"""A full cluster frees its own space."""
+
+import random
+
+import pytest
+
+from broker import protocol as p
+from broker.results.machine import ResultMachine
+from broker.server.space import shares_to_shed
+from broker.wire.commands import Outcome
+from broker.wire.pressure import CACHE, DISK, HISTORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
+from tests.broker.sessions.test_admission import producer
+from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
+from tests.broker.tasks.test_machine import ids, noise
+
+
+def result(number):
+    return lambda seq: p.PutResult(seq, f"celery-task-meta-{number}", BODY, 3_600_000, True)
+
+
+def stored_results(client, count):
+    keys = [(f"celery-task-meta-{number}",) for number in range(count)]
+    return [n for n, key in enumerate(keys) if client.call(lambda s, k=key: p.GetResults(s, k))[0]]
+
+
+@pytest.mark.parametrize("nodes", [("n1",), ("n1", "n2", "n3")])
+def test_consuming_a_small_part_of_the_backlog_frees_its_space(nodes):
+    """The sweeper's pass over all records is made too slow to find them."""
+    cluster = SmallDisks(nodes=nodes, sweep_entries_max=2)
+    client = producer(cluster)
+    client.call(lambda seq: p.DeclareQueue(seq, "stuck"))
+    count = fill(client, lambda number: publish("stuck" if number < 340 else "q"))
+    cluster.run(60)
+    assert cluster.level() == Level.FULL
+    client.call(lambda seq: p.Consume(seq, 1, "q", 1000))
+    assert len(client.deliveries()) == count - 340
+    client.settle(client.deliveries(), Outcome.ACK)
+    cluster.run(70)
+    assert cluster.level() == Level.LOW and not rejection(client, publish())
+
+
+def test_old_results_are_evicted_before_anything_is_rejected():
+    cluster = SmallDisks()
+    client, count = producer(cluster), 3 * CAPACITY // 2 // len(BODY)
+    for number in range(count):
+        client.call(result(number))
+        cluster.run(12 if cluster.free("n1") < 1.5 * RESERVE else number % 2)
+        assert cluster.level() < Level.FULL
+    kept = stored_results(client, count)
+    assert kept == list(range(kept[0], count)) and len(kept) * len(BODY) > 0.7 * CAPACITY
+    assert any("deleting the oldest" in line for line in cluster.logs)
+    cluster.run(80)
+    for engine in cluster.engines.values():
+        assert engine.counters.audits_equal and not engine.counters.audits_different
+
+
+def test_results_are_not_evicted_for_a_large_backlog():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    for number in range(30):
+        client.call(result(number))
+    fill(client)
+    cluster.run(200)
+    assert cluster.level() == Level.FULL and len(cluster.led(1).machine[ResultMachine]) == 30
+    cluster.leave_free("n2", 0.4)
+    cluster.run(200)
+    assert cluster.level("n2") == Level.FULL
+    assert stored_results(client, 30) == [28, 29]
+
+
+def test_cache_cannot_block_tasks():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    fill(client, lambda number: lambda seq: p.PutCached(seq, "c", str(number), BODY))
+    cluster.run(60)
+    assert not rejection(client, publish())
+    assert cluster.usage()[CACHE].bytes > 0.7 * CAPACITY
+
+
+def test_history_is_trimmed_to_make_space():
+    cluster, chance = SmallDisks(nodes=("n1",)), random.Random(1)
+    worker = cluster.worker()
+    for part in range(16):
+        worker.run([noise(chance, f"{part}-{n}") for n in range(100)])
+        cluster.later(1000)
+    whole = worker.tasks.size().bytes
+    cluster.leave_free("n1", 1.5)
+    cluster.run(100)  # the log is compacted
+    assert worker.tasks.size().bytes == whole
+    cluster.leave_free("n1", 0.9)
+    cluster.run(150)
+    assert RESERVE / 32 < worker.tasks.size().bytes < whole / 2 and ids(worker)[0] == "15-99"
+
+
+def test_purge_of_small_tasks_frees_the_disk_without_a_worker():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    payload = p.encode_content(p.Content({}, {"task": "t", "id": "i"}, bytes(1000)))
+    for key in range(900):
+        client.say(p.Publish(client.next(), "", "q", False, 0, {"key": key}, payload))
+    cluster.run(2)
+    cluster.leave_free("n1", 0.9)
+    client.call(lambda seq: p.PurgeQueue(seq, "q"))
+    cluster.run_until(lambda: REMOVED in cluster.usage())
+    cluster.run_until(lambda: cluster.level() < Level.FULL)
+
+
+@pytest.mark.parametrize(
+    ("free", "level", "sizes", "shares"),
+    [
+        (1300, Level.LOW, {RESULTS: 8000}, {}),
+        (1300, Level.LOW, {HISTORY: 4000}, {HISTORY: 0.75}),
+        (1150, Level.LOW, {RESULTS: 6000, REMOVED: 2000}, {RESULTS: 0.1}),
+        (900, Level.FULL, {RESULTS: 2000, QUEUE: 7000}, {}),
+        (900, Level.FULL, {RESULTS: 60, CACHE: 9000}, {}),
+        (250, Level.CRITICAL, {RESULTS: 2000, QUEUE: 7000}, {RESULTS: 0.75}),
+    ],
+)
+def test_shares_to_shed(free, level, sizes, shares):
+    gauge = Gauge(resource=DISK, capacity=10_000, free=free, reserve=1000, level=level)
+    usage = [Usage(kind=kind, count=1, bytes=size) for kind, size in sizes.items()]
+    assert shares_to_shed(gauge, usage) == pytest.approx(shares)

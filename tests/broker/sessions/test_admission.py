@@ -1,0 +1,167 @@
+"""What a cluster admits at each pressure level."""
+
+import pytest
+
+from broker import protocol as p
+from broker.cluster.forecast import Forecast
+from broker.cluster.pressure import level_of
+from broker.wire.pressure import DISK, MEMORY, Gauge, Level
+from tests.broker.small_disks import BODY, RESERVE, SmallDisks, fill, publish, rejection
+
+
+def producer(cluster, node="n1", **hello):
+    client = cluster.worker(node, queues=(), **hello)
+    client.call(lambda seq: p.DeclareQueue(seq, "q"))
+    return client
+
+
+OPERATIONS = {
+    "cache": lambda seq: p.PutCached(seq, "c", "k", b"v"),
+    "new": publish(body=b"", parent_id=None, retries=0),
+    "large step": publish(parent_id="t"),
+    "large retry": publish(retries=1),
+    "large dead letter": publish(**{"x-death": [{}]}),
+    "large result": lambda seq: p.PutResult(seq, "r", BODY),
+    "small step": publish(body=b"", parent_id="t"),
+    "small result": lambda seq: p.PutResult(seq, "r", b"failed"),
+    "chord part": lambda seq: p.AddChordPart(seq, "g", str(seq), b"1"),
+    "event": publish("worker.heartbeat", b"", "celeryev"),
+    "delete": lambda seq: p.DeleteResult(seq, "r"),
+    "purge": lambda seq: p.PurgeQueue(seq, "q"),
+}
+
+
+@pytest.mark.parametrize(
+    ("reserves", "level", "rejected"),
+    [
+        (3, Level.NORMAL, 0),
+        (1.5, Level.LOW, 1),
+        (0.9, Level.FULL, 2),
+        (0.45, Level.CRITICAL, 2),
+        (0.24, Level.CRITICAL, 6),
+        (0.1, Level.CRITICAL, 10),
+    ],
+)
+def test_a_full_follower_rejects_operations_by_purpose(reserves, level, rejected):
+    cluster = SmallDisks()
+    full = cluster.followers()[0]
+    client = producer(cluster, cluster.followers()[1])
+    client.call(lambda seq: p.DeclareExchange(seq, "celeryev", "topic"))
+    client.call(lambda seq: p.BindQueue(seq, "q", "celeryev", "#"))
+    cluster.leave_free(full, reserves)
+    assert cluster.level(full) == level
+    texts = {name: rejection(client, build) for name, build in OPERATIONS.items()}
+    assert [name for name, text in texts.items() if text] == list(OPERATIONS)[:rejected]
+    assert all(text.startswith(f"node {full} has no room") for text in texts.values() if text)
+
+
+def test_error_names_the_largest_queue_only_in_its_virtual_host():
+    cluster = SmallDisks()
+    client, other = producer(cluster), producer(cluster, vhost="other")
+    count = fill(client)
+    cluster.run(50)
+    text = rejection(client, publish())
+    assert f"its disk is nearly full. Its largest user is queue 'q' ({count} messages" in text
+    assert "a queue of another virtual host" in rejection(other, publish())
+    assert cluster.usage()["q"].bytes == pytest.approx(count * len(BODY), rel=0.01)
+
+
+def test_burst_between_two_measurements_does_not_fill_the_disk():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    for _ in range(30):
+        rejection(client, publish(body=bytes(1 << 20)))
+    assert RESERVE / 2 < cluster.free("n1") < RESERVE
+
+
+def test_node_that_is_down_does_not_block_publishing():
+    cluster = SmallDisks()
+    full, other = cluster.followers()
+    client = producer(cluster, other)
+    cluster.leave_free(full, 0.9)
+    assert rejection(client, publish())
+    del cluster.engines[full]
+    cluster.run(70)
+    assert not rejection(client, publish())
+
+
+def test_full_node_blocks_only_its_own_shards():
+    nodes = ("n1", "n2", "n3", "n4", "n5")
+    cluster = SmallDisks(nodes=nodes, shards=6)
+    client = cluster.worker(queues=[f"q{number}" for number in range(20)])
+    cluster.leave_free("n5", 0.9)
+    for queue in cluster.engines["n1"].status().queues:
+        is_blocked = bool(rejection(client, publish(queue.name, b"")))
+        assert is_blocked == (queue.shard in cluster.engines["n5"].shards)
+    assert len(cluster.engines["n5"].shards) < 6
+
+
+def test_memory_rejects_like_a_disk():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    gauge = Gauge(resource=MEMORY, capacity=512 << 20, free=100 << 20, reserve=128 << 20)
+    cluster.more_gauges["n2"] = [gauge]
+    cluster.run(2)
+    assert "its memory is near the limit of 512 MiB" in rejection(client, publish())
+    assert not rejection(client, publish(parent_id="t"))
+
+
+def test_repeated_publish_that_was_stored_is_not_rejected():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    operation = publish(body=b"")(client.next())
+    client.say(operation)
+    cluster.leave_free("n2", 0.9)
+    client.answers.clear()
+    client.say(operation)
+    cluster.run(2)
+    assert isinstance(client.answers[operation.seq], p.Confirmed)
+
+
+@pytest.mark.parametrize(("reserves", "order"), [(0.9, [0, 1, 2]), (0.7, [2, 0, 1])])
+def test_next_steps_go_first_when_the_reserve_shrinks(reserves, order):
+    cluster = SmallDisks()
+    client = producer(cluster)
+    client.call(publish(number=0))
+    cluster.leave_free("n2", reserves)
+    client.call(publish(number=1, parent_id="t", retries=1))
+    client.call(publish(number=2, parent_id="t"))
+    client.call(lambda seq: p.Consume(seq, 1, "q", 10))
+    assert [p.headers_of(each.payload)["number"] for each in client.deliveries()] == order
+
+
+def test_rejected_publish_is_not_stored_when_it_is_repeated():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    cluster.leave_free("n2", 0.9)
+    operation = publish()(client.next())
+    client.say(operation)
+    cluster.leave_free("n2", 5)
+    assert rejection(client, lambda _: operation)
+    assert cluster.engines["n1"].status().queues[0].ready == 0
+
+
+def test_levels_are_left_with_hysteresis():
+    level, levels = 0, []
+    for free in (200, 199, 100, 99, 49, 62, 63, 124, 125, 249, 250):
+        level = level_of(Gauge(resource=DISK, capacity=1000, free=free, reserve=100), level)
+        levels.append(level)
+    assert levels == [0, 1, 1, 2, 3, 3, 2, 2, 1, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("used_at", "hours"),
+    [
+        (lambda minute: 10 * minute, (10_000 - 100 - 590) / 600),
+        (lambda minute: 10 * minute + 300 * (minute % 20 == 3), (10_000 - 100 - 590) / 600),
+        (lambda minute: 5000 * (minute > 45), None),
+        (lambda minute: 1000 - minute, None),
+    ],
+)
+def test_forecast_follows_trends_and_ignores_bursts(used_at, hours):
+    forecast = Forecast()
+    for minute in range(60):
+        gauge = Gauge(resource=DISK, capacity=10_000, free=10_000 - used_at(minute), reserve=100)
+        seconds = forecast.update(60.0 * minute, [gauge])
+        assert seconds is None or minute >= 14
+    assert seconds == (hours and pytest.approx(3600 * hours, rel=0.15))

@@ -1,0 +1,72 @@
+"""Three engines whose disks have a size. A write beyond it fails the test."""
+
+from collections import Counter
+
+from broker import protocol as p
+from broker.errors import Refused, is_storage_full
+from broker.wire.pressure import DISK, Gauge
+from tests.broker.tasks.working import Working
+from tests.support.stored_bytes import stored_bytes
+
+CAPACITY = 20 << 20
+RESERVE = CAPACITY // 10
+BODY = bytes(50_000)
+
+
+class SmallDisks(Working):
+    def __init__(self, **settings):
+        self.foreign = Counter()  #: by node: bytes that other programs use
+        self.more_gauges = {}
+        super().__init__(audit_ms=3000, **settings)
+
+    def free(self, name):
+        return CAPACITY - self.foreign[name] - stored_bytes(self.disks[name])
+
+    def leave_free(self, name, reserves):
+        """Let another program fill a node's disk."""
+        self.foreign[name] += self.free(name) - int(reserves * RESERVE)
+        self.run(2)
+
+    def level(self, name="n1"):
+        return self.engines[name].pressure.level
+
+    def usage(self, name="n1"):
+        return {each.name or each.kind: each for each in self.engines[name].pressure.usage}
+
+    def _tick(self, name):
+        def tick(engine):
+            super(SmallDisks, self)._tick(name)(engine)
+            disk = Gauge(resource=DISK, capacity=CAPACITY, free=self.free(name), reserve=RESERVE)
+            engine.note_resources([disk, *self.more_gauges.get(name, ())])
+
+        return tick
+
+    def _end_round(self, name, engine, writes):
+        super()._end_round(name, engine, writes)
+        assert not writes or self.free(name) >= 0, f"the disk of {name} is full"
+
+
+def publish(queue="q", body=BODY, exchange="", **headers):
+    payload = p.encode_content(p.Content({}, headers, body))
+    return lambda seq: p.Publish(seq, exchange, queue, False, 0, None, payload)
+
+
+def rejection(client, build):
+    """Return why an operation is rejected for lack of space; "" if it is done."""
+    try:
+        client.call(build)
+    except Refused as error:
+        if not is_storage_full(error.code, error.text):
+            raise
+        return error.text
+    return ""
+
+
+def fill(client, build_of=lambda number: publish()):
+    """Send operations, with a tick after each few, until one is rejected. Return their number."""
+    for number in range(2 * CAPACITY // len(BODY)):
+        if rejection(client, build_of(number)):
+            return number
+        if number % 4 == 0:
+            client.three_nodes.run(1)
+    raise AssertionError("nothing was rejected")
