@@ -299,6 +299,9 @@ class Config:
     mapped_bytes_max: int = setting(
         96 << 20, "Pages of the data file in the node's memory; more are released."
     )
+    recent_results: int = setting(
+        4096, "Results of one shard that stay in memory; older ones are only on disk."
+    )
     cache_bytes_max: int = setting(64 << 20, "Recent messages of all shards in memory.")
     snapshot_bytes_per_s: int = setting(
         64 << 20, "Limit for the copy of the data that a new or late node receives."

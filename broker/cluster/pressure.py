@@ -19,11 +19,8 @@ from broker.errors import NO_SPACE_FOR
 from broker.wire.pressure import (
     CACHE,
     DISK,
-    HISTORY,
     MEMORY,
     QUEUE,
-    REMOVED,
-    RESULTS,
     STORE,
     Gauge,
     Level,
@@ -37,10 +34,8 @@ HYSTERESIS: Final = 1.25
 LOW_SHARE: Final = 0.2
 LOW_BYTES_MAX: Final = 8 << 30
 """The low mark is this share of the capacity, but a large disk is not low with this much free."""
-CHECKPOINT_COPIES: Final = 3
+CHECKPOINT_COPIES: Final = 2
 """A checkpoint needs this many times its size in memory while it is encoded."""
-MEMORY_BYTES: Final = {QUEUE: 40, REMOVED: 40, RESULTS: 300, CACHE: 250, HISTORY: 100}
-"""Approximate memory for each item of an owner."""
 
 _CAUSES: Final = {
     DISK: ("its disk is nearly full", "free some space on the disk"),
@@ -78,7 +73,7 @@ def scarcity(gauge: Gauge) -> tuple[int, float]:
 
 def size_in(resource: str, usage: Usage) -> int:
     """Return how many bytes of a resource an owner uses."""
-    return usage.count * MEMORY_BYTES.get(usage.kind, 0) if resource == MEMORY else usage.bytes
+    return usage.memory if resource == MEMORY else usage.bytes
 
 
 def shortage_text(

@@ -12,12 +12,13 @@ majority of the voters agrees on another state. So no comparison can cost a grou
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.peers import RemoteNode
 from broker.errors import StateDiffers
-from broker.shard.machine import HASH_FORMAT, hash_of
+from broker.shard.machine import HASH_FORMAT, new_hasher
 from broker.shard.shard import Shard
 from broker.wire.commands import Audit
 from broker.wire.peers import StateHash
@@ -28,7 +29,10 @@ AUDITS_KEPT = 4
 """Audits remembered for each shard, because replicas reach an entry at different times."""
 
 MS_PER_MIB = 5_000
-"""Time between a shard's audits, per MiB of its state: all its messages wait for the hash."""
+"""Time between a shard's audits, per MiB of its state: all its messages wait for its capture."""
+
+HASHED_BYTES_MAX = 2 << 20
+"""Of a state, in one tick."""
 
 
 @dataclass(slots=True)
@@ -49,15 +53,18 @@ class Auditor:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._audits: dict[int, _Audits] = {}
+        self._hashing: dict[int, Iterator[bool]] = {}  #: by shard: the remaining steps
         for shard in cluster.shards.values():
             self._of(shard)
 
     def propose(self) -> None:
         """Propose an audit for each shard that this node leads, if one is due. Called at each tick.
 
-        Hashing a large state takes a while (0.2 s for two million messages). So the shards are
-        audited at different times, and a large shard less often.
+        The state is captured at once and hashed over several ticks. The shards are audited at
+        different times, and a large shard less often. Raise `StateDiffers`.
         """
+        if self._hashing:
+            self._continue(next(iter(self._hashing)))
         every_ms, now_ms = self._cluster.config.audit_ms, self._cluster.now_ms
         if not every_ms:
             return
@@ -74,9 +81,26 @@ class Auditor:
         audits.last = index = shard.applied
         if index <= audits.since:
             return
-        cluster, state = self._cluster, shard.machine.snapshot()
-        own = hash_of(state)
-        audits.due_ms = max(audits.due_ms, cluster.now_ms + (MS_PER_MIB * len(state) >> 20))
+        self._hashing[shard.number] = self._hash(shard, index, shard.machine.snapshot_pieces())
+        self._continue(shard.number)
+
+    def _continue(self, number: int) -> None:
+        if not next(self._hashing[number], False):
+            del self._hashing[number]
+
+    def _hash(self, shard: Shard, index: int, pieces: Iterator[memoryview]) -> Iterator[bool]:
+        cluster, hasher, size, pause_at = self._cluster, new_hasher(), 0, HASHED_BYTES_MAX
+        for piece in pieces:
+            if size >= pause_at:
+                pause_at += HASHED_BYTES_MAX
+                yield True
+            hasher.update(piece)
+            size += len(piece)
+        if cluster.shards.get(shard.number) is not shard:
+            return
+        audits = self._of(shard)
+        audits.due_ms = max(audits.due_ms, cluster.now_ms + (MS_PER_MIB * size >> 20))
+        own = hasher.digest()
         cluster.counters.audits += 1
         record = StateHash(shard.number, shard.storage.incarnation, index, HASH_FORMAT, own)
         for member in _members(shard.raft.membership):

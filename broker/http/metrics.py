@@ -238,7 +238,8 @@ _OF_SHARDS: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
         "1 while this node receives a snapshot of the shard.",
         lambda shard: bool(shard.receiving),
     ),
-    "results": ("Results in the shard, including parts of chords.", lambda shard: shard.results),
+    "results": ("Results in memory, including parts of chords.", lambda shard: shard.results),
+    "results_archived": ("Older results, only on disk.", lambda shard: shard.results_archived),
     "departures": ("Messages on their way to other queues.", lambda shard: shard.departures),
 }
 

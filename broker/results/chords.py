@@ -15,16 +15,19 @@ one to bring a part gets it, even if the part is a repeat.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 
 import msgspec
-
-from broker.wire.base import converted
 
 PART_BYTES = 15
 _INDEX_BYTES = 7
 INDEX_MAX = (1 << 8 * _INDEX_BYTES) - 2
 _NO_INDEX = INDEX_MAX + 1
+DECODED_MAX = 256
+SMALL_WEIGHT = 128
+"""A chord with more parts would take too long to decode for each further one."""
 
 
 @dataclass(slots=True)
@@ -78,10 +81,77 @@ def place_of(index: int, id: int) -> bytes:
     return at.to_bytes(_INDEX_BYTES, "big") + id.to_bytes(8, "big")
 
 
-def chord_state(group: bytes, chord: Chord) -> ChordState:
+class ChordTable:
+    """The open chords, in the order of their start.
+
+    Most are kept in their encoded form. That takes a third of the memory, and a checkpoint only has
+    to copy it.
+    """
+
+    def __init__(self, encoded: Iterable[msgspec.Raw] = ()) -> None:
+        self._encoded = {_state.decode(each).group: bytes(each) for each in encoded}
+        """Outdated for the chords that are decoded."""
+        self._decoded: dict[bytes, Chord] = {}
+        self._large: dict[bytes, Chord] = {}  #: these stay decoded
+
+    def __len__(self) -> int:
+        return len(self._encoded)
+
+    def __contains__(self, group: bytes) -> bool:
+        return group in self._encoded
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._encoded)
+
+    def get(self, group: bytes) -> Chord | None:
+        """Return a chord. The caller may change it until it gets or creates another one."""
+        chord = self._decoded.get(group) or self._large.get(group)
+        if chord is None and (encoded := self._encoded.get(group)) is not None:
+            chord = self._keep_decoded(group, chord_from(_state.decode(encoded)))
+        return chord
+
+    def create(self, group: bytes) -> Chord:
+        self._encoded[group] = b""
+        return self._keep_decoded(group, Chord())
+
+    def pop(self, group: bytes) -> Chord:
+        encoded = self._encoded.pop(group)
+        chord = self._decoded.pop(group, None) or self._large.pop(group, None)
+        return chord or chord_from(_state.decode(encoded))
+
+    def items(self) -> Iterator[tuple[bytes, Chord]]:
+        """Yield all chords, only to read them."""
+        for group, encoded in self._encoded.items():
+            chord = self._decoded.get(group) or self._large.get(group)
+            yield group, chord or chord_from(_state.decode(encoded))
+
+    def values(self) -> Iterator[Chord]:
+        return (chord for _, chord in self.items())
+
+    def encoded(self) -> list[bytes]:
+        for group, chord in chain(self._decoded.items(), self._large.items()):
+            self._encoded[group] = _encode(group, chord)
+        return list(self._encoded.values())
+
+    def _keep_decoded(self, group: bytes, chord: Chord) -> Chord:
+        if len(self._decoded) >= DECODED_MAX:
+            for other, each in self._decoded.items():
+                if each.weight > SMALL_WEIGHT:
+                    self._large[other] = each
+                else:
+                    self._encoded[other] = _encode(other, each)
+            self._decoded.clear()
+        self._decoded[group] = chord
+        return chord
+
+
+_state = msgspec.msgpack.Decoder(ChordState)
+
+
+def _encode(group: bytes, chord: Chord) -> bytes:
     digests, places = b"".join(chord.parts), b"".join(chord.parts.values())
-    grown = b"".join(chord.grown)
-    return converted(ChordState, chord, group=group, parts=digests, places=places, grown=grown)
+    fields = (chord.size, chord.claimed, chord.expires_ms, digests, places, chord.claimed_by)
+    return msgspec.msgpack.encode(ChordState(group, *fields, b"".join(chord.grown)))
 
 
 def chord_from(state: ChordState) -> Chord:

@@ -1,12 +1,7 @@
 """The state machine for the results of one shard: values by key, counters and chords.
 
-    records   digest of a key -> 15 bytes, little-endian
-
-              id or number  8   id: the command that carried the value, whose body stays in the log
-              flags         1   1 final . 2 a counter . 4 a chord that has ended
-                                8 evictable . 16 protected
-              expires_ms    6   entry time; 0: never
-
+    records   digest of a key -> a `Record` of 15 bytes
+    blocks    older records with their values, on disk: see `archive`
     chords    digest of a group -> `Chord`
     buckets   expires_ms -> the digests that go then, of records and chords
     alive     the ids whose bodies are needed: of values, and of the parts of chords
@@ -19,9 +14,8 @@ time to live, and by at most `WIDTH_MAX` ms. An expired value counts as gone at 
 remove it, `EXPIRED_MAX` in each.
 
 A full store evicts the records that were written longest ago: the states of tasks, and ended
-chords. Open chords stay, and so do counters and other values, such as the scheduler's. These
-records are in a dict of their own, so that no eviction has to skip them twice. A record from before
-`Feature.RESULT_EVICTION` has neither flag, and is evictable if it is final.
+chords. Open chords stay, and so do counters and other values, such as the scheduler's. Protected
+and large records are in dicts of their own, so that evictions and blocks skip them only once.
 """
 
 from __future__ import annotations
@@ -35,8 +29,28 @@ from typing import Any, NamedTuple, TypeAlias, get_args
 import msgspec
 
 from broker.errors import Code
-from broker.results.chords import Chord, ChordState, chord_from, chord_state, place_of
+from broker.results.archive.blocks import Block, Blocks
+from broker.results.checkpoint import decode_state, encode_state
+from broker.results.chords import Chord, ChordTable, place_of
+from broker.results.records import (
+    COUNTER,
+    ENDED,
+    EVICTABLE,
+    FINAL,
+    FLAGS_AT,
+    IS_EXPENDABLE,
+    IS_NUMBER,
+    KEY_BYTES,
+    LARGE,
+    PROTECTED,
+    RECORD_BYTES,
+    Record,
+    pack,
+    split,
+    unpack,
+)
 from broker.shard.contract import Apply, Context, Machine, MachineState, Owner, Refusal
+from broker.shard.pieces import Deferred
 from broker.structures.sorted_ids import SortedIds, packed_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
@@ -49,6 +63,8 @@ Progress: TypeAlias = "tuple[int, int | None, bool, bool]"
 
 EXPIRED_MAX = 10_000
 """Most expired results that one entry removes."""
+BLOCK_WEIGHT = 10
+"""A block counts for this many of them."""
 EVICTED_MAX = 1000
 """A full store evicts a thousandth of its limit at a time, but no more than this. Finding the first
 key of a dict takes longer the more were deleted before it, so single evictions would be slow."""
@@ -59,14 +75,9 @@ WIDTH_MAX = 1 << 16
 ENDED_MS = 86_400_000
 """How long an ended chord is remembered if it had no time to live."""
 NUMBER_MAX = (1 << 63) - 1
-KEY_BYTES = 15
-RECORD_BYTES = 15
-"""Python stores 15 bytes in a block of 48, and 16 bytes in one of 64.
-
-Two of 10^9 keys have the same digest by chance in one of 10^18 clusters.
-"""
-
-_FINAL, _COUNTER, _ENDED, _EVICTABLE, _PROTECTED = 1, 2, 4, 8, 16
+RECORD_MEMORY_BYTES = 300
+ARCHIVED_MEMORY_BYTES = 7
+"""Approximate memory for each result, for the usage by owner."""
 
 
 class FoundResult(NamedTuple):
@@ -74,27 +85,6 @@ class FoundResult(NamedTuple):
 
     id: int
     number: int | None
-
-
-class _PackedResult(NamedTuple):
-    place: int  #: an id, or a number
-    flags: int
-    expires_ms: int
-
-
-class ResultsState(msgspec.Struct, frozen=True, array_like=True):
-    """All results in a checkpoint, without bodies.
-
-    The digests in a bucket keep their order, because `pass_time` removes them by this order.
-    """
-
-    keys: bytes = b""
-    records: bytes = b""
-    chords: list[ChordState] = []
-    buckets: list[tuple[int, bytes]] = []  #: (expires_ms, digests)
-
-
-_decoder = msgspec.msgpack.Decoder(ResultsState)
 
 
 class ResultMachine(Machine):
@@ -106,7 +96,9 @@ class ResultMachine(Machine):
         self._context = context
         self._records: dict[bytes, bytes] = {}  #: in the order of their eviction
         self._protected: dict[bytes, bytes] = {}  #: the records with that flag
-        self._chords: dict[bytes, Chord] = {}
+        self._large: dict[bytes, bytes] = {}  #: the same
+        self._chords = ChordTable()
+        self.blocks = Blocks()
         self._buckets: dict[int, dict[bytes, None]] = {}
         self._times: list[int] = []  #: a heap of the buckets' times; some buckets may be gone
         self._alive = SortedIds()
@@ -116,8 +108,9 @@ class ResultMachine(Machine):
 
     def __len__(self) -> int:
         """Return the number that `results_per_shard_max` limits: values, counters, chords and
-        parts."""
-        return len(self._records) + len(self._protected) + len(self._chords) + self._parts
+        parts in memory."""
+        records = len(self._records) + len(self._large) + len(self._protected)
+        return records + len(self._chords) + self._parts
 
     def commands(self) -> dict[type[Command], Apply]:
         return {
@@ -129,7 +122,9 @@ class ResultMachine(Machine):
             c.ChordPart: self._chord_part,
             c.ChordGrow: self._chord_grow,
             c.ChordEnd: self._chord_end,
-            c.ResultsEvict: lambda command: self._evict(command.count),
+            c.ResultsEvict: self._evict_for_space,
+            c.ResultsSeal: self._seal,
+            c.ResultRecall: self._recall,
         }
 
     # --- views ----------------------------------------------------------------------------
@@ -139,9 +134,20 @@ class ResultMachine(Machine):
         record = self._get(key)
         if record is None:
             return None
-        if record.flags & _COUNTER:
+        if record.flags & COUNTER:
             return FoundResult(0, record.place)
         return FoundResult(record.place, None)
+
+    def packed_record(self, key: bytes) -> bytes | None:
+        """Return a record that may be archived."""
+        return self._records.get(key)
+
+    @property
+    def archivable_count(self) -> int:
+        return len(self._records)
+
+    def oldest_records(self, count: int) -> list[tuple[bytes, bytes]]:
+        return list(islice(self._records.items(), count))
 
     def part_ids(self, group: bytes) -> list[int]:
         """Return the commands that carried a chord's parts: by index, then in order of arrival."""
@@ -157,19 +163,36 @@ class ResultMachine(Machine):
 
     def ids_between(self, low: int, high: int) -> array[int]:
         """Return the ids of [low, high] whose bodies are needed, ascending."""
-        return self._alive.between(low, high)
+        ids = self._alive.between(low, high)
+        if self.blocks and (blocks := self.blocks.ids.between(low, high)):
+            return array("Q", sorted(ids + blocks))
+        return ids
 
     def count_between(self, low: int, high: int) -> int:
-        return self._alive.count_between(low, high)
+        return self._alive.count_between(low, high) + self.blocks.ids.count_between(low, high)
 
     def owners(self) -> list[Owner]:
-        return [Owner(RESULTS, self.count_between, self.ids_between)]
+        alive, blocks, count = self._alive, self.blocks.ids, self.blocks.count
+        recent = Owner(RESULTS, alive.count_between, alive.between)
+        archive = Owner(RESULTS, blocks.count_between, blocks.between, items=count)
+        return [
+            recent._replace(memory=RECORD_MEMORY_BYTES * len(self)),
+            archive._replace(memory=ARCHIVED_MEMORY_BYTES * count),
+        ]
 
     def sizes(self) -> dict[str, int]:
-        return {"results": len(self), "results_evicted": self._evicted}
+        return {
+            "results": len(self),
+            "results_archived": self.blocks.count,
+            "results_evicted": self._evicted,
+        }
 
     def due_ms(self) -> int | None:
         """Return when something expires next."""
+        due, block = self._next_bucket(), self.blocks.next_to_expire()
+        return due if block is None else min(block.expires_ms, due or block.expires_ms)
+
+    def _next_bucket(self) -> int | None:
         times = self._times
         while times and times[0] not in self._buckets:
             heappop(times)  # no part of the state
@@ -180,18 +203,25 @@ class ResultMachine(Machine):
     def pass_time(self) -> None:
         """Begin an entry: remove expired results, as many as one entry may."""
         left, now_ms = EXPIRED_MAX, self._context.now_ms
-        while left > 0 and (due := self.due_ms()) is not None and due <= now_ms:
+        while left > 0 and (due := self._next_bucket()) is not None and due <= now_ms:
             bucket = self._buckets[due]
             while bucket and left > 0:
                 key, _ = bucket.popitem()
                 left -= self._expire(key)
             if not bucket:
                 self._buckets.pop(due, None)  # or the last removal has deleted the bucket already
+        while self.blocks.by_id and left > 0:
+            block = self.blocks.next_to_expire()
+            if block is None or block.expires_ms > now_ms:
+                break
+            self._drop_block(block)
+            left -= BLOCK_WEIGHT
 
     def end_session(self, session: int) -> None:
         """Free the chords that the session has claimed."""
         for group in self._claims.pop(session, ()):
-            chord = self._chords[group]
+            chord = self._chords.get(group)
+            assert chord is not None
             chord.claimed, chord.claimed_by = 0, b""
 
     # --- commands -------------------------------------------------------------------------
@@ -209,13 +239,13 @@ class ResultMachine(Machine):
 
     def _put(self, command: c.ResultPut) -> bool | Refusal:
         record = self._get(command.key)
-        if record is not None and record.flags & _FINAL and command.unless_final:
+        if record is not None and record.flags & FINAL and command.unless_final:
             return False
         if record is None and (refusal := self._make_space()):
             return refusal
-        flags = _FINAL if command.final else 0
+        flags = FINAL if command.final else 0
         if self._evicts():
-            flags |= _EVICTABLE if command.is_of_task else _PROTECTED
+            flags |= EVICTABLE if command.is_of_task else PROTECTED
         self._set(command.key, self._context.id, flags, self._expiry(command.ttl_ms))
         self._context.effects.append(ValueStored(command.key, self._context.id, None))
         return True
@@ -224,7 +254,7 @@ class ResultMachine(Machine):
         record = self._get(command.key)
         if record is None and (refusal := self._make_space()):
             return refusal
-        if record is not None and not record.flags & _COUNTER:
+        if record is not None and not record.flags & COUNTER:
             text = "what is stored under this key is a value and no counter: use another key"
             return Refusal(Code.PRECONDITION_FAILED, text)
         number = (record.place if record is not None else 0) + command.by
@@ -233,7 +263,7 @@ class ResultMachine(Machine):
         expires_ms = record.expires_ms if record is not None else 0
         if command.ttl_ms:
             expires_ms = self._expiry(command.ttl_ms)
-        flags = _COUNTER | _PROTECTED if self._evicts() else _COUNTER
+        flags = COUNTER | PROTECTED if self._evicts() else COUNTER
         self._set(command.key, number, flags, expires_ms)
         self._context.effects.append(ValueStored(command.key, self._context.id, number))
         return number
@@ -285,7 +315,7 @@ class ResultMachine(Machine):
             return Refusal(Code.PRECONDITION_FAILED, "another session has claimed this chord")
         size, expires_ms = chord.total or len(chord.parts), chord.expires_ms
         self._drop_chord(group)
-        self._set(group, size, _ENDED, expires_ms or self._expiry(ENDED_MS))
+        self._set(group, size, ENDED, expires_ms or self._expiry(ENDED_MS))
         return done
 
     def _begun(self, group: bytes, size: int, ttl_ms: int) -> Chord | Progress | Refusal:
@@ -299,7 +329,7 @@ class ResultMachine(Machine):
             if refusal := self._make_space():
                 return refusal
             self._expire(group)  # an earlier chord that has expired
-            chord = self._chords[group] = Chord()
+            chord = self._chords.create(group)
         if size and chord.size and size != chord.size:
             text = f"size = {size}, and this chord was begun with a size of {chord.size}"
             return Refusal(Code.PRECONDITION_FAILED, text)
@@ -336,47 +366,105 @@ class ResultMachine(Machine):
         self._parts -= chord.weight
         return 1 + chord.weight
 
+    # --- the archive ----------------------------------------------------------------------
+
+    def _seal(self, command: c.ResultsSeal) -> None:
+        keys, records = split(command.keys, KEY_BYTES), split(command.records, RECORD_BYTES)
+        times = {int.from_bytes(packed[FLAGS_AT + 1 :], "little") for packed in records}
+        size = len(command.keys) + len(command.records) + len(command.value)
+        block = Block(self._context.id, len(keys), size, 0 if 0 in times else max(times, default=0))
+        self.blocks.add(block)
+        stale = set(command.stale)
+        for slot, (key, packed) in enumerate(zip(keys, records, strict=True)):
+            if self._records.get(key) == packed and slot not in stale:
+                self._drop(key)
+            else:
+                self.blocks.vacate(block, slot)
+        if not block.count:
+            self._drop_block(block)
+        for key in split(command.skipped, KEY_BYTES):
+            if (skipped := self._records.get(key)) is not None:
+                place, flags, expires_ms = unpack(skipped)
+                del self._records[key]
+                flags |= LARGE if flags & IS_EXPENDABLE else PROTECTED
+                self._table_of(flags)[key] = pack(place, flags, expires_ms)
+
+    def _recall(self, command: c.ResultRecall) -> None:
+        block = self.blocks.by_id.get(command.block)
+        if block is None or block.is_vacant(command.slot):
+            return
+        self.blocks.vacate(block, command.slot)
+        if not block.count:
+            self._drop_block(block)
+        if self._get(command.key) is None and command.key not in self._chords:
+            number, flags, expires_ms = unpack(command.record)
+            place = number if flags & IS_NUMBER else self._context.id
+            self._set(command.key, place, flags, expires_ms)
+
+    def _drop_block(self, block: Block) -> None:
+        self.blocks.remove(block)
+        self._context.freed_bytes += block.size
+        self._context.release((block.id,))
+
+    def _evict_for_space(self, command: c.ResultsEvict) -> None:
+        """Evict the oldest blocks and large values, and recent results only after those."""
+        left = command.count
+        while left > 0 and (self.blocks or self._large):
+            block, key = self.blocks.oldest, next(iter(self._large), None)
+            if key is not None and (block is None or unpack(self._large[key]).place < block.id):
+                left -= self._evict_keys([key])
+            else:
+                assert block is not None
+                left -= block.count
+                self._evicted += block.count
+                self._drop_block(block)
+        if left > 0:
+            self._evict(left)
+
     # --- records --------------------------------------------------------------------------
 
-    def _get(self, key: bytes) -> _PackedResult | None:
-        packed = self._records.get(key) or self._protected.get(key)
+    def _get(self, key: bytes) -> Record | None:
+        packed = self._records.get(key) or self._protected.get(key) or self._large.get(key)
         if packed is None:
             return None
-        record = _unpacked(packed)
+        record = unpack(packed)
         if 0 < record.expires_ms <= self._context.now_ms:
             return None
         return record
 
     def _set(self, key: bytes, place: int, flags: int, expires_ms: int) -> None:
-        packed = self._records.get(key) or self._protected.get(key)
+        packed = self._records.get(key) or self._protected.get(key) or self._large.get(key)
         if packed is not None:
-            old = _unpacked(packed)
-            if not old.flags & (_COUNTER | _ENDED) and old.place != place:
+            old = unpack(packed)
+            if not old.flags & IS_NUMBER and old.place != place:
                 self._alive.discard(old.place)
             if old.expires_ms != expires_ms:
                 self._unlist(old.expires_ms, key)
                 self._list(expires_ms, key)
-            if self._evicts():
+            if self._evicts() or old.flags & (LARGE | PROTECTED):
                 del self._table_of(old.flags)[key]  # its age counts from the last write
         else:
             self._list(expires_ms, key)
-        if not flags & (_COUNTER | _ENDED):
+        if not flags & IS_NUMBER:
             self._alive.add(place)
-        self._table_of(flags)[key] = _packed(place, flags, expires_ms)
+        self._table_of(flags)[key] = pack(place, flags, expires_ms)
 
     def _table_of(self, flags: int) -> dict[bytes, bytes]:
-        return self._protected if flags & _PROTECTED else self._records
+        if flags & PROTECTED:
+            return self._protected
+        return self._large if flags & LARGE else self._records
 
     def _all_records(self) -> Iterator[tuple[bytes, bytes]]:
-        return chain(self._records.items(), self._protected.items())
+        return chain(self._records.items(), self._protected.items(), self._large.items())
 
     def _drop(self, key: bytes) -> int:
         packed = self._records.pop(key, None) or self._protected.pop(key, None)
+        packed = packed or self._large.pop(key, None)
         if packed is None:
             return 0
-        record = _unpacked(packed)
+        record = unpack(packed)
         self._unlist(record.expires_ms, key)
-        if not record.flags & (_COUNTER | _ENDED):
+        if not record.flags & IS_NUMBER:
             self._alive.discard(record.place)
         return 1
 
@@ -388,26 +476,35 @@ class ResultMachine(Machine):
         evicted: list[bytes] = []
         skipped: list[bytes] = []
         for key, packed in islice(self._records.items(), SEARCHED_MAX):
-            (evicted if packed[8] & (_EVICTABLE | _FINAL | _ENDED) else skipped).append(key)
+            (evicted if packed[FLAGS_AT] & IS_EXPENDABLE else skipped).append(key)
             if len(evicted) == wanted:
                 break
-        for key in evicted:
-            if not self._records[key][8] & _ENDED:
-                self._context.release((_unpacked(self._records[key]).place,))
-            self._drop(key)
+        self._evict_keys(evicted)
         for key in skipped:
-            place, flags, expires_ms = _unpacked(self._records[key])
-            self._set(key, place, flags | _PROTECTED, expires_ms)
-        self._evicted += len(evicted)
+            place, flags, expires_ms = unpack(self._records[key])
+            self._set(key, place, flags | PROTECTED, expires_ms)
+
+    def _evict_keys(self, keys: list[bytes]) -> int:
+        for key in keys:
+            record = unpack(self._records.get(key) or self._large[key])
+            if not record.flags & IS_NUMBER:
+                self._context.release((record.place,))
+            self._drop(key)
+        self._evicted += len(keys)
+        return len(keys)
 
     def _make_space(self) -> Refusal | None:
         """Make space for one more result, or return why there is none."""
         limit = self._context.limits.results_per_shard_max
         if len(self) < limit:
             return None
+        wanted = max(1, min(limit // 1000, EVICTED_MAX))
+        if self._large:
+            self._evict_keys(list(islice(self._large, wanted)))
+            return None
         if self._evicts() and self._records:
             # If this only skips records, the limit is exceeded by one. Each is skipped once.
-            self._evict(max(1, min(limit // 1000, EVICTED_MAX)))
+            self._evict(wanted)
             return None
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
         return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")
@@ -451,34 +548,36 @@ class ResultMachine(Machine):
 
     def save(self) -> dict[str, Any]:
         """Return the state. Stores that behave alike have the same state."""
-        state = ResultsState(
-            b"".join(chain(self._records, self._protected)),
-            b"".join(chain(self._records.values(), self._protected.values())),
-            [chord_state(group, chord) for group, chord in self._chords.items()],
-            [(at, b"".join(self._buckets[at])) for at in sorted(self._buckets)],
+        is_archived = bool(self.blocks or self._large)  # otherwise earlier releases can read it
+        pieces = encode_state(
+            [*self._records, *self._protected, *self._large],
+            [*self._records.values(), *self._protected.values(), *self._large.values()],
+            self._chords.encoded(),
+            [(at, list(self._buckets[at])) for at in sorted(self._buckets)],
+            msgspec.msgpack.encode(list(self.blocks.by_id.values())) if is_archived else b"",
         )
-        return {"results": state}
+        return {"results": Deferred(pieces), **({"format": 2} if is_archived else {})}
 
     def load(self, saved: MachineState) -> None:
         """Restore the store that saved this state."""
-        state = _decoder.decode(saved.results)
-        keys, records = _parts_of(state.keys, KEY_BYTES), _parts_of(state.records, RECORD_BYTES)
-        self._records = dict(zip(keys, records, strict=True))
-        self._protected = {key: each for key, each in self._records.items() if each[8] & _PROTECTED}
-        for key in self._protected:
-            del self._records[key]
-        self._chords = {each.group: chord_from(each) for each in state.chords}
+        state = decode_state(saved.results)
+        keys, records = split(state.keys, KEY_BYTES), split(state.records, RECORD_BYTES)
+        self._records, self._protected, self._large = {}, {}, {}
+        for key, packed in zip(keys, records, strict=True):
+            self._table_of(packed[FLAGS_AT])[key] = packed
+        self._chords = ChordTable(state.chords)
+        self.blocks = Blocks(state.blocks)
         # The digests of a bucket are those of the records and chords, not copies.
-        own = {key: key for key in (*self._records, *self._protected, *self._chords)}
+        own = {key: key for key in (*keys, *self._chords)}
         self._buckets = {
-            at: dict.fromkeys(own[key] for key in _parts_of(keys, KEY_BYTES))
+            at: dict.fromkeys(own[key] for key in split(keys, KEY_BYTES))
             for at, keys in state.buckets
         }
         self._times = list(self._buckets)
         heapify(self._times)
-        self._parts = sum(chord.weight for chord in self._chords.values())
-        self._claims = {}
+        self._parts, self._claims = 0, {}
         for group, chord in self._chords.items():
+            self._parts += chord.weight
             if chord.claimed:
                 self._claims.setdefault(chord.claimed, {})[group] = None
         self._alive = self._living()
@@ -486,9 +585,11 @@ class ResultMachine(Machine):
     def check(self) -> None:
         """Assert the invariants that hold between two commands."""
         assert list(self._alive) == list(self._living())
+        assert self.blocks.count == sum(block.count for block in self.blocks.by_id.values())
+        assert list(self.blocks.ids) == list(self.blocks.by_id)
         assert self._parts == sum(chord.weight for chord in self._chords.values())
         times: dict[bytes, int] = {
-            key: _unpacked(packed).expires_ms for key, packed in self._all_records()
+            key: unpack(packed).expires_ms for key, packed in self._all_records()
         }
         times.update({group: chord.expires_ms for group, chord in self._chords.items()})
         assert len(times) == len(self) - self._parts
@@ -502,24 +603,8 @@ class ResultMachine(Machine):
         ids = [
             int.from_bytes(packed[:8], "little")
             for _, packed in self._all_records()
-            if not packed[8] & (_COUNTER | _ENDED)
+            if not packed[FLAGS_AT] & IS_NUMBER
         ]
         for chord in self._chords.values():
             ids += chord.ids()
         return SortedIds(packed_numbers([array("Q", sorted(ids))]))
-
-
-def _packed(place: int, flags: int, expires_ms: int) -> bytes:
-    return ((place & 0xFFFF_FFFF_FFFF_FFFF) | flags << 64 | expires_ms << 72).to_bytes(
-        RECORD_BYTES, "little"
-    )
-
-
-def _unpacked(packed: bytes) -> _PackedResult:
-    flags = packed[8]
-    place = int.from_bytes(packed[:8], "little", signed=bool(flags & _COUNTER))
-    return _PackedResult(place, flags, int.from_bytes(packed[9:], "little"))
-
-
-def _parts_of(joined: bytes, size: int) -> list[bytes]:
-    return [joined[at : at + size] for at in range(0, len(joined), size)]

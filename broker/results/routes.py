@@ -16,7 +16,8 @@ from broker import protocol as p
 from broker.config import Config
 from broker.errors import Code
 from broker.results.chords import INDEX_MAX
-from broker.results.machine import KEY_BYTES, NUMBER_MAX
+from broker.results.machine import NUMBER_MAX
+from broker.results.records import KEY_BYTES
 from broker.sessions.queries import FULL
 from broker.wire import commands as c
 from broker.wire import plans

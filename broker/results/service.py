@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final, get_args
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, get_args
 
 from broker.results import routes
+from broker.results.archive.archiver import Archiver
 from broker.results.machine import Progress, ResultMachine
+from broker.results.records import ENDED
 from broker.results.watchers import Watchers, WatchingSession
-from broker.sessions.queries import Questions, View
+from broker.sessions.queries import DeferredAnswer, Questions, View
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.contract import Refusal
@@ -16,7 +20,7 @@ from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.features import Feature
 from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, many
-from broker.wire.results import ResultOperation
+from broker.wire.results import ResultCommand, ResultOperation, ResultsSeal
 
 # --- Answer questions about results, as the leader of their shard ---
 #
@@ -35,25 +39,33 @@ ANSWER_BYTES: Final = 512 << 10
 """Most bytes of values in the answer to one question. One value always fits."""
 
 
-def _value(shard: Shard, key: bytes) -> tuple[int, bytes | None]:
+BLOCKS_READ_MAX: Final = 8
+"""Most blocks of the archive that one question reads. The client asks again for further keys."""
+INDEXED_PER_TICK: Final = 32
+"""Most blocks that are added to the indexes in one step, which takes about 15 ms."""
+
+
+def _value(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
     """Return (id, value) of a key. The id is 0 for a counter, and if there is no value."""
+    shard = archiver.shard
     found = shard.machine[ResultMachine].find(key)
     if found is None:
-        return 0, None
+        archived = archiver.find(key)
+        return (0, None) if archived is None else (archived.record.place, archived.value)
     if found.number is not None:
         return 0, b"%d" % found.number
     return found.id, shard.stored(found.id).value
 
 
-def _standing(shard: Shard, key: bytes) -> tuple[int, bytes | None]:
+def _standing(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
     """Return the same for a session that watches. For a counter, the id is the highest possible
     now.
 
     The client compares this id with those of other news, to tell earlier values from later ones.
     """
-    id, value = _value(shard, key)
+    id, value = _value(archiver, key)
     if value is not None and not id:
-        id = command_id(shard.machine.applied + 1, 0) - 1
+        id = command_id(archiver.shard.machine.applied + 1, 0) - 1
     return id, value
 
 
@@ -63,10 +75,37 @@ class ResultService(Service):
     machine = ResultMachine
     operations = get_args(ResultOperation)
     effects = (ValueStored,)
+    delayed = get_args(ResultCommand)
+    commands = (ResultsSeal,)
 
     def __init__(self, host: Host) -> None:
         self._cluster, self._sessions = host.cluster, host.sessions
         self.watchers = Watchers(host.cluster, host.sessions)
+        self._archivers: dict[int, Archiver] = {}
+
+    def _archiver(self, number: int) -> Archiver:
+        shard, archiver = self._cluster.shards[number], self._archivers.get(number)
+        if archiver is None or archiver.shard is not shard:
+            archiver = self._archivers[number] = Archiver(
+                shard, self._cluster.config.recent_results
+            )
+        return archiver
+
+    def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
+        archiver = self._archiver(shard.number)
+        if shard.in_service:
+            archiver.submit(session, command, topology)
+        else:  # entries of the last leader may still archive the key
+            archiver.wait(partial(archiver.submit, session, command, topology))
+
+    def after_log(self, entry: AppliedEntry, command: ResultsSeal) -> None:
+        archiver = self._archiver(entry.shard)
+        archiver.note_sealed()
+        self._cluster.defer(archiver.resume)
+        self._cluster.defer(self._seal)
+
+    def lead(self, shard: Shard) -> None:
+        self._cluster.defer(self._archiver(shard.number).resume)
 
     def route(self, caller: Caller, operation: ResultOperation, fresh: bool) -> Plan:
         epoch = self._sessions.by_session[caller.session].epoch
@@ -84,12 +123,46 @@ class ResultService(Service):
             self.watchers.tell(number, effect.key, effect.id, command.value)
 
     def tick(self) -> None:
-        for shard in self._cluster.shards.values():
+        cluster = self._cluster
+        for number, shard in cluster.shards.items():
+            machine = shard.machine[ResultMachine]
+            if shard.in_service and len(machine):
+                cluster.enable(shard, Feature.RESULT_EVICTION)
+            if machine.blocks or number in self._archivers:
+                self._archiver(number).tick()
+        self._index()
+        self._seal()
+
+    def look_after(self) -> None:
+        for number, shard in self._cluster.shards.items():
             if shard.in_service and len(shard.machine[ResultMachine]):
-                self._cluster.enable(shard, Feature.RESULT_EVICTION)
+                self._archiver(number)  # a new leader seals without waiting for a command
+
+    def _index(self) -> None:
+        """Add some blocks to one index. Shards that this node leads come first."""
+        behind = [each for each in self._current() if not (each.is_indexed or each.shard.receiving)]
+        for archiver in sorted(behind, key=lambda each: not each.shard.in_service):
+            if archiver.index_blocks(INDEXED_PER_TICK):
+                archiver.resume()
+                return
+
+    def _seal(self) -> None:
+        """Do one step toward a block, and the next one in the next phase of the loop."""
+        due = [each for each in self._current() if each.can_seal]
+        if due and self._cluster.uses(Feature.RESULT_ARCHIVE):
+            max(due, key=lambda each: each.backlog).seal_some()
+            self._cluster.defer(self._seal)
+
+    def _current(self) -> list[Archiver]:
+        shards, archivers = self._cluster.shards, self._archivers.values()
+        return [each for each in archivers if shards.get(each.shard.number) is each.shard]
 
     def follow(self, number: int) -> None:
         self.watchers.drop(number)
+        if number not in self._cluster.shards:
+            self._archivers.pop(number, None)
+        elif number in self._archivers:
+            self._archivers[number].resign()
 
     def metadata_changed(self, applied: AppliedEntry) -> None:
         for effect in applied.effects:
@@ -106,21 +179,32 @@ class ResultService(Service):
 
         Any leader in service may take an interest, so `newest` is False for those.
         """
+        get, watch = partial(self._indexed, self._get), partial(self._indexed, self._watch)
         for of, weight in ((str, 2), (many, 32)):
-            questions.register(of(routes.GET), routes.GetQuestion, self._get, weight)
-            questions.register(
-                of(routes.WATCH), routes.WatchQuestion, self._watch, weight, newest=False
-            )
+            questions.register(of(routes.GET), routes.GetQuestion, get, weight)
+            questions.register(of(routes.WATCH), routes.WatchQuestion, watch, weight, newest=False)
             questions.register(
                 of(routes.UNWATCH), routes.UnwatchQuestion, self._unwatch, weight, newest=False
             )
-        questions.register(routes.CHORD_VALUES, routes.ChordQuestion, self._chord_values, 32)
+        chord_values = partial(self._indexed, self._chord_values)
+        questions.register(routes.CHORD_VALUES, routes.ChordQuestion, chord_values, 32)
+
+    def _indexed(self, handler: Callable[[View, Any], object], view: View, question: Any) -> object:
+        """Answer a question when the shard's index is complete."""
+        archiver = self._archiver(view.shard)
+        if archiver.is_ready():
+            return handler(view, question)
+        answer = DeferredAnswer()
+        archiver.wait(lambda: answer.tell(handler(view, question)))
+        return answer
 
     def _get(self, view: View, question: routes.GetQuestion) -> list[bytes | int | None]:
-        shard, left = self._cluster.shards[view.shard], ANSWER_BYTES
+        archiver, left = self._archiver(view.shard), ANSWER_BYTES
+        read_max = archiver.blocks_read + BLOCKS_READ_MAX
         values: list[bytes | int | None] = []
         for key in question.keys:
-            value: bytes | int | None = routes.LATER if left <= 0 else _value(shard, key)[1]
+            is_full = left <= 0 or archiver.blocks_read >= read_max
+            value: bytes | int | None = routes.LATER if is_full else _value(archiver, key)[1]
             value, left = routes.fitting(value, left)
             values.append(value)
         return values
@@ -136,8 +220,11 @@ class ResultService(Service):
             if refusal is not None:
                 return refusal
         told: list[tuple[int, int, int, bytes | int | None]] = []
+        archiver = self._archiver(view.shard)
+        read_max = archiver.blocks_read + BLOCKS_READ_MAX
         for _, key in question.keys:
-            id, value = (0, routes.LATER) if left <= 0 else _standing(shard, key)
+            is_full = left <= 0 or archiver.blocks_read >= read_max
+            id, value = (0, routes.LATER) if is_full else _standing(archiver, key)
             value, left = routes.fitting(value, left)
             told.append((view.shard, term, id, value))
         return told
@@ -150,7 +237,11 @@ class ResultService(Service):
     ) -> tuple[list[bytes], int | None] | tuple[list[bytes], None, Progress | None]:
         shard, left = self._cluster.shards[view.shard], ANSWER_BYTES
         if question.progress:
-            return [], None, shard.machine[ResultMachine].progress(question.group)
+            progress = shard.machine[ResultMachine].progress(question.group)
+            archived = None if progress else self._archiver(view.shard).find(question.group)
+            if archived is not None and archived.record.flags & ENDED:
+                progress = archived.record.place, archived.record.place, False, True
+            return [], None, progress
         ids = shard.machine[ResultMachine].part_ids(question.group)
         values: list[bytes] = []
         for id in ids[question.start : question.start + KEYS_PER_QUESTION]:

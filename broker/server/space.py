@@ -143,7 +143,8 @@ class SpaceService(Service):
             return
         if RESULTS in shares and cluster.uses(Feature.PRESSURE):
             for shard in led:
-                if count := math.ceil(shares[RESULTS] * len(shard.machine[ResultMachine])):
+                results = shard.machine[ResultMachine]
+                if count := math.ceil(shares[RESULTS] * (len(results) + results.blocks.count)):
                     self._evictions[shard.number] = count
         if HISTORY in shares:
             trim(cluster, share=shares[HISTORY])
@@ -175,12 +176,16 @@ def _merged(parts: list[Usage]) -> list[Usage]:
     for part in parts:
         key = part.kind, part.vhost, part.name
         if (other := owners.get(key)) is not None:
-            part = replace(part, count=part.count + other.count, bytes=part.bytes + other.bytes)
+            part = _sum(part, [part, other])
         owners[key] = part
     queues = [usage for usage in owners.values() if usage.kind == QUEUE]
     queues.sort(key=lambda usage: -usage.bytes)
     kept = [*queues[:QUEUES_MAX], *(usage for usage in owners.values() if usage.kind != QUEUE)]
     if rest := queues[QUEUES_MAX:]:
-        count, size = sum(each.count for each in rest), sum(each.bytes for each in rest)
-        kept.append(Usage(kind=QUEUE, count=count, bytes=size))
+        kept.append(_sum(Usage(kind=QUEUE, count=0, bytes=0), rest))
     return sorted(kept, key=lambda usage: -usage.bytes)
+
+
+def _sum(owner: Usage, parts: list[Usage]) -> Usage:
+    names = ("count", "bytes", "memory")
+    return replace(owner, **{name: sum(getattr(part, name) for part in parts) for name in names})

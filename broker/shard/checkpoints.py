@@ -1,7 +1,7 @@
 """Writes a shard's checkpoints: decides when one is due, and writes it to disk in pieces.
 
 AT REST --- enough was applied since the last ---> WRITING --- the last chunk ---> AT REST
-       ^          (the state is taken at once)         a chunk        and the mark
+       ^          (the state is captured at once)      a chunk        and the mark
        +----------------- given up ----------------------+
 
 After a restart the node loads the last marked checkpoint and applies all later entries. So the
@@ -13,7 +13,8 @@ restart stays short.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from broker.shard.shard import Replay, Shard
@@ -39,9 +40,15 @@ class _Writing:
     index: int
     term: int
     membership: Membership
-    state: bytes
+    pieces: Iterator[memoryview]
     replay: Replay  #: commands that a restart need not apply when this checkpoint is complete
     number: int = 0  #: number of the next chunk
+    buffer: bytearray = field(default_factory=bytearray)
+
+    def fill(self) -> None:
+        """Encode more than one chunk, unless the state ends before."""
+        while len(self.buffer) <= CHUNK_BYTES_MAX and (piece := next(self.pieces, None)):
+            self.buffer += piece
 
 
 class Checkpointer:
@@ -72,10 +79,7 @@ class Checkpointer:
     @property
     def ends(self) -> bool:
         """Return whether the next piece is the last one."""
-        writing = self._writing
-        return writing is not None and (
-            (writing.number + 1) * CHUNK_BYTES_MAX >= len(writing.state)
-        )
+        return self._writing is not None and len(self._writing.buffer) <= CHUNK_BYTES_MAX
 
     @property
     def due(self) -> bool:
@@ -99,22 +103,24 @@ class Checkpointer:
         shard = self._shard
         assert self._writing is None
         index = shard.applied
-        state = shard.machine.snapshot()
+        pieces = shard.machine.snapshot_pieces()
         term, membership = shard.storage.term(index), shard.raft.membership
-        self._writing = _Writing(index, term, membership, state, shard.replay)
-        self.state_bytes = len(state)
+        self._writing = _Writing(index, term, membership, pieces, shard.replay)
+        self._writing.fill()
         shard.replay = Replay()
 
     def step(self) -> Piece:
         """Return the next piece of the checkpoint."""
         writing = self._writing
         assert writing is not None
-        at, number = writing.number * CHUNK_BYTES_MAX, writing.number
-        data = writing.state[at : at + CHUNK_BYTES_MAX]
-        mark = None
+        number, data, mark = writing.number, bytes(writing.buffer[:CHUNK_BYTES_MAX]), None
+        size = number * CHUNK_BYTES_MAX + len(data)
         if self.ends:
             mark = Mark(writing.index, writing.term, writing.membership, number + 1)
-            self._writing = None
+            self._writing, self.state_bytes = None, size
+        else:
+            del writing.buffer[:CHUNK_BYTES_MAX]
+            writing.fill()
         writing.number += 1
         return Piece((writing.index, number, data), mark)
 

@@ -80,6 +80,8 @@ class Owner(NamedTuple):
     ids_between: Callable[[int, int], array[int]]
     vhost: str = ""
     name: str = ""
+    items: int | None = None  #: if a body has many; None: one for each id
+    memory: int | None = None  #: approximate bytes; None: the usual amount for each item
 
     @classmethod
     def of_parts(
@@ -87,7 +89,8 @@ class Owner(NamedTuple):
         kind: str,
         count_between: Callable[[int, int], int],
         add_between: Callable[[int, int, list[array[int]]], None],
-        *names: str,
+        vhost: str = "",
+        name: str = "",
     ) -> Owner:
         """Return an owner that adds its ids to a list, in parts."""
 
@@ -96,7 +99,7 @@ class Owner(NamedTuple):
             add_between(low, high, parts)
             return array("Q", chain.from_iterable(parts))
 
-        return cls(kind, count_between, ids_between, *names)
+        return cls(kind, count_between, ids_between, vhost, name)
 
 
 RELEASED_MAX = 50_000
@@ -236,7 +239,10 @@ class Machine(Protocol):
         return {}
 
     def save(self) -> dict[str, Any]:
-        """Return the state without bodies: this service's fields of `MachineState`."""
+        """Return the state without bodies: this service's fields of `MachineState`.
+
+        A large field can be `Deferred`.
+        """
 
     def save_session(self, session: int) -> dict[str, Any]:
         """Return this service's fields of a session's `SessionState`."""

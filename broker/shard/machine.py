@@ -22,7 +22,7 @@ Session 0 is the broker itself: its operations are neither remembered nor answer
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, KeysView
+from collections.abc import Iterable, Iterator, KeysView
 from hashlib import blake2b
 from itertools import chain
 from typing import Any, Final, TypeVar
@@ -42,6 +42,7 @@ from broker.shard.contract import (
     Refusal,
 )
 from broker.shard.limits import Limits, with_changes
+from broker.shard.pieces import pieces_of
 from broker.shard.sessions import DoneAnswer as Remembered
 from broker.shard.sessions import DoneOperations, session_from, session_state
 from broker.structures.entry_times import EntryTimes
@@ -52,14 +53,15 @@ from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refu
 MISROUTED: Final = Misrouted(0, 0)
 """The answer to an operation for a queue that is not in this shard (any more)."""
 
-FORMAT = 1
+FORMAT = 2
+"""The newest format of checkpoints. A machine's `save` returns the field `format` if it needs more
+than 1, so that a cluster that uses nothing new can return to an earlier release."""
 HASH_FORMAT = 14
 """The format of the state that `state_hash` covers. Raise this number with every change of that
 state. Nodes do not compare hashes of different formats. Otherwise nodes of two versions would take
 each other for damaged."""
 
 _M = TypeVar("_M", bound=Machine)
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(MachineState)
 
 
@@ -219,12 +221,15 @@ class ShardMachine:
 
     def snapshot(self) -> bytes:
         """Return the state without bodies: equal bytes on every replica at the same index."""
-        fields: dict[str, Any] = {}
+        return b"".join(self.snapshot_pieces())
+
+    def snapshot_pieces(self) -> Iterator[memoryview]:
+        """Capture the state now. Entries may be applied while the caller reads its pieces."""
+        fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
-        return _encoder.encode(
+        return pieces_of(
             MachineState(
-                format=FORMAT,
                 shard=self.shard,
                 applied=self.applied,
                 now_ms=self.now_ms,
@@ -261,7 +266,7 @@ class ShardMachine:
                 f"version knows {FORMAT}: run the version that wrote it, or a later one"
             )
         state = _decoder.decode(data)
-        assert state.format == FORMAT, f"a snapshot of format {state.format}"
+        assert 0 < state.format <= FORMAT, f"a snapshot of format {state.format}"
         assert state.shard == self.shard, f"a snapshot of shard {state.shard} at {self.shard}"
         context = self._context
         self.applied = context.index = state.applied
@@ -420,4 +425,10 @@ def format_of(beginning: bytes) -> int:
 
 def hash_of(state: bytes) -> bytes:
     """Return the hash of a machine that has returned this snapshot."""
-    return blake2b(state, digest_size=16).digest()
+    hasher = new_hasher()
+    hasher.update(state)
+    return hasher.digest()
+
+
+def new_hasher() -> blake2b:
+    return blake2b(digest_size=16)

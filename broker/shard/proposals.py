@@ -21,7 +21,7 @@ than this node has. Session 0, the nodes themselves, takes its turn like any oth
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -70,6 +70,10 @@ class Inbox:
         """Return the size in bytes of one session's waiting commands."""
         own = self._by_session.get(session)
         return own.size if own is not None else 0
+
+    def of_clients(self) -> Iterator[bytes]:
+        """Yield the waiting commands of all sessions."""
+        return (each.command for own in self._by_session.values() for each in own.waiting)
 
     def add(
         self, session: int, command: bytes, topology: int, *, low_priority_queue: int | None = None

@@ -43,7 +43,10 @@ BATCHES_KEPT = 16
 """For so many entries the offset table stays open, to read the bodies of their messages."""
 
 
-_CARRIERS = (c.ResultPut, c.ChordPart, c.CachePut, c.CacheReturn, c.HistorySeal, c.NumbersSeal)
+_CARRIERS = (
+    *(c.ResultPut, c.ChordPart, c.ResultsSeal, c.ResultRecall),
+    *(c.CachePut, c.CacheReturn, c.HistorySeal, c.NumbersSeal),
+)
 
 
 class Carrier(Protocol):

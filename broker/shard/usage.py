@@ -12,10 +12,12 @@ from typing import Final
 from broker.shard.contract import Owner
 from broker.shard.shard import Shard
 from broker.wire import commands as c
+from broker.wire.base import converted
 from broker.wire.pressure import Usage
 from raftlog.errors import Compacted
 from raftlog.store_errors import CorruptRecord
 
+ITEM_MEMORY_BYTES: Final = 40
 SAMPLES: Final = 8
 READ_COST: Final = 10
 IDS_PER_COST: Final = 2000
@@ -34,10 +36,11 @@ def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
             if id and (size := _size_of(shard, id)):
                 sizes.append(size)
             yield READ_COST
-        if sizes:
-            kind, vhost, name = owner.kind, owner.vhost, owner.name
-            total = count * sum(sizes) // len(sizes)
-            found.append(Usage(kind=kind, vhost=vhost, name=name, count=count, bytes=total))
+        items = count if owner.items is None else owner.items
+        memory = ITEM_MEMORY_BYTES * items if owner.memory is None else owner.memory
+        if sizes or memory:
+            size = count * sum(sizes) // (len(sizes) or 1)
+            found.append(converted(Usage, owner, count=items, bytes=size, memory=memory))
     return found
 
 

@@ -40,7 +40,7 @@ from broker.wire.tasks import *
 QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
 _ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
-AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultsEvict
+AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **METADATA_CHANGES,

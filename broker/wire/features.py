@@ -30,6 +30,7 @@ class Feature(IntEnum):
     RECORDED_RUNS = 17  #: `RunRecord`: history rows without a settlement
     RESULT_EVICTION = 18  #: a full result store evicts its oldest results instead of rejecting
     PRESSURE = 19  #: `ResultsEvict`
+    RESULT_ARCHIVE = 20  #: `ResultsSeal`, `ResultRecall`, and checkpoint format 2
 
 
 NEWEST = max(Feature)

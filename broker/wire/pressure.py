@@ -49,6 +49,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""  #: of a queue; "": all queues that are too small to be listed
     count: int  #: messages or values; of the history, blocks
     bytes: int  #: on disk, estimated from a sample
+    memory: int = 0  #: bytes, roughly
 
 
 class PressureReport(msgspec.Struct, frozen=True, array_like=True):

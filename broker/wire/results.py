@@ -219,6 +219,30 @@ class ResultsEvict(ToResults, frozen=True, tag=140):
     count: int
 
 
+class ResultsSeal(ToResults, frozen=True, tag=141):
+    """Move results from memory into a block, which is this command. See `broker.results.archive`.
+
+    A slot stays vacant if its record has changed since the leader read it.
+    """
+
+    keys: bytes  #: the digest of each slot, joined
+    records: bytes
+    value: bytes  #: the values, in compressed pages
+    stale: tuple[int, ...]  #: slots that stay vacant in any case
+    skipped: bytes  #: digests of results that stay in memory for good
+
+
+class ResultRecall(ToResults, frozen=True, tag=142):
+    """Move a result from a block back into memory, unless its slot is vacant."""
+
+    block: int
+    slot: int
+    key: bytes
+    record: bytes
+    value: bytes
+
+
+ResultUpkeep: TypeAlias = ResultsEvict | ResultsSeal | ResultRecall
 _ValueOperation: TypeAlias = PutResult | DeleteResult | IncrementResult | ExpireResult | GetResults
 _ChordOperation: TypeAlias = StartChord | AddChordPart | GrowChord | GetChordValues | EndChord
 ResultOperation: TypeAlias = _ValueOperation | WatchResults | UnwatchResults | _ChordOperation

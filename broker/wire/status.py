@@ -54,6 +54,7 @@ class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
     lock_waiters: int = 0
     lock_leases: int = 0
     cached: int = 0  #: keys of caches
+    results_archived: int = 0  #: older results, which are only on disk
     results_evicted: int = 0  #: because the shard was full, since this node started
 
 

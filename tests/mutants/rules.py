@@ -152,7 +152,7 @@ def token_of_an_earlier_delivery(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def final_result_overwritten(patch: pytest.MonkeyPatch) -> None:
     """A late PENDING or RETRY takes the place of SUCCESS (Celery's classic)."""
-    edit(patch, ResultMachine, "_put", "record.flags & _FINAL and command.unless_final", "False")
+    edit(patch, ResultMachine, "_put", "record.flags & FINAL and command.unless_final", "False")
 
 
 @mutant(MACHINES)

@@ -123,8 +123,8 @@ def checkpoint_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
         patch,
         Checkpointer,
         "step",
-        "data = writing.state[at:at + CHUNK_BYTES_MAX]",
-        "data = self._shard.machine.snapshot()[at:at + CHUNK_BYTES_MAX]",
+        "bytes(writing.buffer[:CHUNK_BYTES_MAX])",
+        "self._shard.machine.snapshot()[writing.number * CHUNK_BYTES_MAX:][:CHUNK_BYTES_MAX]",
     )
 
 

@@ -173,7 +173,7 @@ def _living(machine: ShardMachine) -> set[int]:
     cache = machine[CacheMachine]
     found = [cache.look(key) for key in cache.keys(b"", None, CACHED_MAX)]
     cached = [stored.id for stored in found if stored is not None and stored.id]
-    return messages.union(parts, values, cached)
+    return messages.union(parts, values, cached, results.blocks.by_id)
 
 
 def _body(storage: GroupStorage, id: int) -> bytes | memoryview | None:

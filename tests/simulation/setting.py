@@ -22,6 +22,7 @@ _CONFIG: dict[str, Callable[[Random], Any]] = {
     "snapshot_bytes_per_s": lambda random: random.choice([5_000, 64 << 20]),
     "move_client_uses_min": lambda random: random.choice([0, 1, 3, 20]),
     "write_thread_us": lambda random: random.choice([0, 5000, 5000]),
+    "recent_results": lambda random: random.choice([1, 4, 4096]),
     "audit_ms": lambda random: random.choice([500, 2000, 60_000]),
 }
 

@@ -59,7 +59,7 @@ def test_oldest_result_makes_space_for_a_new_one(kind):
     store = Store(3)
     assert store.put(*"abc", **kind) == [] and store.present("abc") == "abc"
     assert store.put("d", **kind) == [] and store.present("abcd") == "bcd"
-    assert store.results.sizes() == {"results": 3, "results_evicted": 1}
+    assert store.results.sizes() == {"results": 3, "results_archived": 0, "results_evicted": 1}
     assert store.machine.count_between(0, 1 << 62) == 3
 
 

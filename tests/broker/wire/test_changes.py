@@ -8,7 +8,7 @@ from typing import get_args
 import pytest
 
 from broker.protocol import AnyOperation
-from broker.wire import cache, locks, tasks
+from broker.wire import cache, locks, results, tasks
 from broker.wire.base import converted
 from broker.wire.commands import COMMANDS, AnyCommand
 from broker.wire.plans import Caller
@@ -32,12 +32,13 @@ def test_a_command_gets_each_field_from_its_operation_or_the_session(operation, 
 @pytest.mark.parametrize("words", [AnyOperation, AnyCommand])
 def test_what_brings_a_value_is_refused_where_too_much_waits(words) -> None:
     """But for a change that comes back: the session has no other place for it. And no client sends
-    the seals of the history."""
+    the blocks of the history and of results."""
     bringing = {
         word for word in get_args(words) if {"payload", "value"} & {*word.__struct_fields__}
     }
     carrying = {word for word in get_args(words) if getattr(word, "carries", False)}
     taken = {cache.ReturnCached, cache.CacheReturn, tasks.HistorySeal, tasks.NumbersSeal}
+    taken |= {results.ResultsSeal, results.ResultRecall}
     assert bringing - carrying == taken & {*get_args(words)}
     assert carrying <= bringing
 

@@ -60,7 +60,7 @@ def later(snapshot: bytes) -> bytes:
 
 def test_the_format_of_a_snapshot_can_be_told_from_its_beginning() -> None:
     snapshot = new_machine(Config(), MACHINES, 1).snapshot()
-    assert format_of(snapshot[:16]) == FORMAT
+    assert format_of(snapshot[:16]) == 1
     assert format_of(later(snapshot)[:16]) == FORMAT + 1
     assert format_of(msgspec.msgpack.encode([200] * 20)) == 200
     assert format_of(b"") == format_of(b"\x91") == 0

@@ -31,10 +31,10 @@ from tests.simulation.book import Book
 from tests.simulation.client import History
 from tests.simulation.rules.book import RulesBook
 
-VALUES = [f"value/{number}" for number in range(5)]
-FINALS = [f"final/{number}" for number in range(12)]
+VALUES = [f"celery-task-meta-v{number}" for number in range(5)]
+FINALS = [f"celery-task-meta-f{number}" for number in range(12)]
 COUNTERS = [f"counter/{number}" for number in range(2)]
-BRIEF = [f"brief/{number}" for number in range(3)]
+BRIEF = [f"celery-task-meta-b{number}" for number in range(3)]
 WATCHED = [*VALUES, *FINALS, *COUNTERS]
 CHORDS_MAX = 6
 

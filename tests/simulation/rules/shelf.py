@@ -24,6 +24,7 @@ from broker.wire.commands import (
     ResultDelete,
     ResultIncrement,
     ResultPut,
+    ResultRecall,
     SessionDown,
     ToResults,
     command_id,
@@ -60,6 +61,7 @@ class Shelf:
     replies: dict[tuple[int, int], object] = field(default_factory=dict)
     """(session, seq) -> what the first and every later answer says."""
     claims: int = 0
+    recalls: int = 0
 
     def take(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
         """An entry that the machine has applied."""
@@ -75,6 +77,8 @@ class Shelf:
                 for chord in self.chords.values():
                     if chord.claim is not None and chord.claim[0] == command.session:
                         chord.claim = None
+            if isinstance(command, ResultRecall):
+                self._recalled(command, command_id(index, offset))
             if not isinstance(command, ToResults):
                 continue
             asked = (getattr(command, "session", 0), getattr(command, "seq", 0))
@@ -103,6 +107,15 @@ class Shelf:
                     raise Violation("results are as the log says", text)
             known = self.versions.setdefault(key, [(0, None)])
             known.append((index, value[0] if value is not None else None))
+
+    def _recalled(self, command: ResultRecall, id: int) -> None:
+        """The archive is invisible, except that a recalled value has a new id."""
+        found, value = self.machine[ResultMachine].find(command.key), self.values.get(command.key)
+        self.recalls += 1
+        if found is not None and found.id == id and value is not None:
+            self.values[command.key] = (command.value, value[1], id)
+            if command.value != value[0]:
+                raise Violation("results are as the log says", f"{command} is not {value}")
 
     def _do(
         self, command: ToResults, id: int, touched: dict[bytes, None], answer: object

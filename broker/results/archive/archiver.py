@@ -1,0 +1,197 @@
+"""Connects the archive to one replica: every replica keeps an index, and the leader uses it.
+
+`apply` sees only the results in memory. So no command may reach the log while its key is archived:
+
+    the key is archived                      a `ResultRecall` goes first
+    the key is in a proposed block           the command waits until that is applied
+    the command is waiting in the inbox      the next block leaves the key's slot vacant
+    the index is incomplete (a restart)      commands and questions wait for it
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple, get_args
+
+import msgspec
+
+from broker.results.archive import sealing
+from broker.results.archive.blocks import Blocks
+from broker.results.archive.index import KeyIndex
+from broker.results.archive.pages import BlockReader
+from broker.results.machine import ResultMachine
+from broker.results.records import IS_NUMBER, Record, pack
+from broker.sessions.operations import ARRAY_16
+from broker.sessions.service import tag_of
+from broker.shard.shard import Shard
+from broker.wire.commands import decode, last_id
+from broker.wire.results import ResultCommand, ResultRecall, ResultsSeal
+from raftlog.ready import Role
+
+INDEXED_INLINE: Final = 2
+"""A command or question adds this many new blocks to the index itself instead of waiting."""
+
+
+class _Head(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of each command on a result or a chord."""
+
+    tag: int
+    session: int
+    seq: int
+    floor: int
+    key: bytes
+
+
+_head = msgspec.msgpack.Decoder(_Head)
+_TAGS: Final = frozenset(map(tag_of, get_args(ResultCommand)))
+
+
+def _is_on_result(command: bytes) -> bool:
+    return command[0] < ARRAY_16 and command[1] in _TAGS
+
+
+class Archived(NamedTuple):
+    block: int
+    slot: int
+    record: Record
+    value: bytes
+
+
+class Archiver:
+    def __init__(self, shard: Shard, recent: int) -> None:
+        """recent: how many results stay in memory."""
+        self._block_results = min(sealing.BLOCK_RESULTS, recent)
+        self._due_at = recent + self._block_results
+        self.shard, self._machine = shard, shard.machine[ResultMachine]
+        self._blocks: Blocks = self._machine.blocks  #: a snapshot replaces this object
+        self._index: KeyIndex | None = None  #: most shards never have a block
+        self._indexed_id = 0
+        self._reader: BlockReader | None = None
+        self.blocks_read = 0
+        # The rest is only used by the leader.
+        self._builder: sealing.BlockBuilder | None = None
+        self._proposed: set[bytes] | None = None  #: the keys of the block in flight
+        self._waiting: list[Callable[[], None]] = []
+
+    def resign(self) -> None:
+        """Forget the leader's state. Clients repeat what was waiting."""
+        self._builder, self._proposed, self._waiting = None, None, []
+
+    # --- the index ------------------------------------------------------------------------
+
+    @property
+    def is_indexed(self) -> bool:
+        blocks = self._machine.blocks
+        return not blocks.by_id or (blocks is self._blocks and self._indexed_id >= blocks.newest_id)
+
+    def is_ready(self) -> bool:
+        """Return whether `find` may be called."""
+        if not self.is_indexed and len(self._unindexed()) <= INDEXED_INLINE:
+            self.index_blocks(INDEXED_INLINE)
+        return self.is_indexed
+
+    def _unindexed(self) -> list[int]:
+        if self._machine.blocks is not self._blocks:
+            self._blocks, self._index, self._indexed_id = self._machine.blocks, None, 0
+        return self._blocks.ids.between(self._indexed_id + 1, last_id(self.shard.applied)).tolist()
+
+    def index_blocks(self, count_max: int) -> int:
+        """Add some blocks to the index, and return their number."""
+        ids = self._unindexed()[:count_max]
+        for done, id in enumerate(ids):
+            data = self.shard.encoded(id)
+            if data is None and not self.shard.in_service:
+                return done  # an entry that this replica has not applied yet removes the block
+            seal = self._seal_at(id) if data is None else decode(data)
+            assert isinstance(seal, ResultsSeal), id
+            if self._index is None:
+                self._index = KeyIndex()
+            self._index.add(id, seal.keys)
+            self._indexed_id = id
+        return len(ids)
+
+    def tick(self) -> None:
+        if self._index is not None and self.is_indexed:
+            if not self._machine.blocks.by_id:
+                self._index = self._reader = None
+            else:
+                if len(self._index) > len(self._blocks):
+                    for id in self._index.blocks() - self._blocks.by_id.keys():
+                        self._index.remove(id)
+                self._index.clean_some()
+        self.resume()
+
+    def find(self, key: bytes) -> Archived | None:
+        """Return the result of a key if it is archived."""
+        blocks = self._machine.blocks.by_id
+        if self._index is None or not blocks:
+            return None
+        for id in self._index.candidates(key):
+            if (block := blocks.get(id)) is None:
+                continue
+            if self._reader is None or self._reader.id != id:
+                self._reader = BlockReader(id, self._seal_at(id))
+                self.blocks_read += 1
+            slot = self._reader.slot_of(key)
+            if slot is not None and not block.is_vacant(slot):
+                record = self._reader.record(slot)
+                if not record.has_expired(self.shard.machine.now_ms):
+                    value = b"" if record.flags & IS_NUMBER else self._reader.value(slot)
+                    return Archived(id, slot, record, value)
+        return None
+
+    def _seal_at(self, id: int) -> ResultsSeal:
+        seal: object = self.shard.stored(id)
+        assert isinstance(seal, ResultsSeal), id
+        return seal
+
+    # --- commands and questions -----------------------------------------------------------
+
+    def submit(self, session: int, command: bytes, topology: int) -> None:
+        """Put a client's command into the inbox, now or when it is safe."""
+        if self._waiting or self._proposed or self._machine.blocks.by_id:
+            key = _head.decode(command).key
+            if self._waiting or key in (self._proposed or ()) or not self.is_ready():
+                self.wait(partial(self.submit, session, command, topology))
+                return
+            if (found := self.find(key)) is not None:
+                record = pack(*found.record)
+                self.shard.submit(ResultRecall(found.block, found.slot, key, record, found.value))
+        self.shard.inbox.add(session, command, topology)
+
+    def wait(self, then: Callable[[], None]) -> None:
+        """Call `then`, in order, when the index is complete and no block is in flight."""
+        self._waiting.append(then)
+
+    def resume(self) -> None:
+        if self._waiting and self.shard.raft.role is not Role.LEADER:
+            self.resign()
+        elif self._waiting and self.shard.in_service and self._proposed is None and self.is_ready():
+            waiting, self._waiting = self._waiting, []
+            for then in waiting:
+                then()
+
+    # --- sealing --------------------------------------------------------------------------
+
+    @property
+    def can_seal(self) -> bool:
+        is_due = self._builder is not None or self.backlog >= self._due_at
+        return is_due and self._proposed is None and self.shard.in_service
+
+    @property
+    def backlog(self) -> int:
+        """The number of results that could be archived."""
+        return self._machine.archivable_count
+
+    def seal_some(self) -> None:
+        """Do one step toward the next block."""
+        if self._builder is None:
+            self._builder = sealing.BlockBuilder(self.shard, self._block_results)
+        elif self._builder.step():
+            waiting = (each for each in self.shard.inbox.of_clients() if _is_on_result(each))
+            self.shard.submit(self._builder.finish({_head.decode(each).key for each in waiting}))
+            self._proposed, self._builder = set(self._builder.keys), None
+
+    def note_sealed(self) -> None:
+        self._proposed = None

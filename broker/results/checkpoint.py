@@ -1,0 +1,46 @@
+"""The result store in a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from broker.results.archive.blocks import Block
+from broker.results.records import KEY_BYTES, RECORD_BYTES
+from broker.shard.pieces import array_header, encoded_as_array, joined_as_binary
+
+
+class ResultsState(msgspec.Struct, frozen=True, array_like=True):
+    """All results, without bodies.
+
+    The digests in a bucket keep their order, because `pass_time` removes them by this order.
+    """
+
+    keys: bytes = b""
+    records: bytes = b""
+    chords: list[msgspec.Raw] = []  #: each a `ChordState`
+    buckets: list[tuple[int, bytes]] = []  #: (expires_ms, digests)
+    blocks: list[Block] = []  #: only in checkpoint format 2
+
+
+decode_state = msgspec.msgpack.Decoder(ResultsState).decode
+
+
+def encode_state(
+    keys: list[bytes],
+    records: list[bytes],
+    chords: list[bytes],
+    buckets: list[tuple[int, list[bytes]]],
+    blocks: bytes,
+) -> Iterator[bytes]:
+    """Yield a `ResultsState` in pieces. chords, blocks: encoded; no blocks: format 1."""
+    yield array_header(5 if blocks else 4)
+    yield from joined_as_binary(keys, KEY_BYTES)
+    yield from joined_as_binary(records, RECORD_BYTES)
+    yield from encoded_as_array(chords)
+    yield array_header(len(buckets))
+    for expires_ms, digests in buckets:
+        yield array_header(2) + msgspec.msgpack.encode(expires_ms)
+        yield from joined_as_binary(digests, KEY_BYTES)
+    yield blocks

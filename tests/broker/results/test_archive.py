@@ -1,0 +1,217 @@
+"""Results on disk behave like results in memory."""
+
+import random
+
+import pytest
+
+from broker import protocol as p
+from broker.results.archive import index, sealing
+from broker.results.archive.index import KeyIndex
+from broker.results.machine import ResultMachine
+from broker.results.routes import LATER, group_digest
+from broker.shard.machine import format_of
+from broker.wire.commands import ResultsEvict, index_of, last_id
+from tests.broker.tasks.test_backup import made_of, taken
+from tests.broker.tasks.working import HOUR_MS, Working
+
+RECENT = 8
+
+
+def key(number):
+    return f"celery-task-meta-{number}"
+
+
+def put(client, number, value=None, ttl_ms=0, final=True, **more):
+    value = b"value %d" % number if value is None else value
+    return client.call(lambda seq: p.PutResult(seq, key(number), value, ttl_ms, final, **more))
+
+
+def get(client, *numbers):
+    values = client.call(lambda seq: p.GetResults(seq, tuple(map(key, numbers))))
+    return [get(client, n)[0] if v == LATER else v for n, v in zip(numbers, values, strict=True)]
+
+
+def filled(count=100, ttl_ms=0, **settings):
+    cluster = Working(recent_results=RECENT, **settings)
+    client = cluster.worker(queues=())
+    for number in range(count):
+        put(client, number, ttl_ms=ttl_ms)
+    cluster.run(5)
+    return cluster, client
+
+
+def results(cluster) -> ResultMachine:
+    return cluster.led(1).machine[ResultMachine]
+
+
+def assert_replicas_agree(cluster):
+    cluster.run(5)
+    machines = [engine.shards[1].machine for engine in cluster.engines.values()]
+    assert len({machine.state_hash() for machine in machines}) == 1
+    machines[0].check()
+
+
+def test_old_results_leave_memory_and_can_be_read():
+    cluster, client = filled()
+    assert RECENT <= len(results(cluster)) < 2 * RECENT
+    assert len(results(cluster)) + results(cluster).blocks.count == 100
+    assert get(client, *range(101)) == [*(b"value %d" % n for n in range(100)), None]
+    ((*_, value),) = client.call(lambda seq: p.WatchResults(seq, (key(0),)))
+    assert value == b"value 0"
+    assert_replicas_agree(cluster)
+
+
+def test_one_question_reads_a_bounded_number_of_blocks():
+    _, client = filled(200)
+    values = client.call(lambda seq: p.GetResults(seq, tuple(map(key, range(0, 180, RECENT)))))
+    assert values[:8] == [b"value %d" % n for n in range(0, 64, RECENT)] and values[8] == LATER
+
+
+def test_commands_on_archived_results():
+    cluster, client = filled()
+    assert put(client, 0, b"late") is False
+    assert put(client, 1, b"forced", unless_final=False) is True
+    assert client.call(lambda seq: p.DeleteResult(seq, key(2))) is True
+    assert client.call(lambda seq: p.DeleteResult(seq, key(2))) is False
+    assert client.call(lambda seq: p.ExpireResult(seq, key(3), 1000)) is True
+    for number in range(100, 140):
+        put(client, number)
+    cluster.later(2000)
+    cluster.run(5)
+    assert get(client, 0, 1, 2, 3, 4) == [b"value 0", b"forced", None, None, b"value 4"]
+    assert_replicas_agree(cluster)
+
+
+def test_archived_chord_stays_ended():
+    cluster, client = filled(0)
+    part = lambda seq: p.AddChordPart(seq, "g", "a", b"1", 0, 1)  # noqa: E731
+    client.call(part)
+    client.call(lambda seq: p.EndChord(seq, "g"))
+    for number in range(100):
+        put(client, number, ttl_ms=24 * HOUR_MS)
+    cluster.run(5)
+    assert results(cluster).progress(group_digest("/", "g")) is None, "it is not in memory"
+    ended = [1, 1, False, True]
+    assert client.call(lambda seq: p.GetChordValues(seq, "g", progress=True))[2] == ended
+    assert client.call(part) == ended
+
+
+def test_expired_blocks_free_the_disk():
+    cluster, client = filled(ttl_ms=HOUR_MS, replay_commands_max=10)
+    shard, blocks = cluster.led(1), list(results(cluster).blocks.by_id)
+    assert blocks and all(map(shard.encoded, blocks))
+    cluster.later(2 * HOUR_MS)
+    for number in range(100, 106):
+        put(client, number)
+    cluster.run(80)
+    assert get(client, 0, 99) == [None, None]
+    assert not set(map(index_of, blocks)) & set(shard.storage.kept_entries(0, 1000))
+    assert not set(blocks) & set(shard.storage.body_ids(0, 1000))
+    assert shard.storage.first_index() > index_of(blocks[-1])
+
+
+def test_result_without_expiry_does_not_keep_others_on_disk():
+    cluster, client = filled(0)
+    for number in range(100):
+        put(client, number, ttl_ms=HOUR_MS if number % 10 else 0)
+    cluster.later(2 * HOUR_MS)
+    cluster.run(5)
+    assert len(results(cluster)) + results(cluster).blocks.count == 10
+
+
+def test_large_values_and_other_keys_stay_in_memory_and_the_oldest_are_evicted():
+    cluster, client = filled(0)
+    large = bytes(sealing.LARGE_BYTES + 1)
+    put(client, -1, large)
+    client.call(lambda seq: p.PutResult(seq, "schedule", b"kept"))
+    for number in range(100):
+        put(client, number)
+    cluster.run(5)
+    assert get(client, -1) == [large] and len(results(cluster)) < 2 * RECENT + 2
+    cluster.led(1).submit(ResultsEvict(10))
+    cluster.run(2)
+    assert get(client, -1, 0, 13, 14) == [None, None, None, b"value 14"]
+    assert client.call(lambda seq: p.GetResults(seq, ("schedule",))) == [b"kept"]
+    assert_replicas_agree(cluster)
+
+
+@pytest.mark.parametrize("replay_commands_max", [10, 200_000])
+def test_restarted_nodes_answer_only_from_a_complete_index(replay_commands_max):
+    cluster, _ = filled(600, replay_commands_max=replay_commands_max, nodes=("n1",))
+    cluster.start("n1")
+    cluster.run_until(lambda: cluster.engines["n1"].shards[1].in_service)
+    client = cluster.worker(queues=())
+    assert put(client, 500, b"late") is False
+    assert get(client, 0, 550) == [b"value 0", b"value 550"]
+
+
+def test_node_that_got_a_snapshot_serves_archived_results():
+    cluster, _ = filled(0, replay_commands_max=10)
+    late, other = cluster.followers()
+    del cluster.engines[late]
+    client = cluster.worker(other, queues=())
+    for number in range(100):
+        put(client, number, b"%20000d" % number)
+    cluster.run_until(lambda: cluster.led(1).storage.first_index() > 50)
+    cluster.start(late)
+    cluster.run(100)
+    assert any(f"node {late} has shard 1 up to" in line for line in cluster.logs)
+    cluster.transfer(late)
+    assert get(client, 0, 50) == [b"%20000d" % 0, b"%20000d" % 50]
+
+
+def test_backup_has_archived_results(tmp_path):
+    cluster, client = filled()
+    client.call(lambda seq: p.DeleteResult(seq, key(1)))
+    taken(cluster, tmp_path / "backup")
+    assert get(made_of(tmp_path / "backup").worker(queues=()), 0, 1) == [b"value 0", None]
+
+
+def test_only_checkpoints_with_blocks_have_the_new_format():
+    for count, format in ((RECENT, 1), (100, 2)):
+        assert format_of(filled(count)[0].led(1).machine.snapshot()) == format
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_pipelined_commands_race_with_sealing(seed):
+    """Small entries leave commands in the inbox while blocks are proposed."""
+    chance, model, expected = random.Random(seed), {}, {}
+    cluster = Working(recent_results=2, entry_commands_max=2, proposed_bytes_max=300)
+    client = cluster.worker(cluster.leader_of(1), queues=())
+    for _ in range(60):
+        operations = []
+        for _ in range(chance.randrange(1, 30)):
+            name, seq = key(chance.randrange(25)), client.next()
+            if chance.random() < 0.25:
+                operations.append(p.DeleteResult(seq, name))
+                expected[seq] = model.pop(name, None) is not None
+            else:
+                final = chance.random() < 0.5
+                operations.append(p.PutResult(seq, name, b"%d" % seq, 0, final))
+                expected[seq] = not model.get(name, (b"", False))[1]
+                if expected[seq]:
+                    model[name] = b"%d" % seq, final
+        client.say(*operations)
+        cluster.run(1)
+    cluster.run(20)
+    assert {seq: client.answers[seq].value for seq in expected} == expected
+    assert get(client, *range(25)) == [model.get(key(n), (None,))[0] for n in range(25)]
+    shard = cluster.led(1)
+    assert len(results(cluster)) + results(cluster).blocks.count == len(model)
+    assert results(cluster).blocks.ids.count_between(0, last_id(shard.applied))
+
+
+def test_index_finds_keys_and_frees_removed_blocks(monkeypatch):
+    monkeypatch.setattr(index, "TAGS", 8)
+    chance, found = random.Random(1), KeyIndex()
+    blocks = {id: [chance.randbytes(15) for _ in range(200)] for id in range(1, 13)}
+    for id, keys in blocks.items():
+        found.add(id, b"".join(keys))
+    assert all(id in found.candidates(each) for id, keys in blocks.items() for each in keys)
+    assert not found.candidates(bytes(15))
+    for id in (5, 6, 7):
+        found.remove(id)
+    for _ in range(10):
+        found.clean_some()
+    assert sum(len(bucket) for row in found._rows[:16] for bucket in row) == 9 * 200 * 5
+    assert found.candidates(blocks[8][0]) == [8] and not found.candidates(blocks[5][0])

@@ -1,0 +1,39 @@
+"""A state that is encoded in pieces has the same bytes as one that is encoded at once."""
+
+import msgspec
+import pytest
+
+from broker.config import Config
+from broker.results.machine import ResultMachine
+from broker.server.services import MACHINES
+from broker.shard.opening import new_machine
+from broker.shard.pieces import encoded_as_array, joined_as_binary
+from broker.wire import commands as c
+
+
+@pytest.mark.parametrize("count", [0, 15, 16, 255, 256, 65_535, 65_536])
+def test_pieces_equal_the_encoding_of_msgspec(count):
+    assert b"".join(joined_as_binary([b"x"] * count, 1)) == msgspec.msgpack.encode(b"x" * count)
+    assert b"".join(encoded_as_array([b"\x07"] * count)) == msgspec.msgpack.encode([7] * count)
+
+
+def test_captured_state_does_not_see_later_entries():
+    machine = new_machine(Config(), MACHINES, 1)
+
+    def add_parts(index):
+        groups = [b"%15d" % number for number in range(600)] + [b"%15d" % -1] * 200
+        parts = [
+            c.ChordPart(9, seq, 0, group, b"%15d" % seq, -1, 0, 9, b"")
+            for seq, group in enumerate(groups[::-1], 1000 * index)
+        ]
+        machine.apply(index, index, parts)
+        machine.check()
+
+    add_parts(1)
+    before, pieces = machine.snapshot(), machine.snapshot_pieces()
+    add_parts(2)
+    assert b"".join(pieces) == before != machine.snapshot()
+    restored = new_machine(Config(), MACHINES, 1)
+    restored.restore(machine.snapshot())
+    counts = [restored[ResultMachine].progress(b"%15d" % number)[0] for number in (-1, 0, 599)]
+    assert counts == [400, 2, 2]
