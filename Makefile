@@ -39,7 +39,7 @@ SLICE ?=
 JOBS ?= 1
 CHAOS_RUNS := tasks locks cache
 BENCHMARKS := report memory failover depth catch-up backup schedule results locks cache history \
-	slow-disk crowd store
+	slow-disk crowd store overload
 # Only from the command line, because some systems set NAME in the environment.
 CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
 
@@ -214,6 +214,9 @@ bench-schedule: $(STAMP)
 
 bench-results: $(STAMP)
 	$(BIN)/python -m tests.bench.results
+
+bench-overload: $(STAMP)
+	for part in stalls large results; do $(BIN)/python -m tests.bench.overload $$part || exit; done
 
 bench-locks: $(STAMP)
 	$(BIN)/python -m tests.bench.locks

@@ -133,6 +133,11 @@ class Config:
         "Do not start while everybody who reaches this node could use it. It is always allowed "
         "to listen on 127.0.0.1 alone.",
     )
+    hold_upgrades: bool = setting(
+        False,
+        "After an upgrade, use no new features until `raftmq cluster finalize`, so that the nodes "
+        "can still return to the earlier version.",
+    )
     reset_admin: bool = setting(
         False, "Give the user admin the password of --admin-password-file again, at this start."
     )
@@ -246,6 +251,9 @@ class Config:
     )
     session_bytes_max: int = setting(
         128 << 20, "Bytes of one client that wait to enter a shard's log; more are refused."
+    )
+    large_bytes_per_s: int = setting(
+        20 << 20, "Rate at which a node reads messages over 2 MiB while other clients are active."
     )
     questions_max: int = setting(
         10_000, "Requests for views of queues that wait at this node; more are refused."

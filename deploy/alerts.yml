@@ -180,6 +180,15 @@ groups:
           advice: Find what grows with `raftmq doctor`.
           runbook: docs/runbook.md#a-disk-is-full
 
+      - alert: RaftMQCpuThrottled
+        expr: rate(raftmq_cpu_throttled_seconds_total[5m]) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A CPU limit keeps suspending {{ $labels.instance }}, which delays its clients.
+          advice: Raise or remove the CPU limit of its container or systemd unit.
+          runbook: docs/install.md#sizes
+
       - alert: RaftMQMemoryLow
         expr: raftmq_pressure_level{resource="memory"} == 1
         for: 5m

@@ -40,7 +40,7 @@ class NodeChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class LeaderChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A change of the nodes that lead shards."""
 
-    node: str = ""  #: required, except for `rebalance`
+    node: str = ""  #: required, except for `rebalance` and `finalize`
     shards: tuple[Annotated[int, Meta(ge=0)], ...] = ()
     """Only for `transfer`; []: all shards of which the node has a copy."""
 
@@ -243,6 +243,25 @@ class Rebalance(NodeAction):
         return LeaderChange()
 
 
+class FinalizeUpgrade(NodeAction):
+    """Enable the features of the version that all nodes run. This cannot be undone.
+
+    It is only needed with --hold-upgrades, which lets the nodes return to the earlier version until
+    then.
+    """
+
+    command = "cluster finalize"
+    path = "/cluster/finalize"
+    operation_name = "finalizeUpgrade"
+    record = "finalize upgrade"
+
+    def plan(self, ask: Ask) -> NodePlan:
+        return NodePlan("afterward, the nodes cannot return to an earlier version")
+
+    def request(self) -> LeaderChange:
+        return LeaderChange()
+
+
 def _cluster(ask: Ask) -> ClusterStatus:
     return decode_cluster(ask("/cluster/members"))
 
@@ -263,4 +282,5 @@ ACTIONS: Final[tuple[type[NodeAction], ...]] = (
     UndrainNode,
     TransferLeaders,
     Rebalance,
+    FinalizeUpgrade,
 )

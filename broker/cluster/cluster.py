@@ -26,6 +26,7 @@ from broker.wire.plans import TOPOLOGY, Place
 from raftlog.node import RawNode
 from raftlog.ready import Role
 
+NOT_FINALIZED = "the upgrade is not finalized: run `raftmq cluster finalize` first"
 REACH_AGAIN_MS = 1000
 STALLED_BYTES_MAX = 1 << 20
 """Nodes repeat their own commands. A leader whose disk has stalled keeps so much of them."""
@@ -110,6 +111,7 @@ class Cluster:
         """What must not be done while a thread waits for a write, and waits for its end."""
         self.crowded = False  #: many clients wait to be let in here; see `GraceClock`
         self.pressure = Pressure(self.node)
+        self.unsent_bytes: Callable[[], int] = lambda: 0  #: in the buffers of all connections
         self.dismissed: tuple[int, str] | None = None
         """If this node is to stop: (exit code, reason)."""
         self.shard_zero = shards[TOPOLOGY]
@@ -126,6 +128,9 @@ class Cluster:
         self._pending_moves: dict[int, tuple[set[str], set[str]]] | None = None
         self._targets_of = -1  #: revision of the list for which these two were computed
         own = config.peer(self.node)
+        raft = self.shard_zero.raft
+        self.is_founding = not raft.last_index and raft.id in raft.membership.voters
+        """This process creates the cluster, so there is no earlier version to return to."""
         self.head = Head(
             self.id,
             self.node,
@@ -135,6 +140,7 @@ class Cluster:
             join_address(own.host, own.peer_port),
             config.page_address,
             config.zone,
+            config.hold_upgrades and not self.is_founding,
         )
 
     def defer(self, work: Callable[[], None]) -> None:
@@ -169,9 +175,21 @@ class Cluster:
         return self.ticks % every < self.passed
 
     def lacks(self, feature: Feature) -> str:
-        """Return why a feature may not be used yet: which node lacks it. "" if all have it."""
+        """Return why a feature may not be used yet; "" if it may."""
         if self.shard_zero.machine.features >= feature:
             return ""
+        return self.outdated_node(feature) or (NOT_FINALIZED if self._holds_upgrade() else "")
+
+    def _holds_upgrade(self) -> bool:
+        return self.head.holds_upgrade or any(peer.holds_upgrade for peer in self.peers.values())
+
+    @property
+    def awaits_finalization(self) -> bool:
+        """Whether only `raftmq cluster finalize` is missing to complete an upgrade."""
+        return self.lacks(NEWEST) == NOT_FINALIZED
+
+    def outdated_node(self, feature: Feature) -> str:
+        """Return a sentence about a node that may not have a feature; "" if all have it."""
         for node in self.listed():
             peer = self.peers.get(node.name)
             if node.name == self.node or (peer is not None and peer.features >= feature):

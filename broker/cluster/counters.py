@@ -26,6 +26,7 @@ class Counters:
     commits: int = 0
     commit_seconds: float = 0.0
     thread_commits: int = 0
+    cpu_throttled_seconds: float = 0.0
     journaled: int = 0
     journal_bytes: int = 0
     sessions_opened: int = 0

@@ -38,6 +38,7 @@ class Head:
     endpoint: str  #: host:port at which the other nodes reach this node
     page: str = ""  #: host:port at which browsers reach this node
     zone: str = ""  #: `Config.zone`
+    holds_upgrade: bool = False
 
     def frame(
         self,
@@ -63,6 +64,7 @@ class Head:
             NEWEST,
             self.page,
             self.zone,
+            self.holds_upgrade,
         )
 
 
@@ -77,6 +79,7 @@ class RemoteNode:
     node: str
     raft_id: int
     features: int = 0  #: see `PeerFrame.features`
+    holds_upgrade: bool = False
     boot: int = 0  #: boot that sent the last frame; 0: this node has never heard the peer
     number_in: int = 0
     number_out: int = 0

@@ -10,6 +10,7 @@ replicas cannot diverge.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -34,6 +35,7 @@ HYSTERESIS: Final = 1.25
 LOW_SHARE: Final = 0.2
 LOW_BYTES_MAX: Final = 8 << 30
 """The low mark is this share of the capacity, but a large disk is not low with this much free."""
+BUFFER_SHARE: Final = 1 / 8
 CHECKPOINT_COPIES: Final = 2
 """A checkpoint needs this many times its size in memory while it is encoded."""
 
@@ -68,7 +70,7 @@ def level_of(gauge: Gauge, previous: int) -> Level:
 
 def scarcity(gauge: Gauge) -> tuple[int, float]:
     """Sort key: the resource that runs out first is the greatest."""
-    return gauge.level, -gauge.free / gauge.reserve if gauge.reserve else -float("inf")
+    return gauge.level, -gauge.free / gauge.reserve if gauge.reserve else -math.inf
 
 
 def size_in(resource: str, usage: Usage) -> int:
@@ -132,6 +134,12 @@ class Pressure:
     def level(self) -> Level:
         """This node's worst level."""
         return Level(max((gauge.level for gauge in self.report.gauges), default=0))
+
+    @property
+    def buffer_bytes(self) -> float:
+        """The memory for messages in transit, from which the limits of the buffers follow."""
+        limits = (gauge.capacity for gauge in self.report.gauges if gauge.resource == MEMORY)
+        return next(limits, math.inf) * BUFFER_SHARE
 
     @property
     def rejection(self) -> str:

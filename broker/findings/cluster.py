@@ -30,6 +30,12 @@ def _versions(seen: Evidence) -> Found:
         yield WARNING, f"Nodes have several versions: {each}.", "/cluster/members"
 
 
+@rule("operate.md#roll-back-an-upgrade", "Run `raftmq cluster finalize` to keep this version.")
+def _not_finalized(seen: Evidence) -> Found:
+    if any(signs.awaits_finalization for signs in seen.signs.values()):
+        yield WARNING, "The upgrade is not finalized, so new features are off.", "/cluster/members"
+
+
 # --- what only `raftmq doctor` finds ------------------------------------------------------
 
 

@@ -11,6 +11,7 @@ from broker.findings.rules import (
     FULL_SOON_S,
     HAS_LEADER,
     ONE_MACHINE_MS,
+    THROTTLED,
     WARNING,
     WRITE_MS,
     Evidence,
@@ -216,6 +217,23 @@ def _full_soon(seen: Evidence) -> Found:
             if signs.usage:
                 text += f"; its largest user is {owner_text(signs.usage[0])}"
             yield WARNING, f"{text}.", "/status"
+
+
+@rule(
+    "install.md#sizes",
+    "Raise or remove the CPU limit of its container or systemd unit.",
+    "RaftMQCpuThrottled",
+    "rate(raftmq_cpu_throttled_seconds_total[5m])",
+    f"> {THROTTLED:g}",
+    "A CPU limit keeps suspending {{ $labels.instance }}, which delays its clients.",
+    lasts="5m",
+)
+def _throttled(seen: Evidence) -> Found:
+    for node, signs in seen.signs.items():
+        if signs.throttled > THROTTLED:
+            share = f"{signs.throttled:.0%} of the last minute"
+            text = f"A CPU limit suspended node {node} for {share}."
+            yield WARNING, text, "/status"
 
 
 @rule(

@@ -48,6 +48,7 @@ LOST: Final = 0.1
 """Share of the sessions whose clients are away."""
 CERTIFICATE_DAYS: Final = 14
 DISK_FREE: Final = 0.2
+THROTTLED: Final = 0.1
 FULL_SOON_S: Final = 12 * 3600
 FILES: Final = 0.8
 """Share of the files and connections that a node may have open."""

@@ -51,6 +51,7 @@ _HELP = {
     "turns": "Turns of the node's loop that had work.",
     "commits": "Turns written to disk, in the journal or directly in the store.",
     "commit_seconds": "Time spent writing turns to disk, including copies from the journal.",
+    "cpu_throttled_seconds": "Time for which a CPU limit has suspended this node.",
     "thread_commits": "Turns for whose write a thread has waited, because the disk was slow.",
     "journaled": "Turns written to disk in the journal.",
     "journal_bytes": "Bytes written to the journal.",

@@ -201,8 +201,8 @@ class NodePages:
         self, request: web.Request, body: LeaderChange, *, kind: str
     ) -> object:
         """Change which nodes lead shards. Only `rebalance` also moves copies of shards."""
-        if (kind == "rebalance") == bool(body.node):
-            needed = "`rebalance` has no node" if body.node else f"`{kind}` needs a node's name"
+        if (kind in ("rebalance", "finalize")) == bool(body.node):
+            needed = f"`{kind}` has no node" if body.node else f"`{kind}` needs a node's name"
             raise BadRequest(f"node: {needed}")
         if body.shards and kind != "transfer":
             raise BadRequest("shards: only `transfer` has shards")

@@ -342,6 +342,14 @@ class QueueMachine(Machine):
             return []
         return [(holder.queue, holder.id, id) for holder in found.all() for id in holder.held]
 
+    def is_current(self, delivery: fx.Deliver) -> bool:
+        """Return whether the session still holds the message by this delivery."""
+        queue = self._state.queues.get(delivery.queue)
+        holder = None if queue is None else queue.checked_out.get(delivery.id)
+        if holder is None or holder.session != delivery.session:
+            return False
+        return holder.held[delivery.id] >> SINCE_SHIFT == delivery.token
+
     def held_by(self, session: int) -> list[tuple[int, bool]]:
         """Return how many messages each consumer of a session holds, and whether their tasks run
         and will not run again."""

@@ -13,6 +13,7 @@ from broker.queues.keys.routes import KeyPlans
 from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
+from broker.queues.pacing import DeliveryPacer
 from broker.queues.places import Places
 from broker.queues.publishing import PublishPlans
 from broker.queues.rates import Rates
@@ -72,6 +73,7 @@ class QueueService(Service):
         self._transfers = TransferSender(cluster, routes, host.reads)
         self._memory_transfers = MemoryTransfers(cluster, routes)
         self._sorting = EndSorting(cluster)
+        self._pacer = DeliveryPacer(cluster, host.relay, self._deliver)
         self._rates = Rates(cluster.now_ms)
         self._know_ends = False  #: all nodes know `Outcome.BEGUN`
         self._know_keys = False
@@ -102,7 +104,7 @@ class QueueService(Service):
 
     def carry_out(self, entry: AppliedEntry, effect: Any) -> None:
         if type(effect) is fx.Deliver:
-            self._deliver(entry, effect)
+            self._pacer.deliver(entry, effect)
             return
         match effect:
             case fx.MessageFetched(session=session):
@@ -129,13 +131,17 @@ class QueueService(Service):
         if effect.count > 1:
             counters.redelivered += 1
 
-    def _deliver(self, entry: AppliedEntry, effect: fx.Deliver) -> None:
-        self._count_delivery(entry.shard, effect)
+    def _deliver(self, entry: AppliedEntry, effect: fx.Deliver, size_max: float) -> int | None:
+        """Send a delivery and return its size, unless it is larger than `size_max`."""
         if self._registry.get(effect.session) is None:
-            return
+            self._count_delivery(entry.shard, effect)
+            return 0
+        message = entry.message(effect.id)
+        if (size := len(message.payload)) > size_max:
+            return None
+        self._count_delivery(entry.shard, effect)
         if effect.ending == c.Ending.LOST:
             self._counters.lost += 1
-        message = entry.message(effect.id)
         options = message.options
         due_ms: int = 0 if options is None else options.get("not_before_ms") or 0
         is_stored = entry.shard != MEMORY_SHARD
@@ -166,6 +172,7 @@ class QueueService(Service):
                 self._is_counted(entry, effect),
             ),
         )
+        return size
 
     def _is_counted(self, entry: AppliedEntry, effect: fx.Deliver) -> bool:
         """Whether a rate waits to hear when the work on a delivered message begins."""
@@ -214,6 +221,7 @@ class QueueService(Service):
 
     def follow(self, number: int) -> None:
         self._sorting.follow(number)
+        self._pacer.follow(number)
         shard = self._cluster.shards.get(number)
         if shard is not None:  # messages that expired here since the last tick
             self._counters.expired += shard.machine[QueueMachine].take_expired()
@@ -249,6 +257,7 @@ class QueueService(Service):
         self._transfers.resync(number)
 
     def tick(self) -> None:
+        self._pacer.tick()
         for shard in self._cluster.decided():
             self._counters.expired += shard.machine[QueueMachine].take_expired()
         self._counters.overflowed = self._cluster.memory.dropped

@@ -94,6 +94,7 @@ class Engine:
         auth: ClientAuth = LOCAL,
         open_to_everybody: Callable[[], str] = lambda: "",
         wake: Callable[[], None] = lambda: None,
+        unsent_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         """boot: a number that differs at every start of the node.
 
@@ -111,6 +112,8 @@ class Engine:
         open_to_everybody: see `NodeStatus`. The process knows, because it has the sockets.
 
         wake: has the process run a turn soon, because something waits to be sent.
+
+        unsent_bytes: returns the size of the frames that the kernel has not taken yet.
         """
         self._open_to_everybody, self._wake = open_to_everybody, wake
         self._config, self._store, self._random = config, store, random
@@ -131,6 +134,7 @@ class Engine:
             first_nodes=first_nodes,
             disk=store.disk_id,
         )
+        cluster.unsent_bytes = unsent_bytes
         self.counters = cluster.counters
         self.disk = cluster.disk_speed
         self.wrote = self.disk.wrote

@@ -31,6 +31,7 @@ from raftlog.ready import Status
 
 LATELY: Final = 30
 """Rows that `Signs` call lately: 5 minutes."""
+MINUTE: Final = 60_000 // ROW_MS
 
 SUMS: Final = (
     "published",
@@ -42,6 +43,7 @@ SUMS: Final = (
     "cache_lapses",
     "snapshots_failed",
     "tasks_lost",
+    "throttled_ms",
 )
 """Columns with what was added during a row."""
 DAY_MS: Final = 24 * 60 * 60 * 1000
@@ -158,6 +160,8 @@ class HistoryService(Service):
             store_free=counters.store_free,
             resources=list(pressure.report.gauges),
             usage=pressure.usage,
+            throttled=min(1.0, round(history.lately("throttled_ms", MINUTE) / 60_000, 2)),
+            awaits_finalization=self._cluster.awaits_finalization,
             full_in_s=pressure.full_in_s,
         )
 
@@ -183,6 +187,7 @@ def _totals(cluster: Cluster) -> dict[str, int]:
         "cache_lapses": counters.of(CacheCounts).lapses,
         "snapshots_failed": counters.snapshots_failed,
         "tasks_lost": queues.lost,
+        "throttled_ms": int(1000 * counters.cpu_throttled_seconds),
         "ready": sum(
             machine[QueueMachine].counts(queue)[0]
             for machine in led

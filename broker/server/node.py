@@ -142,6 +142,7 @@ class Node:
             auth=self._auth,
             open_to_everybody=self._exposure.text,
             wake=self._wake,
+            unsent_bytes=self._transport.unsent_bytes,
         )
         self._passwords = PasswordChecks(self.engine, self._wake)
         self._web_users = WebUsers(
@@ -325,6 +326,7 @@ class Node:
             if (due_ms := self.engine.due_in_ms()) is not None:
                 self._loop.call_later((due_ms + 1) / 1000, self._pass_time)  # timers are rounded
             self._resources.check(now)
+            self._transport.clients.limit_large_messages(self.engine.pressure.buffer_bytes / 2)
         self._follow()
         self._ticks += 1
         if self._ticks % RESIDENCE_TICKS == 0:
@@ -562,6 +564,7 @@ class Node:
 
     def _count_write(self, taken_s: float) -> None:
         counters = self.engine.counters
+        taken_s = self._resources.without_throttling(taken_s)
         self.engine.wrote(int(taken_s * 1_000_000))
         counters.commits += 1
         counters.commit_seconds += taken_s

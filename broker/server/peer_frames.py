@@ -135,6 +135,7 @@ class PeerRecords:
         the older boot have an older term.
         """
         peer.heard_ms, peer.features = self._cluster.now_ms, frame.features
+        peer.holds_upgrade = frame.holds_upgrade
         if frame.number == 0:
             return True  # a part of a snapshot, by another link
         peer.address, peer.page, peer.zone = frame.address, frame.page, frame.zone

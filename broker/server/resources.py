@@ -1,4 +1,4 @@
-"""Measures a node's disk, data file and memory, for `broker.cluster.pressure`.
+"""Measures a node's disk, data file and memory, and how much a CPU limit throttles it.
 
 Two emergency reserves let a node start and delete data even after it has run out of space: a
 ballast file on the disk, and LMDB's map, which is larger than `store_bytes_max`.
@@ -17,7 +17,12 @@ from broker.cluster.forecast import Forecast
 from broker.config import Config
 from broker.server.allocator import release_free_memory
 from broker.server.engine import Engine
-from broker.system.process_limits import memory_limit, own_memory
+from broker.system.process_limits import (
+    memory_limit,
+    own_memory,
+    throttled_seconds,
+    throttling_files,
+)
 from broker.wire.pressure import DISK, MEMORY, STORE, Gauge, Level, bytes_text
 from raftlog.store.room import FileUsage
 from raftlog.store.store import LmdbStore
@@ -29,6 +34,7 @@ MEMORY_SHARE: Final = 4
 SLOW_CHECK_S: Final = 1.0
 LIMIT_CHECK_S: Final = 30.0
 """How often the memory limit is read, because a container can be resized."""
+THROTTLED_S_MIN: Final = 0.005
 REUSE_COMMITS: Final = 3
 """LMDB reuses a page only this many commits after it was freed."""
 BALLAST_FILE: Final = "ballast"
@@ -93,6 +99,8 @@ class ResourceMonitor:
         self._memory_limit = 0
         self._slow_check_s = self._limit_check_s = -math.inf
         self._logged = Level.NORMAL
+        self._throttling_files: list[Path] = []
+        self._throttled_s: float | None = None  #: the kernel's total at the last check
         self._forecast = Forecast()
         self._free_pages = FreePages()
 
@@ -105,11 +113,28 @@ class ResourceMonitor:
         if now_s >= self._limit_check_s:
             self._limit_check_s = now_s + LIMIT_CHECK_S
             self._memory_limit = self._config.memory_bytes_max or memory_limit()
+            if (files := throttling_files()) != self._throttling_files:
+                self._throttling_files, self._throttled_s = files, None
+        if self._throttling_files:
+            self._count_throttling()
         storage = self._measure_storage()
         self._engine.note_resources([*storage, *self._measure_memory(is_slow_check)])
         if is_slow_check:
             self._engine.pressure.full_in_s = self._forecast.update(now_s, storage)
             self._log_level()
+
+    def without_throttling(self, write_s: float) -> float:
+        """Return how long the disk took for a write, during which the CPU limit may have struck."""
+        if write_s < THROTTLED_S_MIN or not self._throttling_files:
+            return write_s
+        return max(0.0, write_s - self._count_throttling())
+
+    def _count_throttling(self) -> float:
+        """Return the seconds for which the node was suspended since the last call."""
+        before, self._throttled_s = self._throttled_s, throttled_seconds(self._throttling_files)
+        seconds = 0.0 if before is None else max(0.0, self._throttled_s - before)
+        self._engine.counters.cpu_throttled_seconds += seconds
+        return seconds
 
     def _measure_storage(self) -> list[Gauge]:
         """Return [] if the system does not tell. The open files may work all the same."""

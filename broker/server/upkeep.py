@@ -9,6 +9,7 @@ from broker.cluster.limits import LimitUpdates
 from broker.cluster.link_log import PeerLog
 from broker.server.peer_frames import PeerRecords
 from broker.sessions.clients import Clients
+from broker.wire.features import NEWEST
 
 LEADS_MS = 400
 """How often a node tells its peers which shards it leads. This is also its sign of life."""
@@ -50,6 +51,8 @@ class Upkeep:
         if self._is_due("upkeep", UPKEEP_MS):
             self._silence.tell()
             self._limiter.run()
+            if self._cluster.is_founding and self._cluster.config.hold_upgrades:
+                self._cluster.uses(NEWEST)  # otherwise a restart would hold all features back
             self._clients.look_after()
             self._leadership.balance()
 

@@ -41,6 +41,8 @@ because more come in all the time."""
 
 BATCHES_KEPT = 16
 """For so many entries the offset table stays open, to read the bodies of their messages."""
+BATCH_BYTES_MAX = 2 << 20
+"""A larger entry stays open only until the next one is opened."""
 
 
 _CARRIERS = (
@@ -108,6 +110,7 @@ class Shard:
         self._entry_bytes_max = entry_bytes_max
         self._entry_commands_max = entry_commands_max
         self._batches: OrderedDict[int, c.Batch] = OrderedDict()
+        self._large_batch = 0  #: the index of the large one among them; 0: none
 
     @property
     def in_service(self) -> bool:
@@ -173,7 +176,7 @@ class Shard:
             self.changed_at = entry.index
         if not has_commands(entry):
             return self._applied([], [])
-        batch = self._keep(entry.index, self._opened(entry))
+        batch = self._keep(entry.index, self._opened(entry), len(entry.data))
         self.replay.commands += batch.count
         self.replay.bytes += len(entry.data)
         commands = self._decoded(entry.index, batch)
@@ -272,11 +275,14 @@ class Shard:
                 self.bytes_read += len(body or b"")
                 return body
             self.bytes_read += len(entry.data)
-            batch = self._keep(index, c.Batch(entry.data))
+            batch = self._keep(index, c.Batch(entry.data), len(entry.data))
         return batch.command(offset_of(id))
 
-    def _keep(self, index: int, batch: c.Batch) -> c.Batch:
+    def _keep(self, index: int, batch: c.Batch, size: int) -> c.Batch:
         batches = self._batches
+        if self._large_batch:
+            batches.pop(self._large_batch, None)
+        self._large_batch = index if size > BATCH_BYTES_MAX else 0
         batches[index] = batch
         if len(batches) > BATCHES_KEPT:
             batches.popitem(last=False)

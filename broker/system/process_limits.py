@@ -1,4 +1,4 @@
-"""Reads how much memory this process uses and may use. Only Linux reports these."""
+"""Reads this process's memory use, and the limits of its control groups. Only Linux has these."""
 
 from __future__ import annotations
 
@@ -46,3 +46,25 @@ def cgroup_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
             mount = root / "sys/fs/cgroup" / (controller if controllers else "")
             path = PurePosixPath(group.lstrip("/"))
             yield from (mount / each for each in (path, *path.parents))
+
+
+def throttling_files(root: Path = Path("/")) -> list[Path]:
+    """Return the statistics of the control groups that limit this process's CPU time."""
+    found = []
+    for folder in cgroup_folders("cpu", root):
+        for name in ("cpu.max", "cpu.cfs_quota_us"):
+            with suppress(OSError):
+                if (folder / name).read_text()[:1].isdigit():  # not "max" or -1
+                    found.append(folder / "cpu.stat")
+    return found
+
+
+def throttled_seconds(files: list[Path]) -> float:
+    """Return for how long the kernel has suspended these control groups in total."""
+    total = 0.0
+    for file in files:
+        with suppress(OSError, ValueError):
+            counts = dict(map(str.split, file.read_text().splitlines()))
+            total += int(counts.get("throttled_usec", 0)) / 1e6
+            total += int(counts.get("throttled_time", 0)) / 1e9
+    return total

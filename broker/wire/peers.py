@@ -236,7 +236,7 @@ class Change(Record, frozen=True, tag=17):
     """An operator at the sender wants to change the list of nodes. Repeated until answered."""
 
     number: int
-    kind: str  #: add, promote, remove, drain, undrain, transfer or rebalance
+    kind: str  #: add, promote, remove, drain, undrain, transfer, rebalance or finalize
     node: str
     host: str = ""
     port: int = 0
@@ -312,6 +312,7 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     features: int = 1  #: how many the sender has; see `broker.wire.features`
     page: str = ""  #: host:port where the sender serves its web page
     zone: str = ""  #: what may fail together with the sender
+    holds_upgrade: bool = False  #: no node may use a feature that shard 0 has not recorded
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -240,6 +240,8 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     write_ms: float = 0.0  #: median of the last writes, or the longer one under way; 0: not known
     no_room: str = ""  #: why the node rejects new messages, and what to do; "": it accepts them
     store_free: float | None = None  #: share of `store_bytes_max`, 0 to 1; None: not known
+    awaits_finalization: bool = False  #: all nodes are upgraded, but new features are held back
+    throttled: float = 0.0  #: share of the last minute for which a CPU limit suspended the node
     resources: list[Gauge] = []
     usage: list[Usage] = []  #: the largest queues and all other owners, the largest first
     full_in_s: float | None = None

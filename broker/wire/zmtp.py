@@ -146,6 +146,11 @@ class Wire:
         self._knows = knows
         self._unasked_bytes_max = min(STRANGER_BYTES_MAX, self._message_bytes_max)
 
+    @property
+    def incomplete_bytes(self) -> int:
+        """The whole size of the frame that is arriving; 0 between two frames."""
+        return self._wanted if self._body or self._parts else 0
+
     def end(self) -> None:
         """Forget `knows`, because no more bytes come. It refers to the owner of this wire."""
         self._knows = None

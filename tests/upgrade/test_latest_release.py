@@ -96,3 +96,46 @@ def test_mixed_replicas_agree_and_the_upgrade_keeps_their_state(tmp_path: Path) 
             log_in(cluster, name, PASSWORD).close()
         with pytest.raises(AccessRefused):
             log_in(cluster, "old", "another-password")
+
+
+def test_held_upgrade_can_be_rolled_back(tmp_path: Path) -> None:
+    try:
+        code = check_out(tmp_path / "earlier", LATEST)
+    except NoHistory as why:
+        pytest.skip(str(why))
+    keys = [f"celery-task-meta-{number}" for number in range(100)]
+    with Versions(tmp_path / "cluster", code, nodes=1, shards=2) as cluster:
+        cluster.wait_ready()
+        (node,) = cluster.nodes
+
+        def restart(*, is_earlier: bool, **settings: str) -> None:
+            cluster.kill(node)
+            cluster.earlier, cluster.settings = {"n1"} if is_earlier else set(), settings
+            cluster.restart(node)
+            cluster.wait_ready()
+
+        def read() -> list[object]:
+            with Client(cluster.url) as client:
+                runs = {(run.task_id, run.state) for run in client.tasks.runs()}
+                return [client.results.get_many(keys), runs]
+
+        with Client(cluster.url) as client:
+            client.declare_queue("before")
+        often = {"RAFTMQ_RECENT_RESULTS": "4", "RAFTMQ_REPLAY_COMMANDS_MAX": "20"}
+        restart(is_earlier=False, RAFTMQ_HOLD_UPGRADES="true", **often)
+        run_workload(cluster, tmp_path, "old")
+        with Client(cluster.url) as client:
+            for key in keys:
+                client.results.put(key, key.encode(), final=True)
+        expected = [[key.encode() for key in keys], read()[1]]
+        assert len(expected[1]) >= len(OUTCOMES)
+        restart(is_earlier=True)
+        assert read() == expected
+
+        restart(is_earlier=False, RAFTMQ_HOLD_UPGRADES="true", **often)
+        shown = CliRunner().invoke(cli, ["status", "--url", node.http_url])
+        assert "is not finalized" in shown.output
+        done = CliRunner().invoke(cli, ["cluster", "finalize", "--yes", "--url", node.http_url])
+        assert done.exit_code == 0, done.output
+        eventually(lambda: node.metric("raftmq_results_archived", shard="1") > 90, 10, "blocks")
+        assert read() == expected

@@ -30,6 +30,7 @@ from broker.errors import Code
 from broker.metadata.nodes import NODES_MAX, NodeRecord, NodeState
 from broker.wire.commands import (
     CopiesSpread,
+    FeaturesReach,
     LeadersChoose,
     NodeAdd,
     NodeDrain,
@@ -37,7 +38,7 @@ from broker.wire.commands import (
     NodeRemove,
     encode,
 )
-from broker.wire.features import Feature
+from broker.wire.features import NEWEST, Feature
 from broker.wire.peers import Change, Changed
 from broker.wire.plans import TOPOLOGY
 
@@ -92,7 +93,8 @@ class Changes:
             return verdict
         peer = cluster.peers.get(cluster.leader_of(TOPOLOGY))
         if peer is not None:
-            if 0 < peer.features < Feature.CHOSEN_LEADERS and change.kind in LEADER_CHANGES:
+            needed = Feature.CHOSEN_LEADERS if change.kind in LEADER_CHANGES else 0
+            if 0 < peer.features < (NEWEST if change.kind == "finalize" else needed):
                 return _no(f"node {peer.node} runs an earlier version of RaftMQ: upgrade it first")
             peer.records.append(change)
         return None
@@ -128,10 +130,21 @@ class Changes:
                 return self._promote(change.node)
             case "remove":
                 return self._remove(change.node)
+            case "finalize":
+                return self._finalize()
             case kind if kind in LEADER_CHANGES:
                 return self._choose(change)
             case _:
                 return Verdict(Code.INVALID_ARGUMENT, f"there is no change {change.kind!r}")
+
+    def _finalize(self) -> Verdict | None:
+        cluster = self._cluster
+        if cluster.shard_zero.machine.features >= NEWEST:
+            return Verdict(OK, "the upgrade is finalized: the cluster uses all features")
+        if why := cluster.outdated_node(NEWEST):
+            return _no(why)
+        cluster.submit(TOPOLOGY, encode(FeaturesReach(int(NEWEST))))
+        return None
 
     def _add(self, change: Change) -> Verdict | None:
         name, members = change.node, self._cluster.members

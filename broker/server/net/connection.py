@@ -41,6 +41,8 @@ WRITE = selectors.EVENT_WRITE
 RECEIVE_BYTES = 256 << 10
 STRANGER_RECEIVE_BYTES = 16 << 10
 """The same for a connection whose sender is not known yet."""
+LARGE_BYTES = 2 << 20
+"""A larger message needs admission. Clients batch small operations into smaller ones."""
 RECEIVES_AT_ONCE = 16
 """How often one connection is read before the others get their turn."""
 SENT_AT_ONCE = 64
@@ -75,6 +77,7 @@ class Connection:
     __slots__ = (
         "_early_bytes",
         "_first",
+        "_is_held",
         "_on_end",
         "_on_hello",
         "_on_messages",
@@ -92,6 +95,7 @@ class Connection:
         "identity",
         "messages",
         "number",
+        "on_large",
         "queued",
         "receive_bytes",
         "silent",
@@ -137,6 +141,9 @@ class Connection:
         self._on_messages, self._on_end = on_messages, on_end
         self._unsent: deque[memoryview] = deque()
         self._reading = True
+        self._is_held = False
+        self.on_large: Callable[[Connection, int], None] | None = None
+        """Called with the size of a large message while it arrives."""
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._look_for()
@@ -214,6 +221,10 @@ class Connection:
         """Return the number of frames that the kernel has not taken."""
         return len(self._unsent)
 
+    @property
+    def unsent_bytes(self) -> int:
+        return sum(map(len, self._unsent))
+
     def send(self, message: bytes) -> bool:
         """Send a message. Return False if the connection is closed.
 
@@ -266,9 +277,21 @@ class Connection:
 
     def resume(self) -> None:
         """Read again."""
-        if not self._reading:
+        if not self._reading and not self._is_held:
             self._reading = True
             self._look_for()
+
+    def hold(self, is_held: bool) -> None:
+        """Stop reading in spite of `resume`, or read again."""
+        self._is_held = is_held
+        if is_held:
+            self.pause()
+        elif not self.messages:  # otherwise the port resumes when it has taken them
+            self.resume()
+
+    def request_large(self) -> None:
+        if self.wire.incomplete_bytes > LARGE_BYTES and self.on_large and not self.closed:
+            self.on_large(self, self.wire.incomplete_bytes)
 
     def close(self) -> None:
         """Close the connection at once. The loop calls `on_end` in its next round.
@@ -357,6 +380,8 @@ class Connection:
             self._on_messages(self)
         elif wire.ready != was_ready:
             self._on_messages(self)
+        else:
+            self.request_large()
         return count
 
     def _open(self, data: bytes) -> bytes:

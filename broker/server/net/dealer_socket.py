@@ -74,6 +74,10 @@ class Outgoing:
         connection = self._connection
         return len(self._kept) + (connection.backlog if connection is not None else 0)
 
+    @property
+    def unsent_bytes(self) -> int:
+        return 0 if self._connection is None else self._connection.unsent_bytes
+
     def send(self, frame: bytes) -> None:
         """Send a frame. Drop it, or keep it (`keeps`), if the peer is not connected."""
         connection = self._connection

@@ -29,7 +29,14 @@ from typing import Any, Generic, TypeAlias
 from broker.config import WILDCARDS
 from broker.security.tls import Fault, Tls, TlsFault
 from broker.server.net.certificates import OnFault, report_client, report_refused
-from broker.server.net.connection import READ, RECEIVE_BYTES, STRANGER_RECEIVE_BYTES, Connection
+from broker.server.net.connection import (
+    LARGE_BYTES,
+    READ,
+    RECEIVE_BYTES,
+    STRANGER_RECEIVE_BYTES,
+    Connection,
+)
+from broker.server.net.large_messages import LargeMessages
 from broker.server.net.proofs import Proofs
 from broker.server.net.unknown_connections import T, UnknownConnections, share_of_files, source_of
 from broker.server.net.watch import Watch
@@ -180,6 +187,7 @@ class Port:
         on_fault: OnFault = report_client,
         strangers_max: int | None = None,
         proofs: Proofs | None = None,
+        large_bytes_per_s: int = 0,
     ) -> None:
         """Raise `OSError` if the address is not available; for a name, if none of its addresses is.
 
@@ -188,6 +196,7 @@ class Port:
         on_fault: called with the address of somebody with whom there is no TLS, and the reason.
         strangers_max: limit for connections of unknown senders; None: `SILENT_MAX`. proofs: of the
         port for nodes: who has no right one is not listened to while proofs are asked for.
+        large_bytes_per_s: see `large_messages.py`; 0: they are not limited.
         """
         self._listener = ListeningSockets(host, port, find)
         self._frames_max, self._message_bytes_max = frames_max, message_bytes_max
@@ -205,6 +214,8 @@ class Port:
         self._watch: Watch | None = None
         self._on_messages: Callable[[], None] = lambda: None
         self._knows: Knows | None = None
+        self._large_bytes_per_s = large_bytes_per_s
+        self._large: LargeMessages | None = None
 
     def listen(
         self, watch: Watch, on_messages: Callable[[], None], knows: Knows | None = None
@@ -214,7 +225,16 @@ class Port:
         knows: decides which senders may send more than `STRANGER_BYTES_MAX` at a time; None: all.
         """
         self._watch, self._on_messages, self._knows = watch, on_messages, knows
+        if self._large_bytes_per_s:
+            self._large = LargeMessages(watch.loop, self._large_bytes_per_s)
         self._listener.listen(watch, partial(self._accept, watch), self._make_room)
+
+    def limit_large_messages(self, bytes_max: float) -> None:
+        if self._large is not None:
+            self._large.bytes_max = bytes_max
+
+    def unsent_bytes(self) -> int:
+        return sum(each.unsent_bytes for each in self._connections if each.backlog)
 
     def __bool__(self) -> bool:
         """Return whether there are messages to take."""
@@ -230,6 +250,12 @@ class Port:
                 connection.queued = False
                 continue  # it was refused
             message = messages.popleft()
+            if (large := self._large) is not None:
+                if len(message) > LARGE_BYTES:
+                    large.release(connection)
+                    connection.request_large()
+                else:
+                    large.small += 1
             if messages:
                 turns.append(connection)
             else:
@@ -295,6 +321,7 @@ class Port:
             watch, accepted, wire, _OPENING, self._heard, self._ended, on_hello=self._hello
         )
         connection.address = address
+        connection.on_large = None if self._large is None else self._large.request
         connection.receive_bytes = STRANGER_RECEIVE_BYTES
         if self._knows is not None:
             wire.limit_strangers(partial(self._is_known, self._knows, connection))
@@ -405,6 +432,8 @@ class Port:
         if connection.fault is not None:
             self._on_fault(connection.address, connection.fault)
         connection.wire.end()  # in a cycle it would stay until a garbage collection, which is rare
+        if self._large is not None:
+            self._large.release(connection)
         self._connections.discard(connection)
         self._silent.discard(connection)
         if not connection.messages:

@@ -75,6 +75,7 @@ class Transport:
             "port",
             frames_max=CLIENT_FRAMES_MAX,
             message_bytes_max=config.frame_bytes_max,
+            large_bytes_per_s=config.large_bytes_per_s,
             tls=tls,
         )
         try:
@@ -161,6 +162,10 @@ class Transport:
     def send_client(self, identity: bytes, frame: bytes) -> bool:
         """Send a frame. Return False if this client cannot be reached any more."""
         return self.clients.send(identity, frame, frames_max=UNREAD_FRAMES_MAX)
+
+    def unsent_bytes(self) -> int:
+        """Return the size of the frames to clients and peers that the kernel has not taken."""
+        return self.clients.unsent_bytes() + sum(link.unsent_bytes for link in self._links.values())
 
     def close(self) -> None:
         """Close all connections at once, without waiting for unsent data."""

@@ -122,6 +122,8 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         (replace(WELL, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
         (replace(WELL, signs=Signs(certificate_left_s=-1.0)), "has expired"),
         (replace(WELL, signs=Signs(disk_free=0.125)), "has 12% free"),
+        (replace(WELL, signs=Signs(throttled=0.8)), "CPU limit suspended node n1 for 80%"),
+        (replace(WELL, signs=Signs(awaits_finalization=True)), "is not finalized"),
         (replace(WELL, signs=Signs(full_in_s=7300.0)), "full in about 2 hours at this rate"),
         (replace(WELL, signs=Signs(resources=[LOW_MEMORY])), "300 MiB of its 1 GiB of memory"),
         (replace(WELL, signs=Signs(store_free=0.125)), "has 12% of store_bytes_max free"),

@@ -1,0 +1,112 @@
+"""Limits how many bytes of deliveries a leader builds at once.
+
+A prefetch window counts messages, so one worker can be due a gigabyte of them in a single entry.
+Deliveries beyond the budget wait here without their bodies, in order for each session. Each session
+may always get some small messages, so large ones do not delay other applications.
+
+A repeated delivery cannot wait: the client recognizes it only until its `AttachSession` is
+confirmed. It is left out instead, and the client is asked to attach again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from broker.cluster.cluster import Cluster
+from broker.protocol import MEMORY_SHARD, Resync
+from broker.queues.machine import QueueMachine
+from broker.sessions.notices import SessionNotices
+from broker.shard.applied_entry import AppliedEntry
+from broker.wire.effects import Deliver
+
+TICK_BYTES_MAX: Final = 32 << 20
+"""Bytes of deliveries in one tick, at most a quarter of the node's budget for buffers."""
+SESSION_BYTES: Final = 256 << 10
+"""What each session gets in a tick although the budget is used up."""
+RESYNC_MS: Final = 150
+"""A node ignores more frequent `AttachSession` operations."""
+
+Send = Callable[[AppliedEntry, Deliver, float], int | None]
+"""Send a delivery and return its size; None, without sending it, if it is larger than this."""
+
+
+class DeliveryPacer:
+    def __init__(self, cluster: Cluster, relay: SessionNotices, send: Send) -> None:
+        self._cluster, self._relay, self._send = cluster, relay, send
+        self._left = TICK_BYTES_MAX
+        self._unsent = 0  #: bytes in the sockets' buffers at the last tick
+        self._beyond: dict[int, int] = {}  #: by session: bytes beyond the budget in this tick
+        self._waiting: dict[tuple[int, int], dict[tuple[int, int], Deliver]] = {}
+        """By (shard, session), then by (queue, message id)."""
+        self._behind: dict[tuple[int, int], int] = {}
+        """Sessions that miss deliveries, with the entry in which the first was left out."""
+        self._to_resync: set[tuple[int, int]] = set()
+        self._resync_ms = 0
+        self._budget = TICK_BYTES_MAX
+
+    def deliver(self, entry: AppliedEntry, effect: Deliver) -> None:
+        if self._left > 0 and not self._waiting and not self._behind:
+            self._left -= self._send(entry, effect, math.inf) or 0
+            return
+        if entry.shard == MEMORY_SHARD:  # these messages are in memory anyway
+            self._send(entry, effect, math.inf)
+            return
+        target, key = (entry.shard, effect.session), (effect.queue, effect.id)
+        waiting = self._waiting.get(target, {})
+        is_repeated = effect.token < entry.index and key not in waiting
+        if is_repeated and self._behind.get(target, entry.index) < entry.index:
+            del self._behind[target]  # the client has attached again
+        if target in self._behind or (is_repeated and not self._try(entry, effect)):
+            self._behind.setdefault(target, entry.index)
+            self._waiting.pop(target, None)  # they must not overtake it
+            self._to_resync.add(target)
+        elif not is_repeated and (waiting or not self._try(entry, effect)):
+            self._waiting.setdefault(target, waiting)[key] = effect
+
+    def _try(self, entry: AppliedEntry, effect: Deliver) -> bool:
+        beyond = self._beyond.get(effect.session, 0)
+        size_max = math.inf if self._left > 0 else SESSION_BYTES - beyond
+        size = self._send(entry, effect, size_max) if size_max > 0 else None
+        if self._left <= 0:
+            self._beyond[effect.session] = SESSION_BYTES if size is None else beyond + size
+        self._left -= size or 0
+        return size is not None
+
+    def tick(self) -> None:
+        cluster = self._cluster
+        if self._unsent or self._budget - self._left > SESSION_BYTES:
+            self._unsent = cluster.unsent_bytes()
+        buffers = cluster.pressure.buffer_bytes
+        self._left = self._budget = int(min(TICK_BYTES_MAX, buffers / 4, buffers - self._unsent))
+        self._beyond.clear()
+        if self._to_resync and self._left > 0 and cluster.now_ms >= self._resync_ms:
+            self._resync_ms = cluster.now_ms + RESYNC_MS
+            for number, session in sorted(self._to_resync):
+                self._relay.tell(session, Resync(number, cluster.shards[number].serving_term))
+            self._to_resync.clear()
+        for target in [key for key in self._behind if key[1] not in cluster.registry]:
+            del self._behind[target]
+        for target in list(self._waiting):
+            if self._left > 0:
+                self._continue(target)
+
+    def _continue(self, target: tuple[int, int]) -> None:
+        """Send a session's waiting deliveries. If some remain, it goes behind the others."""
+        waiting, shard = self._waiting.pop(target), self._cluster.shards[target[0]]
+        if not shard.in_service:
+            return
+        queues = shard.machine[QueueMachine]
+        entry = AppliedEntry(shard.number, shard.raft.term, 0, [], [], True, shard.message)
+        for key, effect in list(waiting.items()):
+            if queues.is_current(effect) and not self._try(entry, effect):
+                self._waiting[target] = waiting
+                return
+            del waiting[key]
+
+    def follow(self, number: int) -> None:
+        """Forget a shard. Clients attach to its next leader, which sends what they miss."""
+        self._waiting = {key: each for key, each in self._waiting.items() if key[0] != number}
+        self._behind = {key: index for key, index in self._behind.items() if key[0] != number}
+        self._to_resync &= self._behind.keys()

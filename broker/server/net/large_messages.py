@@ -1,0 +1,65 @@
+"""Limits how many large messages a port receives at once, and paces them beside small ones.
+
+    a large message begins --> its connection is not read --> admitted --> complete --> taken
+
+Without the limit, the partial messages of many clients could use all memory. A node also needs a
+long time for a large message, in which it serves nobody else. So while other clients are active,
+large messages are admitted at a limited rate.
+"""
+
+from __future__ import annotations
+
+import math
+from asyncio import AbstractEventLoop, TimerHandle
+from typing import Final
+
+from broker.server.net.connection import Connection
+
+ACTIVE_MESSAGES: Final = 10
+"""With this many small messages in a second, other clients count as active."""
+SLOW_S: Final = 2.0
+"""A message that takes longer to arrive stops counting, so that a slow link blocks nobody."""
+
+
+class LargeMessages:
+    def __init__(self, loop: AbstractEventLoop, bytes_per_s: int) -> None:
+        self._bytes_per_s = bytes_per_s
+        self.bytes_max: float = math.inf  #: of the admitted messages; one always fits
+        self.small = 0  #: messages that the port has taken
+        self._loop = loop
+        self._waiting: dict[Connection, int] = {}
+        self._admitted: dict[Connection, tuple[int, float]] = {}  #: size, and since when
+        self._next_s = self._counted_s = -math.inf
+        self._counted, self._is_shared = 0, False
+        self._timer: TimerHandle | None = None
+
+    def request(self, connection: Connection, size: int) -> None:
+        if connection not in self._admitted:
+            self._waiting[connection] = size
+            connection.hold(True)
+            self._admit()
+
+    def release(self, connection: Connection) -> None:
+        """Call this when a large message was taken, or its connection has ended."""
+        self._waiting.pop(connection, None)
+        if self._admitted.pop(connection, None) is not None:
+            self._admit()
+
+    def _admit(self) -> None:
+        now = self._loop.time()
+        if now >= self._counted_s + 1:
+            rate = (self.small - self._counted) / (now - self._counted_s)
+            self._is_shared = rate >= ACTIVE_MESSAGES
+            self._counted, self._counted_s = self.small, now
+        for connection, size in list(self._waiting.items()):
+            used = sum(each for each, since in self._admitted.values() if now - since < SLOW_S)
+            if (used and used + size > self.bytes_max) or (self._is_shared and now < self._next_s):
+                if self._timer is not None:
+                    self._timer.cancel()
+                at = self._next_s if now < self._next_s else now + SLOW_S / 4
+                self._timer = self._loop.call_at(at, self._admit)
+                return
+            del self._waiting[connection]
+            self._admitted[connection] = size, now
+            self._next_s = now + size / self._bytes_per_s
+            connection.hold(False)

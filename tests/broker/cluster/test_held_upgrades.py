@@ -1,0 +1,46 @@
+"""One node's setting holds new features back in the whole cluster, until it is finalized."""
+
+from dataclasses import replace
+
+from broker.cluster.cluster import NOT_FINALIZED
+from broker.wire.features import NEWEST
+from tests.broker.three_nodes import ThreeNodes
+
+
+def finalize(cluster, node):
+    changes = cluster.engines[node].changes
+    number = changes.begin("finalize", "", "", 0)
+    cluster.run_until(lambda: changes.answer(number) is not None)
+    cluster.run(10)
+    return changes.answer(number)
+
+
+def reasons(cluster):
+    return {engine._cluster.lacks(NEWEST) for engine in cluster.engines.values()}
+
+
+def test_one_node_holds_the_upgrade_until_it_is_finalized():
+    cluster = ThreeNodes()
+    cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
+    cluster.start("n2")
+    cluster.run(60)
+    assert reasons(cluster) == {NOT_FINALIZED}
+    assert all(engine.status().signs.awaits_finalization for engine in cluster.engines.values())
+    assert finalize(cluster, "n3").code == 0
+    cluster.start("n2")
+    cluster.run(60)
+    assert reasons(cluster) == {""}
+
+
+def test_upgrade_cannot_be_finalized_while_a_node_may_be_old():
+    cluster = ThreeNodes(without=("n3",))
+    assert "node n3 has not been heard" in finalize(cluster, "n1").text
+
+
+def test_new_cluster_has_all_features_in_spite_of_the_setting():
+    cluster = ThreeNodes(hold_upgrades=True)
+    cluster.run(60)
+    for name in list(cluster.engines):
+        cluster.start(name)
+    cluster.run(100)
+    assert reasons(cluster) == {""}

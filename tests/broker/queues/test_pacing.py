@@ -1,0 +1,63 @@
+"""A large prefetch window does not make a leader build all deliveries at once."""
+
+import pytest
+
+from broker import protocol as p
+from broker.queues import pacing
+from broker.wire.commands import Outcome
+from tests.broker.small_disks import publish
+from tests.broker.tasks.working import Working
+
+BODY = bytes(300_000)
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    monkeypatch.setattr(pacing, "TICK_BYTES_MAX", 2 * len(BODY))
+    return Working()
+
+
+def consumer_of_backlog(cluster, count=10):
+    client = cluster.worker(queues=())
+    client.call(lambda seq: p.DeclareQueue(seq, "large"))
+    for number in range(count):
+        client.call(publish("large", BODY, number=number))
+    client.call(lambda seq: p.Consume(seq, 1, "large", 100))
+    return client
+
+
+def numbers(client):
+    return [p.headers_of(each.payload)["number"] for each in client.deliveries()]
+
+
+def test_deliveries_are_spread_over_ticks_in_order(cluster):
+    other = cluster.worker()
+    client = consumer_of_backlog(cluster)
+    assert numbers(client) == [0, 1]
+    assert len(other.get(3)) == 3, "small messages of others do not wait"
+    cluster.run(1)
+    assert numbers(client) == [0, 1, 2, 3]
+    cluster.run(3)
+    assert numbers(client) == list(range(10))
+
+
+def test_waiting_delivery_of_a_deleted_queue_is_dropped(cluster):
+    client = consumer_of_backlog(cluster)
+    client.call(lambda seq: p.DeleteQueue(seq, "large"))
+    cluster.run(10)
+    assert numbers(client) == [0, 1]
+
+
+def test_new_leader_asks_the_client_to_attach_until_it_has_all(cluster):
+    client = consumer_of_backlog(cluster, 8)
+    cluster.run(5)
+    client.heard.clear()
+    cluster.transfer(cluster.followers()[0])
+    for count in (2, 4, 6, 8):
+        cluster.run(5)
+        assert any(isinstance(each, p.Resync) and each.shard == 1 for each in client.heard)
+        client.heard[:] = client.deliveries()
+        held = tuple((each.queue, each.id) for each in client.heard)
+        client.call(lambda seq, held=held: p.AttachSession(seq, 1, held))
+        assert numbers(client) == list(range(count))
+    client.settle(client.deliveries(), Outcome.ACK)

@@ -1,0 +1,55 @@
+"""Admission of large messages at the port for clients."""
+
+from broker.server.net.large_messages import SLOW_S, LargeMessages
+
+
+class Loop:
+    now, timer = 0.0, None
+
+    def time(self):
+        return self.now
+
+    def call_at(self, at, then):
+        self.timer = at, then
+
+    def run_timer(self):
+        self.now, then = self.timer
+        then()
+
+
+class Link:
+    is_held = False
+
+    def hold(self, is_held):
+        self.is_held = is_held
+
+
+def requested(gate, count):
+    links = [Link() for _ in range(count)]
+    for link in links:
+        gate.request(link, 10)
+    return links
+
+
+def test_messages_beyond_the_budget_wait_for_a_release_or_a_slow_link():
+    loop = Loop()
+    gate = LargeMessages(loop, bytes_per_s=20)
+    gate.bytes_max = 25
+    links = requested(gate, 4)
+    assert [link.is_held for link in links] == [False, False, True, True]
+    gate.release(links[0])
+    assert [link.is_held for link in links[2:]] == [False, True]
+    while links[3].is_held:
+        loop.run_timer()
+    assert loop.now == SLOW_S
+
+
+def test_messages_are_paced_only_beside_other_traffic():
+    loop = Loop()
+    gate = LargeMessages(loop, bytes_per_s=20)
+    assert not any(link.is_held for link in requested(gate, 3))
+    loop.now, gate.small = 1.0, 50
+    links = requested(gate, 2)
+    assert [link.is_held for link in links] == [False, True]
+    loop.run_timer()
+    assert loop.now == 1.5 and not links[1].is_held

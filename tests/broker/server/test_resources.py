@@ -1,0 +1,41 @@
+"""Measurements of a node's data file, memory limit and CPU throttling."""
+
+import pytest
+
+from broker.server.resources import FreePages
+from broker.system.process_limits import memory_limit, throttled_seconds, throttling_files
+from raftlog.store.room import FileUsage
+
+SYSTEMD = {
+    "proc/self/cgroup": "0::/system.slice/raftmq.service\n",
+    "sys/fs/cgroup/system.slice/memory.max": "536870912\n",
+    "sys/fs/cgroup/system.slice/cpu.max": "max 100000\n",
+    "sys/fs/cgroup/system.slice/raftmq.service/memory.max": "max\n",
+    "sys/fs/cgroup/system.slice/raftmq.service/cpu.max": "10000 100000\n",
+    "sys/fs/cgroup/system.slice/raftmq.service/cpu.stat": "nr_periods 9\nthrottled_usec 1500000\n",
+}
+OLD_DOCKER = {
+    "proc/self/cgroup": "4:memory:/docker/abc\n2:cpu,cpuacct:/docker/abc\n",
+    "sys/fs/cgroup/memory/memory.limit_in_bytes": "536870912\n",
+    "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "10000\n",
+    "sys/fs/cgroup/cpu/cpu.stat": "nr_periods 9\nthrottled_time 1500000000\n",
+}
+
+
+@pytest.mark.parametrize("files", [SYSTEMD, OLD_DOCKER])
+def test_limits_of_both_cgroup_versions(tmp_path, files):
+    assert memory_limit(tmp_path) > 512 << 20 and not throttling_files(tmp_path)
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert memory_limit(tmp_path) == 512 << 20
+    assert throttled_seconds(throttling_files(tmp_path)) == 1.5
+
+
+@pytest.mark.parametrize(
+    ("free", "usable"), [((0, 0, 0, 40, 40, 70), 70), ((40, 40, 40, 40, 40, 70), 30)]
+)
+def test_old_free_pages_do_not_count_if_the_file_grew(free, usable):
+    pages, sizes = FreePages(), (100, 100, 100, 100, 110, 110)
+    files = [FileUsage(*each) for each in zip(sizes, free, range(6), strict=True)]
+    assert [pages.usable(file, is_at_end=True) for file in files][-1] == usable

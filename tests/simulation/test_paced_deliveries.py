@@ -1,0 +1,13 @@
+"""All rules hold if nearly every delivery exceeds the leader's budget."""
+
+import pytest
+
+from broker.queues import pacing
+from tests.simulation.rules import scenario as rules
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_rules_hold_with_a_tiny_budget(monkeypatch, seed):
+    monkeypatch.setattr(pacing, "TICK_BYTES_MAX", 100)
+    monkeypatch.setattr(pacing, "SESSION_BYTES", 1)
+    assert rules.run(seed, 8000).seen["ended: acked"]
