@@ -88,6 +88,7 @@ class Transport(base.Transport):
         QueueMissing,
         amqp.ContentTooLarge,
         amqp.NoConsumers,
+        amqp.ResourceLocked,
     )  # all except `StorageFull`
 
     driver_type = quorum_queues.DriverType("amqp")

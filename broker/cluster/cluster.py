@@ -111,7 +111,8 @@ class Cluster:
         """What must not be done while a thread waits for a write, and waits for its end."""
         self.crowded = False  #: many clients wait to be let in here; see `GraceClock`
         self.pressure = Pressure(self.node)
-        self.unsent_bytes: Callable[[], int] = lambda: 0  #: in the buffers of all connections
+        self.unsent_bytes: Callable[[], dict[bytes | str, int]] = dict
+        """Returns the bytes in the buffers of connections, by client identity or peer name."""
         self.dismissed: tuple[int, str] | None = None
         """If this node is to stop: (exit code, reason)."""
         self.shard_zero = shards[TOPOLOGY]

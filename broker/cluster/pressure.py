@@ -90,7 +90,7 @@ def shortage_text(
     text = f"node {node} {NO_SPACE_FOR} {what}, because {cause}"
     if largest is None:
         return f"{text}: {_REMEDIES[QUEUE]}, or {remedy}"
-    if largest.kind == QUEUE and vhost not in (None, largest.vhost):
+    if largest.name and vhost not in (None, largest.vhost):
         owner = "a queue of another virtual host"
     else:
         size = bytes_text(size_in(gauge.resource, largest))

@@ -224,7 +224,7 @@ def _pressure_families(signs: Signs) -> Iterator[Metric]:
     by_kind: Counter[str] = Counter()
     for usage in signs.usage:
         by_kind[usage.kind] += usage.bytes
-    text = "Estimated disk space of the queues, results, history, cache and removed tasks."
+    text = "Estimated disk space of the queues, results, chords, history, cache and removed tasks."
     yield _gauges("stored_bytes", text, "owner", sorted(by_kind.items()))
 
 

@@ -1,8 +1,9 @@
 """Limits how many bytes of deliveries a leader builds at once.
 
 A prefetch window counts messages, so one worker can be due a gigabyte of them in a single entry.
-Deliveries beyond the budget wait here without their bodies, in order for each session. Each session
-may always get some small messages, so large ones do not delay other applications.
+Deliveries wait here without their bodies, in order for each session, while the tick's budget is
+used up, or while the session's connection or all connections together have too much unsent. Small
+messages pass in spite of that, unless their session has a large one waiting in the same shard.
 
 A repeated delivery cannot wait: the client recognizes it only until its `AttachSession` is
 confirmed. It is left out instead, and the client is asked to attach again.
@@ -36,18 +37,20 @@ class DeliveryPacer:
     def __init__(self, cluster: Cluster, relay: SessionNotices, send: Send) -> None:
         self._cluster, self._relay, self._send = cluster, relay, send
         self._left = TICK_BYTES_MAX
-        self._unsent = 0  #: bytes in the sockets' buffers at the last tick
+        self._congested: set[bytes | str] = set()  #: see `Cluster.unsent_bytes`
+        self._has_unsent = False
         self._beyond: dict[int, int] = {}  #: by session: bytes beyond the budget in this tick
         self._waiting: dict[tuple[int, int], dict[tuple[int, int], Deliver]] = {}
         """By (shard, session), then by (queue, message id)."""
         self._behind: dict[tuple[int, int], int] = {}
         """Sessions that miss deliveries, with the entry in which the first was left out."""
         self._to_resync: set[tuple[int, int]] = set()
+        self._too_large: dict[int, Deliver] = {}  #: by session, so that it is not read each tick
         self._resync_ms = 0
         self._budget = TICK_BYTES_MAX
 
     def deliver(self, entry: AppliedEntry, effect: Deliver) -> None:
-        if self._left > 0 and not self._waiting and not self._behind:
+        if self._left > 0 and not (self._waiting or self._behind or self._congested):
             self._left -= self._send(entry, effect, math.inf) or 0
             return
         if entry.shard == MEMORY_SHARD:  # these messages are in memory anyway
@@ -67,21 +70,31 @@ class DeliveryPacer:
 
     def _try(self, entry: AppliedEntry, effect: Deliver) -> bool:
         beyond = self._beyond.get(effect.session, 0)
-        size_max = math.inf if self._left > 0 else SESSION_BYTES - beyond
-        size = self._send(entry, effect, size_max) if size_max > 0 else None
-        if self._left <= 0:
+        is_limited = self._left <= 0 or self._relay.link_of(effect.session) in self._congested
+        size_max = SESSION_BYTES - beyond if is_limited else math.inf
+        is_known = is_limited and self._too_large.get(effect.session) == effect
+        size = None if is_known or size_max <= 0 else self._send(entry, effect, size_max)
+        if size is not None:
+            self._too_large.pop(effect.session, None)
+        elif not beyond:
+            self._too_large[effect.session] = effect
+        if is_limited:
             self._beyond[effect.session] = SESSION_BYTES if size is None else beyond + size
         self._left -= size or 0
         return size is not None
 
     def tick(self) -> None:
         cluster = self._cluster
-        if self._unsent or self._budget - self._left > SESSION_BYTES:
-            self._unsent = cluster.unsent_bytes()
-        buffers = cluster.pressure.buffer_bytes
-        self._left = self._budget = int(min(TICK_BYTES_MAX, buffers / 4, buffers - self._unsent))
+        is_busy = self._has_unsent or self._budget - self._left > SESSION_BYTES
+        unsent, buffers = cluster.unsent_bytes() if is_busy else {}, cluster.pressure.buffer_bytes
+        self._has_unsent = bool(unsent)
+        self._congested = {link for link, size in unsent.items() if size >= buffers / 4}
+        left = min(TICK_BYTES_MAX, buffers / 4, buffers - sum(unsent.values()))
+        self._left = self._budget = int(left)
         self._beyond.clear()
-        if self._to_resync and self._left > 0 and cluster.now_ms >= self._resync_ms:
+        if not self._waiting:
+            self._too_large.clear()
+        if self._to_resync and cluster.now_ms >= self._resync_ms:
             self._resync_ms = cluster.now_ms + RESYNC_MS
             for number, session in sorted(self._to_resync):
                 self._relay.tell(session, Resync(number, cluster.shards[number].serving_term))
@@ -89,21 +102,26 @@ class DeliveryPacer:
         for target in [key for key in self._behind if key[1] not in cluster.registry]:
             del self._behind[target]
         for target in list(self._waiting):
-            if self._left > 0:
-                self._continue(target)
+            self._continue(target)
 
     def _continue(self, target: tuple[int, int]) -> None:
         """Send a session's waiting deliveries. If some remain, it goes behind the others."""
-        waiting, shard = self._waiting.pop(target), self._cluster.shards[target[0]]
+        waiting, shard = self._waiting[target], self._cluster.shards[target[0]]
         if not shard.in_service:
             return
         queues = shard.machine[QueueMachine]
         entry = AppliedEntry(shard.number, shard.raft.term, 0, [], [], True, shard.message)
-        for key, effect in list(waiting.items()):
+        done = []
+        for key, effect in waiting.items():
             if queues.is_current(effect) and not self._try(entry, effect):
-                self._waiting[target] = waiting
-                return
+                break
+            done.append(key)
+        for key in done:
             del waiting[key]
+        if done or not waiting:  # otherwise it keeps its place
+            del self._waiting[target]
+        if waiting:
+            self._waiting[target] = waiting
 
     def follow(self, number: int) -> None:
         """Forget a shard. Clients attach to its next leader, which sends what they miss."""

@@ -4,7 +4,7 @@
     blocks    older records with their values, on disk: see `archive`
     chords    digest of a group -> `Chord`
     buckets   expires_ms -> the digests that go then, of records and chords
-    alive     the ids whose bodies are needed: of values, and of the parts of chords
+    ids       the ids whose bodies are needed: of values, and of the parts of chords
 
 A value is removed if it is overwritten, deleted or expired. Memory holds only these bytes of a
 value, not its body.
@@ -56,7 +56,7 @@ from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.effects import Reply, ValueStored
 from broker.wire.features import Feature
-from broker.wire.pressure import RESULTS
+from broker.wire.pressure import CHORDS, RESULTS
 
 Progress: TypeAlias = "tuple[int, int | None, bool, bool]"
 """(count, size, whether the caller has the claim, whether the chord has ended)"""
@@ -101,7 +101,8 @@ class ResultMachine(Machine):
         self.blocks = Blocks()
         self._buckets: dict[int, dict[bytes, None]] = {}
         self._times: list[int] = []  #: a heap of the buckets' times; some buckets may be gone
-        self._alive = SortedIds()
+        self._evictable_ids = SortedIds()
+        self._pinned_ids = SortedIds()  #: of protected values and of the parts of chords
         self._parts = 0  #: total of all chords
         self._claims: dict[int, dict[bytes, None]] = {}  #: session -> the chords it has claimed
         self._evicted = 0  #: since this node started; not part of the state
@@ -163,21 +164,27 @@ class ResultMachine(Machine):
 
     def ids_between(self, low: int, high: int) -> array[int]:
         """Return the ids of [low, high] whose bodies are needed, ascending."""
-        ids = self._alive.between(low, high)
-        if self.blocks and (blocks := self.blocks.ids.between(low, high)):
-            return array("Q", sorted(ids + blocks))
-        return ids
+        every = (self._evictable_ids, self._pinned_ids, self.blocks.ids)
+        parts = [part for ids in every if (part := ids.between(low, high))]
+        return parts[0] if len(parts) == 1 else array("Q", sorted(chain.from_iterable(parts)))
 
     def count_between(self, low: int, high: int) -> int:
-        return self._alive.count_between(low, high) + self.blocks.ids.count_between(low, high)
+        every = (self._evictable_ids, self._pinned_ids, self.blocks.ids)
+        return sum(ids.count_between(low, high) for ids in every)
+
+    @property
+    def evictable_count(self) -> int:
+        return len(self._records) + len(self._large) + self.blocks.count
 
     def owners(self) -> list[Owner]:
-        alive, blocks, count = self._alive, self.blocks.ids, self.blocks.count
-        recent = Owner(RESULTS, alive.count_between, alive.between)
-        archive = Owner(RESULTS, blocks.count_between, blocks.between, items=count)
+        def owner(kind: str, ids: SortedIds, items: int, item_bytes: int) -> Owner:
+            return Owner(kind, ids.count_between, ids.between, "", "", items, items * item_bytes)
+
+        recent = len(self._records) + len(self._large)
         return [
-            recent._replace(memory=RECORD_MEMORY_BYTES * len(self)),
-            archive._replace(memory=ARCHIVED_MEMORY_BYTES * count),
+            owner(RESULTS, self._evictable_ids, recent, RECORD_MEMORY_BYTES),
+            owner(RESULTS, self.blocks.ids, self.blocks.count, ARCHIVED_MEMORY_BYTES),
+            owner(CHORDS, self._pinned_ids, len(self) - recent, RECORD_MEMORY_BYTES),
         ]
 
     def sizes(self) -> dict[str, int]:
@@ -289,7 +296,7 @@ class ResultMachine(Machine):
         if command.part not in chord.parts:
             chord.parts[command.part] = place_of(command.index, self._context.id)
             self._parts += 1
-            self._alive.add(self._context.id)
+            self._pinned_ids.add(self._context.id)
         return self._progress(group, chord, command.session, command.part)
 
     def _chord_grow(self, command: c.ChordGrow) -> Progress | Refusal:
@@ -362,7 +369,7 @@ class ResultMachine(Machine):
             if not claims:
                 del self._claims[chord.claimed]
         for id in chord.ids():
-            self._alive.discard(id)
+            self._pinned_ids.discard(id)
         self._parts -= chord.weight
         return 1 + chord.weight
 
@@ -385,9 +392,9 @@ class ResultMachine(Machine):
         for key in split(command.skipped, KEY_BYTES):
             if (skipped := self._records.get(key)) is not None:
                 place, flags, expires_ms = unpack(skipped)
-                del self._records[key]
+                self._drop(key)
                 flags |= LARGE if flags & IS_EXPENDABLE else PROTECTED
-                self._table_of(flags)[key] = pack(place, flags, expires_ms)
+                self._set(key, place, flags, expires_ms)
 
     def _recall(self, command: c.ResultRecall) -> None:
         block = self.blocks.by_id.get(command.block)
@@ -436,8 +443,8 @@ class ResultMachine(Machine):
         packed = self._records.get(key) or self._protected.get(key) or self._large.get(key)
         if packed is not None:
             old = unpack(packed)
-            if not old.flags & IS_NUMBER and old.place != place:
-                self._alive.discard(old.place)
+            if not old.flags & IS_NUMBER:
+                self._ids_of(old.flags).discard(old.place)
             if old.expires_ms != expires_ms:
                 self._unlist(old.expires_ms, key)
                 self._list(expires_ms, key)
@@ -446,8 +453,11 @@ class ResultMachine(Machine):
         else:
             self._list(expires_ms, key)
         if not flags & IS_NUMBER:
-            self._alive.add(place)
+            self._ids_of(flags).add(place)
         self._table_of(flags)[key] = pack(place, flags, expires_ms)
+
+    def _ids_of(self, flags: int) -> SortedIds:
+        return self._pinned_ids if flags & PROTECTED else self._evictable_ids
 
     def _table_of(self, flags: int) -> dict[bytes, bytes]:
         if flags & PROTECTED:
@@ -465,7 +475,7 @@ class ResultMachine(Machine):
         record = unpack(packed)
         self._unlist(record.expires_ms, key)
         if not record.flags & IS_NUMBER:
-            self._alive.discard(record.place)
+            self._ids_of(record.flags).discard(record.place)
         return 1
 
     def _evicts(self) -> bool:
@@ -580,11 +590,11 @@ class ResultMachine(Machine):
             self._parts += chord.weight
             if chord.claimed:
                 self._claims.setdefault(chord.claimed, {})[group] = None
-        self._alive = self._living()
+        self._evictable_ids, self._pinned_ids = self._living()
 
     def check(self) -> None:
         """Assert the invariants that hold between two commands."""
-        assert list(self._alive) == list(self._living())
+        assert [*map(list, self._living())] == [list(self._evictable_ids), list(self._pinned_ids)]
         assert self.blocks.count == sum(block.count for block in self.blocks.by_id.values())
         assert list(self.blocks.ids) == list(self.blocks.by_id)
         assert self._parts == sum(chord.weight for chord in self._chords.values())
@@ -599,12 +609,17 @@ class ResultMachine(Machine):
         claims = {(chord.claimed, group) for group, chord in self._chords.items() if chord.claimed}
         assert claims == {(session, group) for session, of in self._claims.items() for group in of}
 
-    def _living(self) -> SortedIds:
-        ids = [
-            int.from_bytes(packed[:8], "little")
-            for _, packed in self._all_records()
-            if not packed[FLAGS_AT] & IS_NUMBER
-        ]
-        for chord in self._chords.values():
-            ids += chord.ids()
-        return SortedIds(packed_numbers([array("Q", sorted(ids))]))
+    def _living(self) -> tuple[SortedIds, SortedIds]:
+        """Return the evictable and the pinned ids."""
+        parts = [id for chord in self._chords.values() for id in chord.ids()]
+        evictable = _ids_in(self._records) + _ids_in(self._large)
+        return _sorted(evictable), _sorted(_ids_in(self._protected) + parts)
+
+
+def _ids_in(table: dict[bytes, bytes]) -> list[int]:
+    with_bodies = (packed for packed in table.values() if not packed[FLAGS_AT] & IS_NUMBER)
+    return [int.from_bytes(packed[:8], "little") for packed in with_bodies]
+
+
+def _sorted(ids: list[int]) -> SortedIds:
+    return SortedIds(packed_numbers([array("Q", sorted(ids))]))

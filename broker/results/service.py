@@ -20,6 +20,7 @@ from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.features import Feature
 from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, many
+from broker.wire.pressure import MEMORY, Level
 from broker.wire.results import ResultCommand, ResultOperation, ResultsSeal
 
 # --- Answer questions about results, as the leader of their shard ---
@@ -41,8 +42,8 @@ ANSWER_BYTES: Final = 512 << 10
 
 BLOCKS_READ_MAX: Final = 8
 """Most blocks of the archive that one question reads. The client asks again for further keys."""
-INDEXED_PER_TICK: Final = 32
-"""Most blocks that are added to the indexes in one step, which takes about 15 ms."""
+INDEXED_PER_STEP: Final = 4
+"""Most blocks that are added to the indexes in one step, which takes about 2 ms."""
 
 
 def _value(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
@@ -142,16 +143,22 @@ class ResultService(Service):
         """Add some blocks to one index. Shards that this node leads come first."""
         behind = [each for each in self._current() if not (each.is_indexed or each.shard.receiving)]
         for archiver in sorted(behind, key=lambda each: not each.shard.in_service):
-            if archiver.index_blocks(INDEXED_PER_TICK):
+            if archiver.index_blocks(INDEXED_PER_STEP):
                 archiver.resume()
+                self._cluster.defer(self._index)
                 return
 
     def _seal(self) -> None:
         """Do one step toward a block, and the next one in the next phase of the loop."""
         due = [each for each in self._current() if each.can_seal]
-        if due and self._cluster.uses(Feature.RESULT_ARCHIVE):
+        if due and not self._is_disk_critical() and self._cluster.uses(Feature.RESULT_ARCHIVE):
             max(due, key=lambda each: each.backlog).seal_some()
             self._cluster.defer(self._seal)
+
+    def _is_disk_critical(self) -> bool:
+        """A block needs space before the sweeper frees the values that it replaces."""
+        gauges = self._cluster.pressure.gauges_of(self._cluster.live_nodes())
+        return any(each.level >= Level.CRITICAL and each.resource != MEMORY for *_, each in gauges)
 
     def _current(self) -> list[Archiver]:
         shards, archivers = self._cluster.shards, self._archivers.values()

@@ -94,7 +94,7 @@ class Engine:
         auth: ClientAuth = LOCAL,
         open_to_everybody: Callable[[], str] = lambda: "",
         wake: Callable[[], None] = lambda: None,
-        unsent_bytes: Callable[[], int] = lambda: 0,
+        unsent_bytes: Callable[[], dict[bytes | str, int]] = dict,
     ) -> None:
         """boot: a number that differs at every start of the node.
 
@@ -113,7 +113,7 @@ class Engine:
 
         wake: has the process run a turn soon, because something waits to be sent.
 
-        unsent_bytes: returns the size of the frames that the kernel has not taken yet.
+        unsent_bytes: see `Cluster.unsent_bytes`.
         """
         self._open_to_everybody, self._wake = open_to_everybody, wake
         self._config, self._store, self._random = config, store, random

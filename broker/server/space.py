@@ -9,13 +9,12 @@ much larger, unless the level is critical, because that would gain only minutes.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Generator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from broker.cluster.pressure import HYSTERESIS, scarcity, size_in
+from broker.cluster.pressure import HYSTERESIS, scarcity
 from broker.queues.machine import QueueMachine
 from broker.results.machine import ResultMachine
 from broker.sessions.service import Host, Service
@@ -40,16 +39,21 @@ KEPT_SHARE: Final = 1 / 16
 """Each owner keeps its newest data up to this share of the reserve."""
 BACKLOG_RATIO: Final = 3
 """An owner is spared if the queues hold more than this many times its size."""
+RESULTS_MEMORY_SHARE: Final = 0.25
+MEMORY_STEP: Final = 0.02
+"""While memory is full and results use more than that share of it, each round evicts this share."""
 HISTORY_SHARE: Final = 0.1
 """From the level `LOW`, the history may use this share of the capacity."""
 
 
 def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
     """Return which share of its data each kind of owner must delete."""
+    if gauge.resource == MEMORY:
+        return _shares_for_memory(gauge, usage)
     sizes = dict.fromkeys((QUEUE, RESULTS, HISTORY, REMOVED), 0)
     for each in usage:
         if each.kind in sizes:
-            sizes[each.kind] += size_in(gauge.resource, each)
+            sizes[each.kind] += each.bytes
     backlog, shares = sizes.pop(QUEUE), {}
     if gauge.level < Level.FULL:
         del sizes[REMOVED]
@@ -63,9 +67,16 @@ def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
         part = min(1, (SHED_UNTIL * gauge.reserve - gauge.free) / (sum(spare.values()) or 1))
         shares = {kind: part * size / sizes[kind] for kind, size in spare.items()}
     excess = sizes[HISTORY] - HISTORY_SHARE * gauge.capacity
-    if gauge.level >= Level.LOW and gauge.resource != MEMORY and excess > 0:
+    if gauge.level >= Level.LOW and excess > 0:
         shares[HISTORY] = max(shares.get(HISTORY, 0), excess / sizes[HISTORY])
     return shares
+
+
+def _shares_for_memory(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
+    """A result takes so little memory that evicting helps only if there are very many."""
+    size = sum(each.memory for each in usage if each.kind == RESULTS)
+    is_large = size > RESULTS_MEMORY_SHARE * gauge.capacity
+    return {RESULTS: MEMORY_STEP} if is_large and gauge.level >= Level.FULL else {}
 
 
 class SpaceService(Service):
@@ -93,9 +104,9 @@ class SpaceService(Service):
         self._steps, self._finished_ms = None, self._cluster.now_ms
         self._shed()
 
-    def _scarcest(self) -> tuple[str, Gauge] | None:
+    def _scarcest(self, but: str = "") -> tuple[str, Gauge] | None:
         gauges = self._cluster.pressure.gauges_of(self._cluster.live_nodes())
-        pairs = ((node, gauge) for node, _, gauge in gauges)
+        pairs = ((node, gauge) for node, _, gauge in gauges if gauge.resource != but)
         return max(pairs, key=lambda each: scarcity(each[1]), default=None)
 
     def _is_due(self) -> bool:
@@ -129,10 +140,13 @@ class SpaceService(Service):
         self._cluster.pressure.usage = _merged(parts)
 
     def _shed(self) -> None:
+        if (scarcest := self._scarcest()) is not None:
+            self._shed_for(*scarcest)
+            if scarcest[1].resource == MEMORY and (disk := self._scarcest(but=MEMORY)):
+                self._shed_for(*disk)
+
+    def _shed_for(self, node: str, gauge: Gauge) -> None:
         cluster = self._cluster
-        if (scarcest := self._scarcest()) is None:
-            return
-        node, gauge = scarcest
         shares = shares_to_shed(gauge, cluster.pressure.usage)
         led = [
             shard
@@ -143,8 +157,7 @@ class SpaceService(Service):
             return
         if RESULTS in shares and cluster.uses(Feature.PRESSURE):
             for shard in led:
-                results = shard.machine[ResultMachine]
-                if count := math.ceil(shares[RESULTS] * (len(results) + results.blocks.count)):
+                if count := int(shares[RESULTS] * shard.machine[ResultMachine].evictable_count):
                     self._evictions[shard.number] = count
         if HISTORY in shares:
             trim(cluster, share=shares[HISTORY])

@@ -19,6 +19,13 @@ class SessionNotices:
         record = self._registry.get(session)
         return self._peers.get(record.node) if record is not None else None
 
+    def link_of(self, session: int) -> bytes | str:
+        """Return the identity of a session's connection, or the name of the peer that has it."""
+        if (peer := self.peer_of(session)) is not None:
+            return peer.node
+        local = self._sessions.by_session.get(session)
+        return b"" if local is None or local.link is None else local.link.identity
+
     def tell(self, session: int, answer: AnyAnswer) -> None:
         """Send an answer with the frame of this turn."""
         record = self._registry.get(session)

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from broker.shard.shard import Replay, Shard
+from broker.wire.commands import last_id
 from raftlog.messages import Membership
 from raftlog.write import CHUNK_BYTES_MAX, Mark
 
@@ -42,6 +43,7 @@ class _Writing:
     membership: Membership
     pieces: Iterator[memoryview]
     replay: Replay  #: commands that a restart need not apply when this checkpoint is complete
+    items: int
     number: int = 0  #: number of the next chunk
     buffer: bytearray = field(default_factory=bytearray)
 
@@ -66,10 +68,24 @@ class Checkpointer:
         self._commands_limit = commands_limit
         self._writing: _Writing | None = None
         mark = shard.storage.checkpoint
-        self.state_bytes = 0
+        self._state_bytes = 0
         if mark is not None:
             last = mark.chunks - 1
-            self.state_bytes = last * CHUNK_BYTES_MAX + len(shard.storage.chunk(last))
+            self._state_bytes = last * CHUNK_BYTES_MAX + len(shard.storage.chunk(last))
+        self._items = self._count_items()  #: in that checkpoint
+        self.expected_bytes = self._state_bytes  #: of the next one
+
+    def estimate_size(self) -> None:
+        """Lower `expected_bytes` if the state has shrunk, as after a purge."""
+        if self._state_bytes > URGENT_LOG_BYTES and self._writing is None:
+            share = min(1, (self._count_items() + 1) / (self._items + 1))
+            self.expected_bytes = int(share * self._state_bytes)
+
+    def _count_items(self) -> int:
+        machine = self._shard.machine
+        sizes = machine.sizes()
+        kept = sum(sizes.get(name, 0) for name in ("results", "cached", "locks"))
+        return kept + machine.count_between(0, last_id(self._shard.applied))
 
     @property
     def writing(self) -> bool:
@@ -88,15 +104,16 @@ class Checkpointer:
         if replay.commands < self._commands_max and replay.bytes < self._bytes_max:
             return False
         return (
-            replay.bytes >= LOG_PER_STATE * self.state_bytes
+            replay.bytes >= LOG_PER_STATE * self._state_bytes
             or replay.commands >= self._commands_limit
         )
 
     def would_free_space(self, *, is_urgent: bool) -> bool:
         """Return whether the log that a checkpoint replaces is large enough to write one early."""
+        log_bytes, state_bytes = self._shard.replay.bytes, self.expected_bytes
         if is_urgent:
-            return self._shard.replay.bytes >= max(URGENT_LOG_BYTES, self.state_bytes // 2)
-        return self._shard.replay.bytes >= max(CHUNK_BYTES_MAX, LOG_PER_STATE * self.state_bytes)
+            return log_bytes >= max(URGENT_LOG_BYTES, state_bytes // 2)
+        return log_bytes >= max(CHUNK_BYTES_MAX, LOG_PER_STATE * state_bytes)
 
     def begin(self) -> None:
         """Begin a checkpoint of the state as it is now, between two entries."""
@@ -105,7 +122,7 @@ class Checkpointer:
         index = shard.applied
         pieces = shard.machine.snapshot_pieces()
         term, membership = shard.storage.term(index), shard.raft.membership
-        self._writing = _Writing(index, term, membership, pieces, shard.replay)
+        self._writing = _Writing(index, term, membership, pieces, shard.replay, self._count_items())
         self._writing.fill()
         shard.replay = Replay()
 
@@ -117,7 +134,8 @@ class Checkpointer:
         size = number * CHUNK_BYTES_MAX + len(data)
         if self.ends:
             mark = Mark(writing.index, writing.term, writing.membership, number + 1)
-            self._writing, self.state_bytes = None, size
+            self._writing, self._items = None, writing.items
+            self._state_bytes = self.expected_bytes = size
         else:
             del writing.buffer[:CHUNK_BYTES_MAX]
             writing.fill()

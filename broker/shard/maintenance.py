@@ -76,8 +76,8 @@ class Maintenance:
 
     @property
     def checkpoint_bytes(self) -> int:
-        """The size of the largest checkpoint."""
-        return max((each.checkpointer.state_bytes for each in self._kept.values()), default=0)
+        """The size of the largest next checkpoint."""
+        return max((each.checkpointer.expected_bytes for each in self._kept.values()), default=0)
 
     def set_urgency(self, urgency: Urgency, free_bytes: float) -> None:
         """free_bytes: a larger checkpoint is not started, because it would stop the node."""
@@ -100,6 +100,7 @@ class Maintenance:
                 each.sweeper.is_urgent = is_urgent
                 each.sweeper.is_critical = self._urgency >= Urgency.CRITICAL
                 each.sweeper.compare()
+                each.checkpointer.estimate_size()
             due.update(each.shard.number for each in kept if _compactable(each.shard))
         writer = self._writer = self._next_writer(kept)
         if writer is not None:
@@ -176,7 +177,7 @@ class Maintenance:
         if not self._urgency:
             return checkpointer.due
         is_useful = checkpointer.would_free_space(is_urgent=self._urgency >= Urgency.URGENT)
-        return (checkpointer.due or is_useful) and checkpointer.state_bytes < self._free_bytes
+        return (checkpointer.due or is_useful) and checkpointer.expected_bytes < self._free_bytes
 
     def _next_sweeping(self, kept: list[_ShardMaintenance]) -> _ShardMaintenance | None:
         looking = [each for each in kept if each.sweeper.looking]

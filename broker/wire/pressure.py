@@ -17,6 +17,7 @@ MEMORY: Final = "memory"
 
 QUEUE: Final = "queue"
 RESULTS: Final = "results"
+CHORDS: Final = "chords"  #: open ones, and all else in the result store that cannot be evicted
 HISTORY: Final = "history"
 CACHE: Final = "cache"
 REMOVED: Final = "removed tasks"
@@ -44,7 +45,7 @@ class Gauge(msgspec.Struct, frozen=True, kw_only=True):
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
     """What one owner keeps on a node."""
 
-    kind: str  #: queue, results, history, cache or removed tasks
+    kind: str  #: queue, results, chords, history, cache or removed tasks
     vhost: str = ""  #: of a queue
     name: str = ""  #: of a queue; "": all queues that are too small to be listed
     count: int  #: messages or values; of the history, blocks
@@ -78,7 +79,8 @@ def owner_text(usage: Usage) -> str:
 
 
 _OWNERS: Final = {
-    RESULTS: "the result store",
+    RESULTS: "the results of tasks",
+    CHORDS: "open chords and other values in the result store",
     HISTORY: "the task history",
     CACHE: "the cache",
     REMOVED: "removed tasks that wait for a worker",

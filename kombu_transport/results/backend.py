@@ -15,7 +15,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 from uuid import UUID
@@ -146,7 +145,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             else self.prepare_expires(failure_expires, type=int)
         )
         self._begun = Begun(self)
-        self.unconfirmed = Unconfirmed(self.link, partial(self.ensured, is_background=True))
+        self.unconfirmed = Unconfirmed(self.link, self.ensured)
         self._member_states: dict[Any, tuple[float, Any]] = {}
         self.result_consumer = consumer_of(self)
         waiting = self.result_consumer.waiting

@@ -125,7 +125,7 @@ class Sent(Call):
 class Unconfirmed:
     """The unconfirmed operations of one backend in this process."""
 
-    def __init__(self, link: Link, ensured: Callable[[Act], Any]) -> None:
+    def __init__(self, link: Link, ensured: Callable[..., Any]) -> None:
         """ensured: does an operation and waits for it, as the retry policy says."""
         self._link, self._ensured = link, ensured
         self._reset()
@@ -136,6 +136,7 @@ class Unconfirmed:
         self._under_way: dict[Sent, None] = {}
         self._bytes = 0
         self._lost: deque[Sent] = deque()
+        self._waits_for_space = True
         self._mending = native_lock()
         self._counting = native_lock()
         self._left: deque[Callable[[], None]] = deque()  #: for a thread that waits
@@ -279,6 +280,7 @@ class Unconfirmed:
         # Check again after each release, because another thread may have found the lock taken.
         while self._lost and self._mending.acquire(blocking=False):
             try:
+                self._waits_for_space = True
                 while self._lost:
                     self._repeat(self._lost[0])
             finally:
@@ -286,7 +288,7 @@ class Unconfirmed:
 
     def _repeat(self, sent: Sent) -> None:
         try:
-            value = self._ensured(sent.act)
+            value = self._ensured(sent.act, is_background=self._waits_for_space)
         except (ResultsUnavailable, RuntimeError) as error:  # or no thread for a new session
             # The others have waited as long as this one.
             while self._lost:
@@ -294,6 +296,8 @@ class Unconfirmed:
                 logger.critical("a result is lost: %s: %s", lost.key, error)
                 self._finish(lost)
         except BackendStoreError as error:
+            if isinstance(error.__cause__, StorageFull):
+                self._waits_for_space = False  # the others have waited as long as this one
             self._lost.popleft()
             self._run(sent, lambda error=error: sent.on_refusal(error))  # type: ignore[misc]
         else:

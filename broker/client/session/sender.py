@@ -21,6 +21,8 @@ from broker.errors import RaftMQError
 from broker.protocol import AddChordPart, AnyOperation, Publish, PutCached, PutResult, ReturnCached
 
 REPEAT_MS = 2_000
+LARGE_BYTES_PER_MS = 2 << 10
+"""A large operation is repeated later by its size at this rate, because a node may hold it back."""
 FRAME_OPERATIONS_MAX = 4_096
 FRAME_BYTES_MAX = 1 << 20
 """Most bytes of payloads in one frame; a larger payload gets a frame of its own."""
@@ -148,6 +150,8 @@ class Sender:
             taken, self._fresh, self._fresh_bytes = fresh, [], 0
         else:
             taken = self._first_frame()
+            if (size := _weight(taken[0])) > FRAME_BYTES_MAX:
+                now_ms += size // LARGE_BYTES_PER_MS
         seqs = [op.seq for op in taken]  # type: ignore[union-attr]
         sent.append((now_ms + self._repeat_ms, seqs))
         return taken

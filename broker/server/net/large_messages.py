@@ -17,6 +17,8 @@ from broker.server.net.connection import Connection
 
 ACTIVE_MESSAGES: Final = 10
 """With this many small messages in a second, other clients count as active."""
+PACED_S_MAX: Final = 1.0
+"""The rate holds a message back for no longer, because clients send it again after two seconds."""
 SLOW_S: Final = 2.0
 """A message that takes longer to arrive stops counting, so that a slow link blocks nobody."""
 
@@ -27,7 +29,7 @@ class LargeMessages:
         self.bytes_max: float = math.inf  #: of the admitted messages; one always fits
         self.small = 0  #: messages that the port has taken
         self._loop = loop
-        self._waiting: dict[Connection, int] = {}
+        self._waiting: dict[Connection, tuple[int, float]] = {}
         self._admitted: dict[Connection, tuple[int, float]] = {}  #: size, and since when
         self._next_s = self._counted_s = -math.inf
         self._counted, self._is_shared = 0, False
@@ -35,7 +37,7 @@ class LargeMessages:
 
     def request(self, connection: Connection, size: int) -> None:
         if connection not in self._admitted:
-            self._waiting[connection] = size
+            self._waiting.setdefault(connection, (size, self._loop.time()))
             connection.hold(True)
             self._admit()
 
@@ -51,12 +53,13 @@ class LargeMessages:
             rate = (self.small - self._counted) / (now - self._counted_s)
             self._is_shared = rate >= ACTIVE_MESSAGES
             self._counted, self._counted_s = self.small, now
-        for connection, size in list(self._waiting.items()):
+        for connection, (size, asked_s) in list(self._waiting.items()):
             used = sum(each for each, since in self._admitted.values() if now - since < SLOW_S)
-            if (used and used + size > self.bytes_max) or (self._is_shared and now < self._next_s):
+            due_s = min(self._next_s, asked_s + PACED_S_MAX) if self._is_shared else now
+            if now < due_s or (used and used + size > self.bytes_max):
                 if self._timer is not None:
                     self._timer.cancel()
-                at = self._next_s if now < self._next_s else now + SLOW_S / 4
+                at = due_s if now < due_s else now + SLOW_S / 4
                 self._timer = self._loop.call_at(at, self._admit)
                 return
             del self._waiting[connection]

@@ -233,8 +233,8 @@ class Port:
         if self._large is not None:
             self._large.bytes_max = bytes_max
 
-    def unsent_bytes(self) -> int:
-        return sum(each.unsent_bytes for each in self._connections if each.backlog)
+    def unsent_bytes(self) -> list[tuple[bytes, int]]:
+        return [(each.identity, each.unsent_bytes) for each in self._connections if each.backlog]
 
     def __bool__(self) -> bool:
         """Return whether there are messages to take."""

@@ -163,9 +163,10 @@ class Transport:
         """Send a frame. Return False if this client cannot be reached any more."""
         return self.clients.send(identity, frame, frames_max=UNREAD_FRAMES_MAX)
 
-    def unsent_bytes(self) -> int:
-        """Return the size of the frames to clients and peers that the kernel has not taken."""
-        return self.clients.unsent_bytes() + sum(link.unsent_bytes for link in self._links.values())
+    def unsent_bytes(self) -> dict[bytes | str, int]:
+        """Return what the kernel has not taken yet, by client identity or peer name."""
+        peers = [(node, link.unsent_bytes) for node, link in self._links.items() if link.backlog]
+        return dict([*peers, *self.clients.unsent_bytes()])
 
     def close(self) -> None:
         """Close all connections at once, without waiting for unsent data."""

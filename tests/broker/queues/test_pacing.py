@@ -5,6 +5,7 @@ import pytest
 from broker import protocol as p
 from broker.queues import pacing
 from broker.wire.commands import Outcome
+from broker.wire.pressure import MEMORY, Gauge
 from tests.broker.small_disks import publish
 from tests.broker.tasks.working import Working
 
@@ -39,6 +40,22 @@ def test_deliveries_are_spread_over_ticks_in_order(cluster):
     assert numbers(client) == [0, 1, 2, 3]
     cluster.run(3)
     assert numbers(client) == list(range(10))
+
+
+def test_client_that_does_not_read_delays_only_itself(cluster):
+    leader = cluster.leader_of(1)
+    memory = Gauge(resource=MEMORY, capacity=100 << 20, free=90 << 20, reserve=1)
+    cluster.engines[leader].note_resources([memory])
+    stuck, other = cluster.worker(leader, queues=("a",)), cluster.worker(leader, queues=("b",))
+    cluster.engines[leader]._cluster.unsent_bytes = lambda: {stuck.identity: 5 << 20}
+    for number in range(4):
+        for queue in "ba":
+            other.call(publish(queue, BODY, number=number))
+        cluster.run(1)
+    assert (numbers(stuck), numbers(other)) == ([0], [0, 1, 2, 3])
+    cluster.engines[leader]._cluster.unsent_bytes = dict
+    cluster.run(3)
+    assert numbers(stuck) == [0, 1, 2, 3]
 
 
 def test_waiting_delivery_of_a_deleted_queue_is_dropped(cluster):

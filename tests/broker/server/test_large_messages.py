@@ -49,7 +49,10 @@ def test_messages_are_paced_only_beside_other_traffic():
     gate = LargeMessages(loop, bytes_per_s=20)
     assert not any(link.is_held for link in requested(gate, 3))
     loop.now, gate.small = 1.0, 50
-    links = requested(gate, 2)
-    assert [link.is_held for link in links] == [False, True]
+    links = requested(gate, 6)
+    assert [link.is_held for link in links[:2]] == [False, True]
     loop.run_timer()
-    assert loop.now == 1.5 and not links[1].is_held
+    assert loop.now == 1.5 and [link.is_held for link in links[1:3]] == [False, True]
+    gate.small = 100
+    loop.run_timer()
+    assert loop.now == 2 and not any(link.is_held for link in links), "clients would repeat them"

@@ -8,7 +8,18 @@ from broker import protocol as p
 from broker.results.machine import ResultMachine
 from broker.server.space import shares_to_shed
 from broker.wire.commands import Outcome
-from broker.wire.pressure import CACHE, DISK, HISTORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
+from broker.wire.pressure import (
+    CACHE,
+    DISK,
+    HISTORY,
+    MEMORY,
+    QUEUE,
+    REMOVED,
+    RESULTS,
+    Gauge,
+    Level,
+    Usage,
+)
 from tests.broker.sessions.test_admission import producer
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
 from tests.broker.tasks.test_machine import ids, noise
@@ -65,7 +76,42 @@ def test_results_are_not_evicted_for_a_large_backlog():
     cluster.leave_free("n2", 0.4)
     cluster.run(200)
     assert cluster.level("n2") == Level.FULL
-    assert stored_results(client, 30) == [28, 29]
+    assert stored_results(client, 30) == [27, 28, 29]
+
+
+def test_open_chords_do_not_make_results_expendable():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    client.call(result(0))
+    fill(client, lambda number: lambda seq: p.AddChordPart(seq, str(number), "a", BODY, 0, 2))
+    cluster.run(200)
+    assert stored_results(client, 1) == [0]
+    assert "Its largest user is open chords" in rejection(client, publish())
+
+
+@pytest.mark.parametrize(
+    ("level", "size", "shares"),
+    [(Level.LOW, 5000, {}), (Level.CRITICAL, 2000, {}), (Level.FULL, 3000, {RESULTS: 0.02})],
+)
+def test_memory_pressure_evicts_results_only_if_they_cause_it(level, size, shares):
+    gauge = Gauge(resource=MEMORY, capacity=10_000, free=1000, reserve=2500, level=level)
+    assert shares_to_shed(gauge, [Usage(kind=RESULTS, count=1, bytes=0, memory=size)]) == shares
+
+
+def test_space_for_the_next_checkpoint_shrinks_after_a_purge():
+    cluster = SmallDisks(nodes=("n1",), replay_commands_max=30_000)
+    client = producer(cluster)
+    for _ in range(8):
+        client.say(*(publish(body=b"")(client.next()) for _ in range(4096)))
+        cluster.run(5)
+
+    def charged():
+        return cluster.free("n1") - cluster.engines["n1"].pressure.scarcest.free
+
+    assert charged() > 130_000
+    client.call(lambda seq: p.PurgeQueue(seq, "q"))
+    cluster.run(60)
+    assert charged() < 10_000
 
 
 def test_cache_cannot_block_tasks():

@@ -1,0 +1,34 @@
+"""The errors with which the transport reports a full cluster."""
+
+import pickle
+
+import amqp.exceptions
+from kombu.exceptions import OperationalError
+
+from kombu_transport import errors
+from kombu_transport.results import retry_policy
+from kombu_transport.transport import Transport
+
+TEXT = "node n1 has no room for new messages, because its disk is nearly full"
+
+
+def test_kombu_retries_every_recoverable_channel_error_except_a_full_node():
+    retried = Transport.recoverable_channel_errors
+    kinds = amqp.exceptions.RecoverableChannelError.__subclasses__()
+    assert [kind for kind in kinds if not issubclass(kind, retried)] == [errors.ResourceExhausted]
+    assert isinstance(errors.refusal("queue 'has no room for new' is full", 506), retried)
+    full = errors.refusal(TEXT, 506)
+    assert not isinstance(full, retried)
+    assert isinstance(full, OperationalError) and isinstance(full, errors.ResourceExhausted)
+
+
+def test_error_survives_pickling():
+    copy = pickle.loads(pickle.dumps(errors.refusal(TEXT, 506)))
+    assert type(copy) is errors.StorageFull and TEXT in str(copy)
+
+
+def test_worker_gives_up_waiting_for_space(monkeypatch):
+    monkeypatch.setattr(retry_policy, "SPACE_WAIT_S", 0)
+    monkeypatch.setattr(retry_policy, "SPACE_RETRY_S", 0)
+    wait, error = retry_policy.SpaceWait("a result"), errors.refusal(TEXT, 506)
+    assert [wait.pause(error), wait.pause(error)] == [True, False]
