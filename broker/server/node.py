@@ -399,11 +399,15 @@ class Node:
     def _wake(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_scheduled)
+
+    def _run_scheduled(self) -> None:
+        # Only this clears the flag. If a tick did, each one would add a callback to a busy loop.
+        self._scheduled = False
+        self._turn()
 
     def _turn(self) -> None:
         """Do one turn. Frames that arrive meanwhile are for the next turn."""
-        self._scheduled = False
         if self._exit is None or self._exit.done():
             return
         if self._idle_ticks > 1 and self._loop.time() - self._ticked >= self.config.tick_ms / 1000:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import KeysView
-from operator import getitem
+from functools import lru_cache
+from operator import itemgetter
 from typing import Final
 
 from broker.results.records import KEY_BYTES
@@ -22,12 +23,12 @@ STALE_SHARE: Final = 8
 """The buckets are cleaned when this part of their entries belongs to removed blocks."""
 CLEANED_BYTES_MAX: Final = 64 << 10
 """Of buckets, in one step."""
+_HIGH_BITS: Final = bytes(byte % (BUCKETS >> 8) for byte in range(256))
 
 
 class KeyIndex:
     def __init__(self) -> None:
-        rows = [[bytearray() for _ in range(256)] for _ in range(BUCKETS // 256)]
-        self._rows = rows * (256 // len(rows))  #: by the first byte of a digest, then the second
+        self._buckets = [bytearray() for _ in range(BUCKETS)]
         self._blocks: dict[bytes, list[int]] = {}  #: by tag; several only beyond `TAGS` blocks
         self._tags: dict[int, tuple[bytes, int]] = {}  #: by block, with its number of entries
         self._added = self._entries = self._stale = 0
@@ -46,8 +47,10 @@ class KeyIndex:
         entries = bytearray(b"..." + tag) * count
         for at in range(3):
             entries[at::ENTRY_BYTES] = keys[2 + at :: KEY_BYTES]
-        rows = map(self._rows.__getitem__, keys[0::KEY_BYTES])
-        buckets = map(getitem, rows, keys[1::KEY_BYTES])
+        numbers = bytearray(2 * count)
+        numbers[0::2], numbers[1::2] = keys[0::KEY_BYTES], keys[1::KEY_BYTES].translate(_HIGH_BITS)
+        # The last item only makes `itemgetter` return a tuple for a single key too.
+        buckets = itemgetter(*struct.unpack(f"<{count}H", numbers), 0)(self._buckets)
         deque(map(bytearray.extend, buckets, _split(entries)), maxlen=0)
         self._blocks.setdefault(tag, []).append(block)
         self._tags[block] = tag, count
@@ -63,7 +66,8 @@ class KeyIndex:
         self._stale += count
 
     def candidates(self, key: bytes) -> list[int]:
-        bucket, wanted, found = self._rows[key[0]][key[1]], key[2:5], list[int]()
+        bucket = self._buckets[key[0] | _HIGH_BITS[key[1]] << 8]
+        wanted, found = key[2:5], list[int]()
         at = bucket.find(wanted)
         while at >= 0:
             if not at % ENTRY_BYTES:
@@ -74,7 +78,7 @@ class KeyIndex:
     def clean_some(self) -> None:
         """Free the entries of removed blocks in some buckets, if there are enough of them."""
         if not self._uncleaned and self._stale * STALE_SHARE > self._entries:
-            self._uncleaned = [bucket for row in self._rows[: BUCKETS // 256] for bucket in row]
+            self._uncleaned = list(self._buckets)
             self._stale = 0
         left, tags = CLEANED_BYTES_MAX, self._blocks
         while self._uncleaned and left > 0:
@@ -83,5 +87,10 @@ class KeyIndex:
             bucket[:] = b"".join([entry for entry in _split(bucket) if entry[3:] in tags])
 
 
-def _split(entries: bytearray) -> list[bytes]:
-    return [entry for (entry,) in struct.iter_unpack(f"{ENTRY_BYTES}s", entries)]
+def _split(entries: bytearray) -> tuple[bytes, ...]:
+    return _layout(len(entries) // ENTRY_BYTES).unpack(entries)
+
+
+@lru_cache(maxsize=8)
+def _layout(count: int) -> struct.Struct:
+    return struct.Struct(f"{ENTRY_BYTES}s" * count)

@@ -213,5 +213,5 @@ def test_index_finds_keys_and_frees_removed_blocks(monkeypatch):
         found.remove(id)
     for _ in range(10):
         found.clean_some()
-    assert sum(len(bucket) for row in found._rows[:16] for bucket in row) == 9 * 200 * 5
+    assert sum(map(len, found._buckets)) == 9 * 200 * 5
     assert found.candidates(blocks[8][0]) == [8] and not found.candidates(blocks[5][0])
