@@ -141,7 +141,7 @@ class CacheMachine(Machine):
         return self._alive.between(low, high)
 
     def owners(self) -> list[Owner]:
-        return [Owner(CACHE, self.count_between, self.ids_between, memory=250 * len(self))]
+        return [Owner(CACHE, self.count_between, self.ids_between, memory=130 * len(self))]
 
     def count_between(self, low: int, high: int) -> int:
         return self._alive.count_between(low, high)

@@ -185,4 +185,5 @@ class Pressure:
         if not gauges or not self.usage:
             return None
         resource = max(gauges, key=scarcity).resource
-        return max(self.usage, key=lambda usage: size_in(resource, usage))
+        single = (each for each in self.usage if each.name or each.kind != QUEUE)
+        return max(single, key=lambda usage: size_in(resource, usage))

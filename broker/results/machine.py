@@ -76,7 +76,8 @@ ENDED_MS = 86_400_000
 """How long an ended chord is remembered if it had no time to live."""
 NUMBER_MAX = (1 << 63) - 1
 RECORD_MEMORY_BYTES = 300
-ARCHIVED_MEMORY_BYTES = 7
+CHORD_MEMORY_BYTES = 100
+ARCHIVED_MEMORY_BYTES = 8
 """Approximate memory for each result, for the usage by owner."""
 
 
@@ -184,7 +185,7 @@ class ResultMachine(Machine):
         return [
             owner(RESULTS, self._evictable_ids, recent, RECORD_MEMORY_BYTES),
             owner(RESULTS, self.blocks.ids, self.blocks.count, ARCHIVED_MEMORY_BYTES),
-            owner(CHORDS, self._pinned_ids, len(self) - recent, RECORD_MEMORY_BYTES),
+            owner(CHORDS, self._pinned_ids, len(self) - recent, CHORD_MEMORY_BYTES),
         ]
 
     def sizes(self) -> dict[str, int]:

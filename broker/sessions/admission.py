@@ -27,6 +27,8 @@ SMALL_BYTES: Final = 32 << 10
 """A follow-up or result up to this size is small. A failure with its traceback is."""
 MEMORY_COPIES: Final = 4
 """A node holds about this many copies of a command while it replicates and writes it."""
+MEMORY_FLOOR: Final = 1 / 2
+"""The lowest `Purpose.floor` for memory, because loading a checkpoint needs the rest."""
 _NEVER: Final = max(Level) + 1
 
 
@@ -132,5 +134,7 @@ def _limit(purpose: Purpose, known: Known, gauge: Gauge) -> float:
     """Return up to which value of `Pressure.admitted` a resource has space for a purpose."""
     if gauge.level >= purpose.rejected_at:
         return 0
-    space = gauge.free - min(purpose.floor * gauge.reserve, low_mark(gauge))
-    return known.admitted + space / (MEMORY_COPIES if gauge.resource == MEMORY else 1)
+    floor, copies = purpose.floor, 1
+    if gauge.resource == MEMORY:
+        floor, copies = max(floor, MEMORY_FLOOR), MEMORY_COPIES
+    return known.admitted + (gauge.free - min(floor * gauge.reserve, low_mark(gauge))) / copies

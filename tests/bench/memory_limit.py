@@ -1,7 +1,7 @@
 """`python -m tests.bench.memory_limit [LOAD ...]`: three nodes under a real limit of 512 MiB each.
 
-Each load runs on a new cluster until it is rejected or finished. Then a consumer drains the queues,
-and publishing must work again. This needs root and the memory controller of cgroup 1 or 2.
+Each load runs on a new cluster until it is rejected or finished. Then all nodes restart, and a
+consumer drains the queues. This needs root and the memory controller of cgroup 1 or 2.
 """
 
 from __future__ import annotations
@@ -134,6 +134,12 @@ def measure(folder: Path, name: str) -> None:
                 LOADS[name](cluster, client)
             except StorageFull as error:
                 print(f"{name}: {error}", flush=True)
+        for node in cluster.nodes:
+            assert node.running, f"{name}: node {node.id} was killed"
+            cluster.kill(node)
+            cluster.restart(node)
+        cluster.wait_ready(timeout_s=120)
+        with Client(cluster.url, timeout=60) as client:
             drained, resumes = drain(client), accepts(client)
         done.set()
         print(
