@@ -45,7 +45,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "kombu_transport.django_cache": ("RaftMQCache",),
     "kombu_transport.django_tasks": ("RaftMQBackend",),
     "kombu_transport.dogpile_cache": ("RaftMQBackend", "SharedInvalidation"),
-    "kombu_transport.errors": ("ResultsUnavailable",),
+    "kombu_transport.errors": ("ResultsUnavailable", "StorageFull"),
     "kombu_transport.plugin": ("raftmq",),
     "kombu_transport.register": ("register", "serializer"),
     "kombu_transport.results": ("RaftMQBackend",),
