@@ -134,11 +134,6 @@ class ResultService(Service):
         self._index()
         self._seal()
 
-    def look_after(self) -> None:
-        for number, shard in self._cluster.shards.items():
-            if shard.in_service and len(shard.machine[ResultMachine]):
-                self._archiver(number)  # a new leader seals without waiting for a command
-
     def _index(self) -> None:
         """Add some blocks to one index. Shards that this node leads come first."""
         behind = [each for each in self._current() if not (each.is_indexed or each.shard.receiving)]

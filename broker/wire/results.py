@@ -229,7 +229,7 @@ class ResultsSeal(ToResults, frozen=True, tag=141):
     records: bytes
     value: bytes  #: the values, in compressed pages
     stale: tuple[int, ...]  #: slots that stay vacant in any case
-    skipped: bytes  #: digests of results that stay in memory for good
+    skipped: bytes  #: digests of results that stay in memory permanently
 
 
 class ResultRecall(ToResults, frozen=True, tag=142):

@@ -3,8 +3,8 @@
     a large message begins --> its connection is not read --> admitted --> complete --> taken
 
 Without the limit, the partial messages of many clients could use all memory. A node also needs a
-long time for a large message, in which it serves nobody else. So while other clients are active,
-large messages are admitted at a limited rate.
+long time for a large message, in which it serves no other client. So while other clients are
+active, large messages are admitted at a limited rate.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ACTIVE_MESSAGES: Final = 10
 PACED_S_MAX: Final = 1.0
 """The rate holds a message back for no longer, because clients send it again after two seconds."""
 SLOW_S: Final = 2.0
-"""A message that takes longer to arrive stops counting, so that a slow link blocks nobody."""
+"""A message that takes longer to arrive stops counting, so a slow link blocks no others."""
 
 
 class LargeMessages:
