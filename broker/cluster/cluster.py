@@ -20,7 +20,7 @@ from broker.protocol import MEMORY_SHARD
 from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
 from broker.wire.commands import FeaturesReach, decode, encode
-from broker.wire.features import NEWEST, Feature
+from broker.wire.features import NEVER_HELD, NEWEST, Feature
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
 from raftlog.node import RawNode
@@ -179,7 +179,8 @@ class Cluster:
         """Return why a feature may not be used yet; "" if it may."""
         if self.shard_zero.machine.features >= feature:
             return ""
-        return self.outdated_node(feature) or (NOT_FINALIZED if self._holds_upgrade() else "")
+        is_held = feature > NEVER_HELD and self._holds_upgrade()
+        return self.outdated_node(feature) or (NOT_FINALIZED if is_held else "")
 
     def _holds_upgrade(self) -> bool:
         return self.head.holds_upgrade or any(peer.holds_upgrade for peer in self.peers.values())

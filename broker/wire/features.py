@@ -34,3 +34,6 @@ class Feature(IntEnum):
 
 
 NEWEST = max(Feature)
+NEVER_HELD = Feature.EVEN_START
+"""A held upgrade still allows the features up to this one. Versions of that age do not record what
+they use, and these features only reach the log at an operator's request."""

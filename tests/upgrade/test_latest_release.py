@@ -120,10 +120,10 @@ def test_held_upgrade_can_be_rolled_back(tmp_path: Path) -> None:
                 return [client.results.get_many(keys), runs]
 
         with Client(cluster.url) as client:
-            client.declare_queue("before")
+            client.set_policy("before", "^before$", {"running": 1})  # records the old features
         often = {"RAFTMQ_RECENT_RESULTS": "4", "RAFTMQ_REPLAY_COMMANDS_MAX": "20"}
         restart(is_earlier=False, RAFTMQ_HOLD_UPGRADES="true", **often)
-        run_workload(cluster, tmp_path, "old")
+        run_workload(cluster, tmp_path, "new")
         with Client(cluster.url) as client:
             for key in keys:
                 client.results.put(key, key.encode(), final=True)

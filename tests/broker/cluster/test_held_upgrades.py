@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from broker.cluster.cluster import NOT_FINALIZED
-from broker.wire.features import NEWEST
+from broker.wire.features import NEWEST, Feature
 from tests.broker.three_nodes import ThreeNodes
 
 
@@ -30,6 +30,17 @@ def test_one_node_holds_the_upgrade_until_it_is_finalized():
     cluster.start("n2")
     cluster.run(60)
     assert reasons(cluster) == {""}
+
+
+def test_features_that_old_versions_do_not_record_stay_available():
+    cluster = ThreeNodes()
+    cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
+    cluster.start("n2")
+    cluster.run(60)
+    held = cluster.engines["n2"]._cluster
+    assert held.shard_zero.machine.features == 0
+    assert held.lacks(Feature.PAUSES) == held.lacks(Feature.EVEN_START) == ""
+    assert held.lacks(Feature.TASK_ENDS) == NOT_FINALIZED
 
 
 def test_upgrade_cannot_be_finalized_while_a_node_may_be_old():
