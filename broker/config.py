@@ -308,7 +308,9 @@ class Config:
         96 << 20, "Pages of the data file in the node's memory; more are released."
     )
     recent_results: int = setting(
-        4096, "Results of one shard that stay in memory; older ones are only on disk."
+        4096,
+        "Results of one shard that stay in memory; older ones are only on disk. Values below 2048 "
+        "make smaller blocks, whose index needs more memory.",
     )
     cache_bytes_max: int = setting(64 << 20, "Recent messages of all shards in memory.")
     snapshot_bytes_per_s: int = setting(

@@ -30,6 +30,7 @@ import msgspec
 
 from broker.errors import Code
 from broker.results.archive.blocks import Block, Blocks
+from broker.results.archive.index import TABLE_BYTES
 from broker.results.checkpoint import decode_state, encode_state
 from broker.results.chords import Chord, ChordTable, place_of
 from broker.results.records import (
@@ -77,8 +78,8 @@ ENDED_MS = 86_400_000
 NUMBER_MAX = (1 << 63) - 1
 RECORD_MEMORY_BYTES = 300
 CHORD_MEMORY_BYTES = 100
-ARCHIVED_MEMORY_BYTES = 8
-"""Approximate memory for each result, for the usage by owner."""
+BLOCK_MEMORY_BYTES = TABLE_BYTES + 400
+"""Approximate memory for each item, for the usage by owner."""
 
 
 class FoundResult(NamedTuple):
@@ -178,14 +179,15 @@ class ResultMachine(Machine):
         return len(self._records) + len(self._large) + self.blocks.count
 
     def owners(self) -> list[Owner]:
-        def owner(kind: str, ids: SortedIds, items: int, item_bytes: int) -> Owner:
-            return Owner(kind, ids.count_between, ids.between, "", "", items, items * item_bytes)
+        def owner(kind: str, ids: SortedIds, items: int, memory: int) -> Owner:
+            return Owner(kind, ids.count_between, ids.between, "", "", items, memory)
 
-        recent = len(self._records) + len(self._large)
+        recent, blocks = len(self._records) + len(self._large), self.blocks
+        pinned = len(self) - recent
         return [
-            owner(RESULTS, self._evictable_ids, recent, RECORD_MEMORY_BYTES),
-            owner(RESULTS, self.blocks.ids, self.blocks.count, ARCHIVED_MEMORY_BYTES),
-            owner(CHORDS, self._pinned_ids, len(self) - recent, CHORD_MEMORY_BYTES),
+            owner(RESULTS, self._evictable_ids, recent, recent * RECORD_MEMORY_BYTES),
+            owner(RESULTS, blocks.ids, blocks.count, len(blocks) * BLOCK_MEMORY_BYTES),
+            owner(CHORDS, self._pinned_ids, pinned, pinned * CHORD_MEMORY_BYTES),
         ]
 
     def sizes(self) -> dict[str, int]:
@@ -379,7 +381,7 @@ class ResultMachine(Machine):
     def _seal(self, command: c.ResultsSeal) -> None:
         keys, records = split(command.keys, KEY_BYTES), split(command.records, RECORD_BYTES)
         times = {int.from_bytes(packed[FLAGS_AT + 1 :], "little") for packed in records}
-        size = len(command.keys) + len(command.records) + len(command.value)
+        size = sum(map(len, (command.keys, command.records, command.value, command.fingerprints)))
         block = Block(self._context.id, len(keys), size, 0 if 0 in times else max(times, default=0))
         self.blocks.add(block)
         stale = set(command.stale)

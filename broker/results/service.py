@@ -42,7 +42,7 @@ ANSWER_BYTES: Final = 512 << 10
 
 BLOCKS_READ_MAX: Final = 8
 """Most blocks of the archive that one question reads. The client asks again for further keys."""
-INDEXED_PER_STEP: Final = 3
+INDEXED_PER_STEP: Final = 8
 """Most blocks that are added to the indexes in one step, which takes about 2 ms."""
 
 

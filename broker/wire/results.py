@@ -230,6 +230,7 @@ class ResultsSeal(ToResults, frozen=True, tag=141):
     value: bytes  #: the values, in compressed pages
     stale: tuple[int, ...]  #: slots that stay vacant in any case
     skipped: bytes  #: digests of results that stay in memory permanently
+    fingerprints: bytes  #: of the keys, for the index
 
 
 class ResultRecall(ToResults, frozen=True, tag=142):

@@ -107,7 +107,7 @@ class Archiver:
             assert isinstance(seal, ResultsSeal), id
             if self._index is None:
                 self._index = KeyIndex()
-            self._index.add(id, seal.keys)
+            self._index.add(id, seal.fingerprints)
             self._indexed_id = id
         return len(ids)
 
@@ -115,11 +115,9 @@ class Archiver:
         if self._index is not None and self.is_indexed:
             if not self._machine.blocks.by_id:
                 self._index = self._reader = None
-            else:
-                if len(self._index) > len(self._blocks):
-                    for id in self._index.blocks() - self._blocks.by_id.keys():
-                        self._index.remove(id)
-                self._index.clean_some()
+            elif len(self._index) > len(self._blocks):
+                for id in self._index.blocks() - self._blocks.by_id.keys():
+                    self._index.remove(id)
         self.resume()
 
     def find(self, key: bytes) -> Archived | None:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Container
 from typing import Final
 
+from broker.results.archive.index import cell_of, table_of
 from broker.results.archive.pages import PageWriter
 from broker.results.machine import ResultMachine
 from broker.results.records import IS_EXPENDABLE, IS_NUMBER, unpack
@@ -14,7 +15,8 @@ from broker.wire.results import ResultsSeal
 
 BLOCK_RESULTS: Final = 2048
 BLOCK_BYTES: Final = 1 << 20
-"""A block ends with this many results, or with this many bytes before compression."""
+"""A block is chosen from this many results, and ends with this many bytes before compression.
+It gets about 1,200. The others have the same cell as an older one, and wait for the next."""
 LARGE_BYTES: Final = 64 << 10
 """A larger value is not copied: its record in memory costs less than 0.5% of its size."""
 STEP_RESULTS: Final = 128
@@ -37,6 +39,7 @@ class BlockBuilder:
         self._left = [each for each, of in zip(oldest, classes, strict=True) if of == chosen][::-1]
         self._pages = PageWriter()
         self.keys: list[bytes] = []
+        self._cells: set[int] = set()
         self._records: list[bytes] = []
         self._skipped: list[bytes] = []
 
@@ -48,12 +51,13 @@ class BlockBuilder:
             if not self._left or pages.size >= BLOCK_BYTES:
                 return True
             key, packed = self._left.pop()
-            if self._machine.packed_record(key) != packed:
+            if self._machine.packed_record(key) != packed or cell_of(key) in self._cells:
                 continue
             place, flags, _ = unpack(packed)
             value = b"" if flags & IS_NUMBER else shard.stored(place).value
             if flags & IS_EXPENDABLE and len(value) <= LARGE_BYTES:
                 self.keys.append(key)
+                self._cells.add(cell_of(key))
                 self._records.append(packed)
                 pages.add(value)
             else:
@@ -67,4 +71,5 @@ class BlockBuilder:
         """changing: keys of commands that the log may order after this block."""
         stale = tuple(slot for slot, key in enumerate(self.keys) if key in changing)
         keys, records = b"".join(self.keys), b"".join(self._records)
-        return ResultsSeal(keys, records, self._pages.finish(), stale, b"".join(self._skipped))
+        skipped, fingerprints = b"".join(self._skipped), table_of(self.keys)
+        return ResultsSeal(keys, records, self._pages.finish(), stale, skipped, fingerprints)

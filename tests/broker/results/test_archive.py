@@ -8,7 +8,7 @@ from broker import protocol as p
 from broker.results.archive import index, sealing
 from broker.results.archive.index import KeyIndex
 from broker.results.machine import ResultMachine
-from broker.results.routes import LATER, group_digest
+from broker.results.routes import LATER, group_digest, key_digest
 from broker.shard.machine import format_of
 from broker.wire.commands import ResultsEvict, index_of, last_id
 from tests.broker.tasks.test_backup import made_of, taken
@@ -201,17 +201,32 @@ def test_pipelined_commands_race_with_sealing(seed):
     assert results(cluster).blocks.ids.count_between(0, last_id(shard.applied))
 
 
-def test_index_finds_keys_and_frees_removed_blocks(monkeypatch):
-    monkeypatch.setattr(index, "TAGS", 8)
-    chance, found = random.Random(1), KeyIndex()
-    blocks = {id: [chance.randbytes(15) for _ in range(200)] for id in range(1, 13)}
-    for id, keys in blocks.items():
-        found.add(id, b"".join(keys))
-    assert all(id in found.candidates(each) for id, keys in blocks.items() for each in keys)
-    assert not found.candidates(bytes(15))
-    for id in (5, 6, 7):
+def test_results_with_the_same_cell_go_into_different_blocks():
+    numbers = [n for n in range(60_000) if index.cell_of(key_digest("/", key(n))) == 7][:20]
+    cluster, client = filled(0)
+    for number in numbers:
+        put(client, number)
+    cluster.run(20)
+    assert len(results(cluster).blocks) == results(cluster).blocks.count == 5
+    assert get(client, *numbers) == [b"value %d" % n for n in numbers]
+
+
+def test_index_finds_keys_and_reuses_the_memory_of_removed_blocks():
+    chance, found, blocks = random.Random(1), KeyIndex(), {}
+
+    def add(ids):
+        for id in ids:
+            keys = [chance.randbytes(15) for _ in range(20)]
+            blocks[id] = list({index.cell_of(each): each for each in keys}.values())
+            found.add(id, index.table_of(blocks[id]))
+
+    add(range(1, 301))
+    for id in (*range(1, 129), *range(140, 200)):
         found.remove(id)
-    for _ in range(10):
-        found.clean_some()
-    assert sum(map(len, found._buckets)) == 9 * 200 * 5
-    assert found.candidates(blocks[8][0]) == [8] and not found.candidates(blocks[5][0])
+    assert len(found._matrices) == 2
+    add(range(301, 440))
+    assert len(found._matrices) == 2
+    for id, keys in blocks.items():
+        expected = [id] if id in found.blocks() else []
+        assert all(found.candidates(each) == expected for each in keys)
+    assert not found.candidates(bytes(15))
