@@ -216,7 +216,7 @@ bench-results: $(STAMP)
 	$(BIN)/python -m tests.bench.results
 
 bench-overload: $(STAMP)
-	for part in stalls large results; do $(BIN)/python -m tests.bench.overload $$part || exit; done
+	for part in stalls large flood results; do $(BIN)/python -m tests.bench.overload $$part || exit; done
 	$(BIN)/python -m tests.bench.memory_limit
 
 bench-locks: $(STAMP)

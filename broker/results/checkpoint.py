@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
 from broker.results.archive.blocks import Block
 from broker.results.records import KEY_BYTES, RECORD_BYTES
-from broker.shard.pieces import array_header, encoded_as_array, joined_as_binary
+from broker.shard.pieces import array_header, joined_as_binary
 
 
 class ResultsState(msgspec.Struct, frozen=True, array_like=True):
@@ -30,7 +30,7 @@ decode_state = msgspec.msgpack.Decoder(ResultsState).decode
 def encode_state(
     keys: list[bytes],
     records: list[bytes],
-    chords: list[bytes],
+    chords: Iterable[bytes],
     buckets: list[tuple[int, list[bytes]]],
     blocks: bytes,
 ) -> Iterator[bytes]:
@@ -38,7 +38,7 @@ def encode_state(
     yield array_header(5 if blocks else 4)
     yield from joined_as_binary(keys, KEY_BYTES)
     yield from joined_as_binary(records, RECORD_BYTES)
-    yield from encoded_as_array(chords)
+    yield from chords
     yield array_header(len(buckets))
     for expires_ms, digests in buckets:
         yield array_header(2) + msgspec.msgpack.encode(expires_ms)

@@ -21,6 +21,8 @@ from itertools import chain
 
 import msgspec
 
+from broker.structures.paged_dict import PagedDict
+
 PART_BYTES = 15
 _INDEX_BYTES = 7
 INDEX_MAX = (1 << 8 * _INDEX_BYTES) - 2
@@ -85,12 +87,13 @@ class ChordTable:
     """The open chords, in the order of their start.
 
     Most are kept in their encoded form. That takes a third of the memory, and a checkpoint only has
-    to copy it.
+    to join them.
     """
 
     def __init__(self, encoded: Iterable[msgspec.Raw] = ()) -> None:
-        self._encoded = {_state.decode(each).group: bytes(each) for each in encoded}
-        """Outdated for the chords that are decoded."""
+        self._encoded = PagedDict()  #: outdated for the chords that are decoded
+        for each in encoded:
+            self._encoded[_state.decode(each).group] = bytes(each)
         self._decoded: dict[bytes, Chord] = {}
         self._large: dict[bytes, Chord] = {}  #: these stay decoded
 
@@ -128,10 +131,11 @@ class ChordTable:
     def values(self) -> Iterator[Chord]:
         return (chord for _, chord in self.items())
 
-    def encoded(self) -> list[bytes]:
+    def encoded(self) -> Iterator[bytes]:
+        """Return the chords as they are now, however late the caller iterates."""
         for group, chord in chain(self._decoded.items(), self._large.items()):
             self._encoded[group] = _encode(group, chord)
-        return list(self._encoded.values())
+        return chain.from_iterable(map(dict.values, self._encoded.snapshot()))
 
     def _keep_decoded(self, group: bytes, chord: Chord) -> Chord:
         if len(self._decoded) >= DECODED_MAX:

@@ -51,7 +51,7 @@ from broker.results.records import (
     unpack,
 )
 from broker.shard.contract import Apply, Context, Machine, MachineState, Owner, Refusal
-from broker.shard.pieces import Deferred
+from broker.shard.pieces import Deferred, encoded_as_array
 from broker.structures.sorted_ids import SortedIds, packed_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
@@ -565,7 +565,7 @@ class ResultMachine(Machine):
         pieces = encode_state(
             [*self._records, *self._protected, *self._large],
             [*self._records.values(), *self._protected.values(), *self._large.values()],
-            self._chords.encoded(),
+            encoded_as_array(self._chords.encoded(), len(self._chords)),
             [(at, list(self._buckets[at])) for at in sorted(self._buckets)],
             msgspec.msgpack.encode(list(self.blocks.by_id.values())) if is_archived else b"",
         )

@@ -78,6 +78,8 @@ CLIENTS_PER_TURN_S = 0.01
 their turn."""
 
 ROUNDS_PER_TURN = 8
+TURN_S = 0.01
+"""A turn starts no further round after this time, so that waiting frames are read."""
 ABSORB_TICKS = 20
 """After so many ticks without a write, the store absorbs its journal: the node has time."""
 RESIDENCE_TICKS = 2
@@ -415,13 +417,14 @@ class Node:
             self._tick()
             return
         with self._guard:
+            end = time.monotonic() + TURN_S
             self._receive()
             if self._exit.done():
                 return
             has_work = True
             for _ in range(ROUNDS_PER_TURN):
                 has_work = self._meanwhile() if self.engine.disk.is_writing else self._round()
-                if not has_work:
+                if not has_work or time.monotonic() > end:
                     break
             if self._leave_by is not None and (
                 self.engine.has_left() or self._loop.time() > self._leave_by

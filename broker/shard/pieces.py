@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -33,9 +34,9 @@ def joined_as_binary(items: Sequence[bytes], item_bytes: int) -> Iterator[bytes]
     yield from _joined(items)
 
 
-def encoded_as_array(items: Sequence[bytes]) -> Iterator[bytes]:
+def encoded_as_array(items: Iterable[bytes], count: int) -> Iterator[bytes]:
     """Yield an array of items that are encoded already."""
-    yield array_header(len(items))
+    yield array_header(count)
     yield from _joined(items)
 
 
@@ -54,9 +55,10 @@ def pieces_of(struct: msgspec.Struct) -> Iterator[memoryview]:
     )
 
 
-def _joined(items: Sequence[bytes]) -> Iterator[bytes]:
-    for at in range(0, len(items), ITEMS_PER_PIECE):
-        yield b"".join(items[at : at + ITEMS_PER_PIECE])
+def _joined(items: Iterable[bytes]) -> Iterator[bytes]:
+    left = iter(items)
+    while piece := b"".join(islice(left, ITEMS_PER_PIECE)):
+        yield piece
 
 
 def _four(number: int) -> bytes:

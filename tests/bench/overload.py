@@ -1,12 +1,13 @@
-"""`make bench-overload`: a node with very many results or chords, and beside large messages.
+"""`make bench-overload`: a node with very many results or chords, and beside other clients.
 
     python -m tests.bench.overload results [--counts 2000000,20000000]
     python -m tests.bench.overload stalls
-    python -m tests.bench.overload large
+    python -m tests.bench.overload large|flood
 
 results   memory, disk, restart time and read latency of one node with default settings
 stalls    the longest loop iteration with 250,000 open chords or a million results in one shard
 large     another application's publish latency on three nodes, beside a stream of 10 MiB messages
+flood     the same beside a client that publishes small messages as fast as it can
 """
 
 from __future__ import annotations
@@ -40,9 +41,18 @@ from broker.client import Client
 with Client(sys.argv[1], timeout=60) as client:
     channel, body = client.channel(), bytes(10 << 20)
     while True:
-        client.publish(body, "", "large")
-        channel.get("large", no_ack=True)
+        client.publish(body, "", "other")
+        channel.get("other", no_ack=True)
         print(flush=True)
+"""
+FLOOD_SENDER = """
+import sys
+from broker.client import Client
+from tests.bench.overload import pipeline
+with Client(sys.argv[1], timeout=60) as client:
+    while True:
+        pipeline(client.publish_nowait(bytes(500), "", "other") for _ in range(10_000))
+        print(10_000 * "\\n", end="", flush=True)
 """
 
 
@@ -135,7 +145,7 @@ def measure_stalls(folder: Path) -> None:
             print(f"{name}: the longest loop iterations took {longest} ms", flush=True)
 
 
-def measure_large(folder: Path) -> None:
+def measure_neighbor(folder: Path, program: str) -> None:
     with Cluster(folder, shards=8) as cluster:
         cluster.wait_ready()
         time.sleep(8)  # until each shard has its preferred leader
@@ -144,7 +154,7 @@ def measure_large(folder: Path) -> None:
             return sum(node.metric("raftmq_elections_total") for node in cluster.nodes)
 
         with Client(cluster.url, timeout=60) as client:
-            for name in ("large", "small"):
+            for name in ("other", "small"):
                 client.declare_queue(name)
 
             def latencies() -> list[float]:
@@ -157,33 +167,36 @@ def measure_large(folder: Path) -> None:
                 return times
 
             alone, before = latencies(), elections()
-            command, log = [sys.executable, "-c", LARGE_SENDER, cluster.url], folder / "sent"
+            command, log = [sys.executable, "-c", program, cluster.url], folder / "sent"
             with log.open("w") as output:
                 sender = subprocess.Popen(command, stdout=output, env=python_environment())
             try:
-                eventually(log.read_text, 30, "a large message")
+                eventually(log.read_text, 30, "the other client's messages")
                 beside = latencies()
             finally:
                 sender.kill()
                 sender.wait()
-        for name, times in (("alone", alone), ("beside large messages", beside)):
+        for name, times in (("alone", alone), ("beside the other client", beside)):
             p50, p99 = statistics.median(times), statistics.quantiles(times, n=100)[-1]
             print(f"{name}: p50 {p50:.1f} ms, p99 {p99:.1f} ms")
         count = len(log.read_text())
-        print(f"{count} large messages in 15 s, {elections() - before:.0f} leader changes")
+        print(f"it sent {count} messages in 15 s, {elections() - before:.0f} leader changes")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.overload", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("part", choices=("results", "stalls", "large"))
+    senders = {"large": LARGE_SENDER, "flood": FLOOD_SENDER}
+    parser.add_argument("part", choices=("results", "stalls", *senders))
     parser.add_argument("--counts", default="2000000,20000000", help="of results, ascending")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-overload-") as name:
         if given.part == "results":
             measure_results(Path(name), list(map(int, given.counts.split(","))))
+        elif given.part == "stalls":
+            measure_stalls(Path(name))
         else:
-            {"stalls": measure_stalls, "large": measure_large}[given.part](Path(name))
+            measure_neighbor(Path(name), senders[given.part])
 
 
 if __name__ == "__main__":

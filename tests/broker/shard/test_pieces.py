@@ -14,7 +14,8 @@ from broker.wire import commands as c
 @pytest.mark.parametrize("count", [0, 15, 16, 255, 256, 65_535, 65_536])
 def test_pieces_equal_the_encoding_of_msgspec(count):
     assert b"".join(joined_as_binary([b"x"] * count, 1)) == msgspec.msgpack.encode(b"x" * count)
-    assert b"".join(encoded_as_array([b"\x07"] * count)) == msgspec.msgpack.encode([7] * count)
+    pieces = encoded_as_array([b"\x07"] * count, count)
+    assert b"".join(pieces) == msgspec.msgpack.encode([7] * count)
 
 
 def test_captured_state_does_not_see_later_entries():
