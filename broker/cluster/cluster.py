@@ -11,7 +11,7 @@ from broker.cluster.counters import Counters, MalformedFrames
 from broker.cluster.disk_speed import DiskSpeed
 from broker.cluster.leaders import Leaders
 from broker.cluster.peers import Head, RemoteNode
-from broker.cluster.pressure import Pressure
+from broker.cluster.pressure import Known, Pressure
 from broker.cluster.replica_moves import Target
 from broker.config import Config, Peer, join_address, raft_id
 from broker.metadata.machine import MetadataMachine
@@ -23,6 +23,7 @@ from broker.wire.commands import FeaturesReach, decode, encode
 from broker.wire.features import NEVER_HELD, NEWEST, Feature
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
+from broker.wire.pressure import Gauge
 from raftlog.node import RawNode
 from raftlog.ready import Role
 
@@ -305,6 +306,9 @@ class Cluster:
         """Return the Raft ids of this node and of all nodes that take part in their groups."""
         live = {peer.raft_id for peer in self.peers.values() if self.takes_part(peer)}
         return live | {raft_id(self.node)}
+
+    def live_gauges(self) -> list[tuple[str, Known, Gauge]]:
+        return self.pressure.gauges_of(self.live_nodes())
 
     def live_nodes(self) -> list[str]:
         """Return the names of this node and of the peers that run."""

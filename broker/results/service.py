@@ -152,7 +152,7 @@ class ResultService(Service):
 
     def _is_disk_critical(self) -> bool:
         """A block needs space before the sweeper frees the values that it replaces."""
-        gauges = self._cluster.pressure.gauges_of(self._cluster.live_nodes())
+        gauges = self._cluster.live_gauges()
         return any(each.level >= Level.CRITICAL and each.resource != MEMORY for *_, each in gauges)
 
     def _current(self) -> list[Archiver]:

@@ -105,7 +105,7 @@ class SpaceService(Service):
         self._shed()
 
     def _scarcest(self, but: str = "") -> tuple[str, Gauge] | None:
-        gauges = self._cluster.pressure.gauges_of(self._cluster.live_nodes())
+        gauges = self._cluster.live_gauges()
         pairs = ((node, gauge) for node, _, gauge in gauges if gauge.resource != but)
         return max(pairs, key=lambda each: scarcity(each[1]), default=None)
 

@@ -110,7 +110,7 @@ class Admission:
 
     def _safe_until(self) -> float:
         """Return up to which value of `Pressure.admitted` every purpose has space everywhere."""
-        gauges = self._pressure.gauges_of(self._cluster.live_nodes())
+        gauges = self._cluster.live_gauges()
         return min((_limit(CACHE_WRITE, *each[1:]) for each in gauges), default=math.inf)
 
     def _shortage(

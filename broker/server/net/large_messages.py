@@ -1,4 +1,4 @@
-"""Limits how many large messages a port receives at once, and paces them beside small ones.
+"""Limits how many large messages a port receives concurrently, and paces them beside small ones.
 
     a large message begins --> its connection is not read --> admitted --> complete --> taken
 
