@@ -217,6 +217,7 @@ bench-results: $(STAMP)
 
 bench-overload: $(STAMP)
 	for part in stalls large flood results; do $(BIN)/python -m tests.bench.overload $$part || exit; done
+	$(BIN)/python -m tests.bench.full_disks
 	$(BIN)/python -m tests.bench.memory_limit
 
 bench-locks: $(STAMP)

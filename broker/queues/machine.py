@@ -135,6 +135,9 @@ class QueueMachine(Machine):
         """The ids of this shard's queues, oldest first."""
         return iter(self._state.queues)
 
+    def bodiless_count(self) -> int:
+        return sum(queue.seen_count for queue in self._state.queues.values())
+
     def settings(self, queue: int) -> tuple[QueueSettings, int]:
         """Return the settings of a known queue, and the entry of shard 0 from which they are."""
         found = self._state.queues[queue]

@@ -2,8 +2,8 @@
 
 A prefetch window counts messages, so one worker can be due a gigabyte of them in a single entry.
 Deliveries wait here without their bodies, in order for each session, while the tick's budget is
-used up, or while the session's connection or all connections together have too much unsent. Small
-messages pass in spite of that, unless their session has a large one waiting in the same shard.
+used up, or while the session's connection or all connections together have too much unsent. Each
+session still gets `SESSION_BYTES` in a tick, until one of its messages is too large for that.
 
 A repeated delivery cannot wait: the client recognizes it only until its `AttachSession` is
 confirmed. It is left out instead, and the client is asked to attach again.

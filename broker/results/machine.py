@@ -69,6 +69,9 @@ BLOCK_WEIGHT = 10
 EVICTED_MAX = 1000
 """A full store evicts a thousandth of its limit at a time, but no more than this. Finding the first
 key of a dict takes longer the more were deleted before it, so single evictions would be slow."""
+KEPT_MAX = 8192
+"""A full store keeps this many evictable records, or an eighth of its limit if that is less, even
+beyond the limit. Otherwise many open chords would make new results evict each other."""
 SEARCHED_MAX = 4 * EVICTED_MAX
 """Most records that one eviction examines."""
 WIDTH_MAX = 1 << 16
@@ -251,7 +254,7 @@ class ResultMachine(Machine):
         record = self._get(command.key)
         if record is not None and record.flags & FINAL and command.unless_final:
             return False
-        if record is None and (refusal := self._make_space()):
+        if record is None and (refusal := self._make_space(is_evictable=command.is_of_task)):
             return refusal
         flags = FINAL if command.final else 0
         if self._evicts():
@@ -506,18 +509,19 @@ class ResultMachine(Machine):
         self._evicted += len(keys)
         return len(keys)
 
-    def _make_space(self) -> Refusal | None:
-        """Make space for one more result, or return why there is none."""
+    def _make_space(self, *, is_evictable: bool = False) -> Refusal | None:
+        """Make space for one more record, or return why there is none."""
         limit = self._context.limits.results_per_shard_max
         if len(self) < limit:
             return None
-        wanted = max(1, min(limit // 1000, EVICTED_MAX))
-        if self._large:
-            self._evict_keys(list(islice(self._large, wanted)))
-            return None
-        if self._evicts() and self._records:
-            # If this only skips records, the limit is exceeded by one. Each is skipped once.
-            self._evict(wanted)
+        evictable, kept = len(self._records) + len(self._large), min(limit // 8, KEPT_MAX)
+        if self._evicts() and (is_evictable or len(self) - evictable < limit):
+            wanted = max(1, min(limit // 1000, EVICTED_MAX))
+            if evictable > kept and self._large:
+                self._evict_keys(list(islice(self._large, wanted)))
+            elif evictable > kept:
+                # If this only skips records, the limit is exceeded by one. Each is skipped once.
+                self._evict(wanted)
             return None
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
         return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")

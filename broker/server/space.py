@@ -9,7 +9,8 @@ much larger, unless the level is critical, because that would gain only minutes.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+import math
+from collections.abc import Generator, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -156,9 +157,8 @@ class SpaceService(Service):
         if not led:
             return
         if RESULTS in shares and cluster.uses(Feature.PRESSURE):
-            for shard in led:
-                if count := int(shares[RESULTS] * shard.machine[ResultMachine].evictable_count):
-                    self._evictions[shard.number] = count
+            counts = {shard.number: shard.machine[ResultMachine].evictable_count for shard in led}
+            self._evictions.update(_apportioned(shares[RESULTS], counts))
         if HISTORY in shares:
             trim(cluster, share=shares[HISTORY])
         if REMOVED in shares:
@@ -174,6 +174,16 @@ class SpaceService(Service):
             shard.submit(ResultsEvict(min(left, ResultsEvict.COUNT_MAX)))
             if left > ResultsEvict.COUNT_MAX:
                 self._evictions[number] = left - ResultsEvict.COUNT_MAX
+
+
+def _apportioned(share: float, counts: dict[int, int]) -> Iterator[tuple[int, int]]:
+    """Yield (shard, its share of results). Only the total is rounded up, in the largest shard."""
+    owed = 0.0
+    for number in sorted(counts, key=counts.__getitem__, reverse=True):
+        owed += share * counts[number]
+        if (count := math.ceil(owed)) > 0:
+            owed -= count
+            yield number, count
 
 
 def _forget_removed(shard: Shard) -> None:

@@ -27,8 +27,6 @@ SMALL_BYTES: Final = 32 << 10
 """A follow-up or result up to this size is small. A failure with its traceback is."""
 MEMORY_COPIES: Final = 4
 """A node holds about this many copies of a command while it replicates and writes it."""
-MEMORY_FLOOR: Final = 1 / 2
-"""The lowest `Purpose.floor` for memory, because loading a checkpoint needs the rest."""
 _NEVER: Final = max(Level) + 1
 
 
@@ -37,15 +35,17 @@ class Purpose(NamedTuple):
     floor: float
     """The share of the reserve that must stay free. This also stops a burst between two
     measurements, and a message that is larger than the space left."""
+    memory_floor: float
+    """The same for memory. It is at least a half, which a node needs to load a checkpoint."""
 
 
-CACHE_WRITE: Final = Purpose(Level.FULL, 2)
+CACHE_WRITE: Final = Purpose(Level.FULL, 2, 2)
 """Stops above the reserve, because no worker drains a cache: it must not block tasks."""
-NEW_MESSAGE: Final = Purpose(Level.FULL, 3 / 4)
-DRAINING: Final = Purpose(_NEVER, 1 / 4)
+NEW_MESSAGE: Final = Purpose(Level.FULL, 3 / 4, 3 / 4)
+DRAINING: Final = Purpose(_NEVER, 1 / 4, 5 / 8)
 """Results, and the messages that a worker sends for a task. No level rejects them: its hysteresis
 would wait for space that only the waiting workers can free."""
-SMALL: Final = Purpose(_NEVER, 1 / 8)
+SMALL: Final = Purpose(_NEVER, 1 / 8, 1 / 2)
 """The same if they are small, and the traffic among workers."""
 
 ADDS_DATA: Final[dict[type, str]] = {
@@ -136,5 +136,5 @@ def _limit(purpose: Purpose, known: Known, gauge: Gauge) -> float:
         return 0
     floor, copies = purpose.floor, 1
     if gauge.resource == MEMORY:
-        floor, copies = max(floor, MEMORY_FLOOR), MEMORY_COPIES
+        floor, copies = purpose.memory_floor, MEMORY_COPIES
     return known.admitted + (gauge.free - min(floor * gauge.reserve, low_mark(gauge))) / copies

@@ -1,7 +1,7 @@
 """Writes a shard's checkpoints: decides when one is due, and writes it to disk in pieces.
 
 AT REST --- enough was applied since the last ---> WRITING --- the last chunk ---> AT REST
-       ^          (the state is captured at once)      a chunk        and the mark
+       ^          (the state is captured here)         a chunk        and the mark
        +----------------- given up ----------------------+
 
 After a restart the node loads the last marked checkpoint and applies all later entries. So the
@@ -85,6 +85,7 @@ class Checkpointer:
         machine = self._shard.machine
         sizes = machine.sizes()
         kept = sum(sizes.get(name, 0) for name in ("results", "cached", "locks"))
+        kept += machine.bodiless_count()
         return kept + machine.count_between(0, last_id(self._shard.applied))
 
     @property

@@ -222,6 +222,10 @@ class Machine(Protocol):
         """Return the number of these commands."""
         return 0
 
+    def bodiless_count(self) -> int:
+        """Return the number of items that outlive their commands, such as deduplication ids."""
+        return 0
+
     def removed_between(self, low: int, high: int) -> set[int]:
         """Return those of these ids that are only needed to finalize a removed task."""
         return set()

@@ -205,6 +205,9 @@ class ShardMachine:
         """
         return sum(machine.count_between(low, high) for machine in self._machines)
 
+    def bodiless_count(self) -> int:
+        return sum(machine.bodiless_count() for machine in self._machines)
+
     def removed_between(self, low: int, high: int) -> set[int]:
         """Return the ids in [low, high] that are only needed to finalize a removed task."""
         return {id for machine in self._machines for id in machine.removed_between(low, high)}

@@ -191,7 +191,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             except Refused as error:
                 raise refused(error) from error
 
-    def ensured(self, act: Callable[[Any], T], *, is_background: bool = False) -> T:
+    def ensured(self, act: Callable[[Any], T], *, may_wait: bool | None = None) -> T:
         """Return `act(client.results)`. If the cluster cannot be reached, repeat the call as the
         retry policy says.
 
@@ -199,7 +199,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         Celery's `BackendStoreError` if the broker refuses the operation. In a task with late
         acknowledgement raise `Reject` instead: the task returns to its queue, and does not fail.
 
-        is_background: a worker's task has not waited for this. Both wait for free space.
+        may_wait: for free space; by default only in a worker's task.
         """
         lost, wait = 0, None
         while True:
@@ -207,7 +207,8 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 return act(self.link.client().results)
             except StorageFull as error:
                 wait = wait or SpaceWait("a result")
-                may_wait = is_background or get_current_worker_task() is not None
+                if may_wait is None:
+                    may_wait = get_current_worker_task() is not None
                 if not (may_wait and wait.pause(error)):
                     raise refused(error) from error
             except Unavailable as error:

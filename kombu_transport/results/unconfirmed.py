@@ -288,7 +288,7 @@ class Unconfirmed:
 
     def _repeat(self, sent: Sent) -> None:
         try:
-            value = self._ensured(sent.act, is_background=self._waits_for_space)
+            value = self._ensured(sent.act, may_wait=self._waits_for_space)
         except (ResultsUnavailable, RuntimeError) as error:  # or no thread for a new session
             # The others have waited as long as this one.
             while self._lost:

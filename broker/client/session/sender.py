@@ -12,8 +12,8 @@ uses this module.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from heapq import heappop, heappush
 from typing import Any, TypeAlias
 
 from broker.client.session.calls import Call, PublishGroup
@@ -23,6 +23,8 @@ from broker.protocol import AddChordPart, AnyOperation, Publish, PutCached, PutR
 REPEAT_MS = 2_000
 LARGE_BYTES_PER_MS = 2 << 10
 """A large operation is repeated later by its size at this rate, because a node may hold it back."""
+LARGE_DELAY_MS_MAX = 4_000
+"""Leaves time for a repeat within the default timeout of a request."""
 FRAME_OPERATIONS_MAX = 4_096
 FRAME_BYTES_MAX = 1 << 20
 """Most bytes of payloads in one frame; a larger payload gets a frame of its own."""
@@ -50,7 +52,7 @@ class Sender:
         self._unanswered: dict[int, Entry] = {}
         self._fresh: list[AnyOperation] = []
         self._fresh_bytes = 0
-        self._sent: deque[tuple[int, Iterable[int]]] = deque()  #: (due to be repeated, seqs)
+        self._sent: list[tuple[int, list[int]]] = []  #: a heap of (due to be repeated, seqs)
         self._repeated: set[int] = set()  #: seqs that were sent more than once
 
     def __len__(self) -> int:
@@ -137,7 +139,7 @@ class Sender:
         """
         sent = self._sent
         while sent and sent[0][0] <= now_ms:
-            due = [seq for seq in sent.popleft()[1] if seq in self._unanswered]
+            due = [seq for seq in heappop(sent)[1] if seq in self._unanswered]
             if due:
                 self._note_repeats(due)
                 again = [self._unanswered[seq][0] for seq in due]
@@ -151,9 +153,9 @@ class Sender:
         else:
             taken = self._first_frame()
             if (size := _weight(taken[0])) > FRAME_BYTES_MAX:
-                now_ms += size // LARGE_BYTES_PER_MS
+                now_ms += min(size // LARGE_BYTES_PER_MS, LARGE_DELAY_MS_MAX)
         seqs = [op.seq for op in taken]  # type: ignore[union-attr]
-        sent.append((now_ms + self._repeat_ms, seqs))
+        heappush(sent, (now_ms + self._repeat_ms, seqs))
         return taken
 
     def _first_frame(self) -> list[AnyOperation]:

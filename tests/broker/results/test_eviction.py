@@ -79,12 +79,25 @@ def test_other_values_counters_and_open_chords_stay():
     assert store.put(*"abc") == [] and store.present("snabc") == "snc"
     assert store.apply(c.ChordPart(*store.head(), group, part_digest("2"), 1, 3, 0, b"")) == []
     assert store.results.progress(group)[0] == 2
-    (rejection,) = store.put("d")
-    assert "results_per_shard_max" in rejection.text and store.present("snd") == "sn"
+    (rejection,) = store.put("t", of_task=False)
+    assert "results_per_shard_max" in rejection.text and store.present("snt") == "sn"
 
 
-def test_of_results_from_before_the_upgrade_the_final_ones_are_evicted():
+def test_open_chords_do_not_make_new_results_evict_each_other():
+    store = Store(32)
+
+    def open_chord(number):
+        group = group_digest("/", str(number))
+        return store.apply(c.ChordPart(*store.head(), group, part_digest("1"), 0, 2, 0, b""))
+
+    assert not any(map(open_chord, range(16)))
+    assert store.put(*"abcdefg") == [] and store.present("abcdefg") == "cdefg"
+    assert open_chord(16) and store.present("abcdefg") == "cdefg"
+
+
+def test_of_results_from_before_the_upgrade_the_final_ones_are_evicted(monkeypatch):
     """The limit is about 4,000, so an eviction takes four."""
+    monkeypatch.setattr("broker.results.machine.KEPT_MAX", 0)
     store = Store(SEARCHED_MAX + 7, Feature.RESULT_EVICTION - 1)
     store.put(*map(str, range(SEARCHED_MAX)), "s")
     store.put(*"abcdef", final=True)

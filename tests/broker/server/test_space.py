@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.results.machine import ResultMachine
@@ -25,8 +26,8 @@ from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, 
 from tests.broker.tasks.test_machine import ids, noise
 
 
-def result(number):
-    return lambda seq: p.PutResult(seq, f"celery-task-meta-{number}", BODY, 3_600_000, True)
+def result(number, value=BODY):
+    return lambda seq: p.PutResult(seq, f"celery-task-meta-{number}", value, 3_600_000, True)
 
 
 def stored_results(client, count):
@@ -65,6 +66,20 @@ def test_old_results_are_evicted_before_anything_is_rejected():
         assert engine.counters.audits_equal and not engine.counters.audits_different
 
 
+def test_few_large_results_in_many_shards_are_evicted():
+    cluster = SmallDisks(nodes=("n1",), shards=8)
+    client = producer(cluster)
+    for number in range(28):
+        client.call(result(number, 10 * BODY))
+        cluster.run(1)
+    cluster.run(40)
+    cluster.leave_free("n1", 0.9)
+    cluster.run(200)
+    assert not rejection(client, publish())
+    shards = cluster.engines["n1"].shards.values()
+    assert 20 < sum(shard.machine[ResultMachine].evictable_count for shard in shards) < 28
+
+
 def test_results_are_not_evicted_for_a_large_backlog():
     cluster = SmallDisks()
     client = producer(cluster)
@@ -76,7 +91,7 @@ def test_results_are_not_evicted_for_a_large_backlog():
     cluster.leave_free("n2", 0.4)
     cluster.run(200)
     assert cluster.level("n2") == Level.FULL
-    assert stored_results(client, 30) == [27, 28, 29]
+    assert stored_results(client, 30) == [28, 29]
 
 
 def test_open_chords_do_not_make_results_expendable():
@@ -98,11 +113,18 @@ def test_memory_pressure_evicts_results_only_if_they_cause_it(level, size, share
     assert shares_to_shed(gauge, [Usage(kind=RESULTS, count=1, bytes=0, memory=size)]) == shares
 
 
-def test_space_for_the_next_checkpoint_shrinks_after_a_purge():
+@pytest.mark.parametrize("deduplicates", [False, True])
+def test_space_for_the_next_checkpoint_follows_a_purge(deduplicates):
+    """Deduplication ids outlive their messages."""
+
+    def message(seq):
+        options = {"dedup_id": str(seq)} if deduplicates else None
+        return replace(publish(body=b"")(seq), options=options)
+
     cluster = SmallDisks(nodes=("n1",), replay_commands_max=30_000)
     client = producer(cluster)
     for _ in range(8):
-        client.say(*(publish(body=b"")(client.next()) for _ in range(4096)))
+        client.say(*(message(client.next()) for _ in range(4096)))
         cluster.run(5)
 
     def charged():
@@ -111,7 +133,7 @@ def test_space_for_the_next_checkpoint_shrinks_after_a_purge():
     assert charged() > 130_000
     client.call(lambda seq: p.PurgeQueue(seq, "q"))
     cluster.run(60)
-    assert charged() < 10_000
+    assert charged() > 130_000 if deduplicates else charged() < 10_000
 
 
 def test_cache_cannot_block_tasks():

@@ -1,6 +1,7 @@
 """What a cluster admits at each pressure level."""
 
 import pytest
+from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.cluster.forecast import Forecast
@@ -104,6 +105,10 @@ def test_memory_rejects_like_a_disk():
     cluster.run(2)
     assert "its memory is near the limit of 512 MiB" in rejection(client, publish())
     assert not rejection(client, publish(parent_id="t"))
+    cluster.more_gauges["n2"] = [replace(gauge, free=70 << 20)]
+    cluster.run(30)
+    assert rejection(client, publish(parent_id="t"))
+    assert not rejection(client, publish(body=b"small", parent_id="t"))
 
 
 def test_repeated_publish_that_was_stored_is_not_rejected():
