@@ -116,6 +116,7 @@ def run_case(folder: Path, filler: str, nodes: int, restarts: bool) -> str:
             resumed_s = time.perf_counter() - start
             # Results may be evicted, so only the worker's log proves that each step ran.
             eventually(lambda: worker.log().count(" succeeded in ") == 2 * len(sent), 180, "all")
+            eventually(send, 60, "publishing after the backlog has drained")
             assert app.AsyncResult(sent[-1]).get(timeout=30) == f"ab{text}"
         assert len(cluster.running) == nodes
     return f"{backlog} | {rejected_ms:.0f} ms | {resumed_s:.0f} s"
