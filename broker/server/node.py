@@ -328,7 +328,10 @@ class Node:
             if (due_ms := self.engine.due_in_ms()) is not None:
                 self._loop.call_later((due_ms + 1) / 1000, self._pass_time)  # timers are rounded
             self._resources.check(now)
-            self._transport.clients.limit_large_messages(self.engine.pressure.buffer_bytes / 2)
+            self._transport.clients.limit_large_messages(
+                self.engine.pressure.buffer_bytes / 2,
+                entries=sum(shard.applied for shard in self.engine.shards.values()),
+            )
         self._follow()
         self._ticks += 1
         if self._ticks % RESIDENCE_TICKS == 0:

@@ -1,7 +1,7 @@
 """`make bench-overload`: a node with very many results or chords, and beside other clients.
 
     python -m tests.bench.overload results [--counts 2000000,20000000]
-    python -m tests.bench.overload stalls
+    python -m tests.bench.overload stalls [--window 200]
     python -m tests.bench.overload large|flood
 
 results   memory, disk, restart time and read latency of one node with default settings
@@ -66,19 +66,19 @@ def result_of(number: int) -> tuple[str, bytes]:
     return f"celery-task-meta-{id}", value.encode()
 
 
-def pipeline(calls: Iterable) -> None:
+def pipeline(calls: Iterable, window: int = 1000) -> None:
     in_flight: deque = deque()
     for call in calls:
         in_flight.append(call)
-        if len(in_flight) > 1000:
+        if len(in_flight) > window:
             in_flight.popleft().wait()
     for call in in_flight:
         call.wait()
 
 
-def store_results(client: Client, numbers: range) -> None:
+def store_results(client: Client, numbers: range, window: int = 1000) -> None:
     put = client.results.put_nowait
-    pipeline(put(*result_of(number), ttl=DAY_S, final=True) for number in numbers)
+    pipeline((put(*result_of(number), ttl=DAY_S, final=True) for number in numbers), window)
 
 
 def own_memory_mib(node: ClusterNode) -> int:
@@ -122,14 +122,16 @@ def measure_results(folder: Path, counts: list[int]) -> None:
             )
 
 
-def measure_stalls(folder: Path) -> None:
+def measure_stalls(folder: Path, window: int) -> None:
     def chords(client: Client) -> None:
-        add = client.results.chord_part_nowait
-        pipeline(add(task_id(n), "part", b"1", size=2, ttl=DAY_S) for n in range(250_000))
+        """They expire as if 500 were opened each second."""
+        add, numbers = client.results.chord_part_nowait, range(250_000)
+        parts = (add(task_id(n), "part", b"1", size=2, ttl=DAY_S + n / 500) for n in numbers)
+        pipeline(parts, window)
 
     loads = {
         "250,000 open chords": chords,
-        "1,000,000 results": lambda client: store_results(client, range(1_000_000)),
+        "1,000,000 results": lambda client: store_results(client, range(1_000_000), window),
     }
     for number, (name, load) in enumerate(loads.items()):
         settings = {"RAFTMQ_AUDIT_MS": "5000"}
@@ -139,7 +141,7 @@ def measure_stalls(folder: Path) -> None:
                 start = time.time()
                 load(client)
                 for _ in range(200):  # enough for a checkpoint of the whole state
-                    pipeline(client.results.put_nowait("other", b"") for _ in range(1000))
+                    pipeline((client.results.put_nowait("other", b"") for _ in range(1000)), window)
                     time.sleep(0.02)
             longest = ", ".join(f"{each:.0f}" for each in cluster.long_turns(start)[:5])
             print(f"{name}: the longest loop iterations took {longest} ms", flush=True)
@@ -189,12 +191,13 @@ def main() -> None:
     senders = {"large": LARGE_SENDER, "flood": FLOOD_SENDER}
     parser.add_argument("part", choices=("results", "stalls", *senders))
     parser.add_argument("--counts", default="2000000,20000000", help="of results, ascending")
+    parser.add_argument("--window", type=int, default=200, help="stalls: operations in flight")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-overload-") as name:
         if given.part == "results":
             measure_results(Path(name), list(map(int, given.counts.split(","))))
         elif given.part == "stalls":
-            measure_stalls(Path(name))
+            measure_stalls(Path(name), given.window)
         else:
             measure_neighbor(Path(name), senders[given.part])
 

@@ -16,7 +16,10 @@ from typing import Final
 from broker.server.net.connection import Connection
 
 ACTIVE_MESSAGES: Final = 10
-"""With this many small messages in a second, other clients count as active."""
+"""With this many small messages or log entries in a second, other clients count as active. Entries
+reveal the clients of other nodes, which wait for the same replicas."""
+OWN_MESSAGES: Final = 3
+"""Each large message causes about this many itself: its publish, delivery and acknowledgement."""
 PACED_S_MAX: Final = 1.0
 """The rate holds a message back for no longer, because clients send it again after two seconds."""
 SLOW_S: Final = 2.0
@@ -28,11 +31,13 @@ class LargeMessages:
         self._bytes_per_s = bytes_per_s
         self.bytes_max: float = math.inf  #: of the admitted messages; one always fits
         self.small = 0  #: messages that the port has taken
+        self.entries = 0  #: that the node has applied
         self._loop = loop
         self._waiting: dict[Connection, tuple[int, float]] = {}
         self._admitted: dict[Connection, tuple[int, float]] = {}  #: size, and since when
         self._next_s = self._counted_s = -math.inf
-        self._counted, self._is_shared = 0, False
+        self._counted = 0, 0  #: `small` and `entries` at `_counted_s`
+        self._own, self._is_shared = 0, False
         self._timer: TimerHandle | None = None
 
     def request(self, connection: Connection, size: int) -> None:
@@ -50,9 +55,10 @@ class LargeMessages:
     def _admit(self) -> None:
         now = self._loop.time()
         if now >= self._counted_s + 1:
-            rate = (self.small - self._counted) / (now - self._counted_s)
-            self._is_shared = rate >= ACTIVE_MESSAGES
-            self._counted, self._counted_s = self.small, now
+            small, entries = self._counted
+            others = max(self.small - small, self.entries - entries) - self._own
+            self._is_shared = others >= ACTIVE_MESSAGES * (now - self._counted_s)
+            self._counted, self._counted_s, self._own = (self.small, self.entries), now, 0
         for connection, (size, asked_s) in list(self._waiting.items()):
             used = sum(each for each, since in self._admitted.values() if now - since < SLOW_S)
             due_s = min(self._next_s, asked_s + PACED_S_MAX) if self._is_shared else now
@@ -64,5 +70,6 @@ class LargeMessages:
                 return
             del self._waiting[connection]
             self._admitted[connection] = size, now
+            self._own += OWN_MESSAGES
             self._next_s = now + size / self._bytes_per_s
             connection.hold(False)

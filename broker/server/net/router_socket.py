@@ -229,9 +229,10 @@ class Port:
             self._large = LargeMessages(watch.loop, self._large_bytes_per_s)
         self._listener.listen(watch, partial(self._accept, watch), self._make_room)
 
-    def limit_large_messages(self, bytes_max: float) -> None:
+    def limit_large_messages(self, bytes_max: float, entries: int) -> None:
+        """entries: how many the node has applied in all shards."""
         if self._large is not None:
-            self._large.bytes_max = bytes_max
+            self._large.bytes_max, self._large.entries = bytes_max, entries
 
     def unsent_bytes(self) -> list[tuple[bytes, int]]:
         return [(each.identity, each.unsent_bytes) for each in self._connections if each.backlog]

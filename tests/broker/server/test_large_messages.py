@@ -1,5 +1,7 @@
 """Admission of large messages at the port for clients."""
 
+import pytest
+
 from broker.server.net.large_messages import SLOW_S, LargeMessages
 
 
@@ -44,15 +46,25 @@ def test_messages_beyond_the_budget_wait_for_a_release_or_a_slow_link():
     assert loop.now == SLOW_S
 
 
-def test_messages_are_paced_only_beside_other_traffic():
+@pytest.mark.parametrize("traffic", ["small", "entries"])
+def test_messages_are_paced_only_beside_other_traffic(traffic):
     loop = Loop()
     gate = LargeMessages(loop, bytes_per_s=20)
     assert not any(link.is_held for link in requested(gate, 3))
-    loop.now, gate.small = 1.0, 50
+    loop.now = 1.0
+    setattr(gate, traffic, 50)
     links = requested(gate, 6)
     assert [link.is_held for link in links[:2]] == [False, True]
     loop.run_timer()
     assert loop.now == 1.5 and [link.is_held for link in links[1:3]] == [False, True]
-    gate.small = 100
+    setattr(gate, traffic, 100)
     loop.run_timer()
     assert loop.now == 2 and not any(link.is_held for link in links), "clients would repeat them"
+
+
+def test_traffic_of_the_large_messages_themselves_does_not_count():
+    loop = Loop()
+    gate = LargeMessages(loop, bytes_per_s=20)
+    requested(gate, 10)
+    loop.now, gate.small, gate.entries = 1.0, 20, 30
+    assert not any(link.is_held for link in requested(gate, 3))
