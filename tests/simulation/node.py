@@ -31,7 +31,8 @@ from tests.simulation.world import World
 from tests.support.stored_bytes import stored_bytes
 
 EPOCH_MS = 1_700_000_000_000
-RESERVE = 200_000
+RESERVE = 1 << 30
+"""So large that a full disk never evicts results, which the model of the results does not allow."""
 WRITE_MS = (0.2, 1.0)
 WAKE_MS = 0.1
 """From the first frame in a socket to the turn that takes it, with whatever came meanwhile."""

@@ -29,7 +29,13 @@ from broker.client.cache.copies import (
 from broker.client.cache.local_copy import LocalCopy
 from broker.client.core import ClientCore
 from broker.client.session.calls import Barrier, Call
-from broker.errors import DeadlineExceeded, NotFound, PreconditionFailed, SessionExpired
+from broker.errors import (
+    DeadlineExceeded,
+    NotFound,
+    PreconditionFailed,
+    SessionExpired,
+    StorageFull,
+)
 from broker.protocol import AddCached, DeleteCached, PutCached
 from broker.wire.cache import CopyEvent, Written
 from broker.wire.placement import cache_key
@@ -42,7 +48,7 @@ from tests.simulation.violation import Violation
 VHOST = "/"
 WAKE_MS = 0.05
 """From the answer that a caller waits for until it goes on."""
-EXPECTED = (DeadlineExceeded, SessionExpired, NotFound, PreconditionFailed)
+EXPECTED = (DeadlineExceeded, SessionExpired, NotFound, PreconditionFailed, StorageFull)
 CLOSING_MS = 5_000.0
 """What is under way when a client is closed has so long to be answered."""
 

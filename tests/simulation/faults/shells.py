@@ -31,7 +31,7 @@ def stalled_disk(scene: Scenario, node: str, for_ms: float) -> None:
 
 
 @CLUSTER.kind(
-    12_000, node=a_node, reserves=one_of(0.3, 0.6, 0.9, 1.02, 1.5), for_ms=between(500, 5_000)
+    12_000, node=a_node, reserves=one_of(0.3, 0.6, 0.9, 1.000004, 1.5), for_ms=between(500, 5_000)
 )
 def full_disk(scene: Scenario, node: str, reserves: float, for_ms: float) -> None:
     """Another program fills the disk, so the node rejects data and frees its own space early."""
