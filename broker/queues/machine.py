@@ -34,6 +34,7 @@ from broker.shard.sessions import DoneAnswer as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
+from broker.wire.features import Feature
 from broker.wire.pressure import QUEUE
 from broker.wire.pressure import REMOVED as REMOVED_TASKS
 from broker.wire.queues import (
@@ -64,6 +65,7 @@ USE_MS = 60_000
 
 _OUTCOMES = tuple(int(outcome) for outcome in c.Outcome)
 _ACK, _BEGUN, _ENDED = int(c.Outcome.ACK), int(c.Outcome.BEGUN), int(c.Outcome.ENDED)
+_DROP = int(c.Outcome.DROP)
 
 
 class QueueMachine(Machine):
@@ -617,12 +619,15 @@ class QueueMachine(Machine):
     def _note_ends(self, command: c.Settle, queue: Queue) -> None:
         """Tell the ledger of the runs whose messages the session still holds, each once."""
         ended, checked_out = self._context.ledger.ended, queue.checked_out
+        is_final = command.outcome == _DROP and self._context.features >= Feature.FAIR_SHARES
         for id, end in dict(zip(command.ids, command.ends, strict=False)).items():
             holder = checked_out.get(id)
             if not end or holder is None or holder.session != command.session:
                 continue
             if queue.ending_of(id) < REMOVED:  # otherwise the task has been counted
                 ended(queue.vhost, queue.name, id, end)
+                if is_final and queue.attributes is not None and id in queue.attributes.revoked:
+                    queue.settle(command.session, _ACK, (id,))  # too late to count as revoked
 
     def _begin(self, command: c.Settle, queue: Queue) -> None:
         session = self._state.session(command.session)

@@ -24,7 +24,7 @@ class Feature(IntEnum):
     ALL_ENDS = 11  #: ends for tasks that are purged, dropped, expired or merged
     KEYS = 12  #: keys of messages, and their limits
     LATE_CREATES = 13  #: a policy also reaches a queue whose `QueueCreate` is not applied yet
-    FAIR_SHARES = 14  #: task limits per virtual host, and finalization without starvation
+    FAIR_SHARES = 14  #: task limits per virtual host; finalization is fair, and happens once
     EXEMPT_TASKS = 15  #: `keys.EXEMPT`: messages that no limit or hold applies to
     PASSWORD_COSTS = 16  #: `PasswordHash.cost`
     RECORDED_RUNS = 17  #: `RunRecord`: history rows without a settlement

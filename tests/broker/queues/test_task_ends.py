@@ -9,9 +9,11 @@ from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
+from broker.wire.features import Feature
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, Ending
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import QueueSettings
+from broker.wire.task_ends import EndState, TaskEnd, encode_end
 from tests.broker.queues.test_machine import machine
 
 QUEUE, WORKER, HEIR, CALLER = 1, 8, 9, 7
@@ -50,6 +52,18 @@ def test_a_task_that_was_revoked_while_it_ran_gets_an_end() -> None:
     (delivery,) = shard.apply(7, 7, [c.SessionDown(WORKER)])
     assert isinstance(delivery, e.Deliver)
     assert (delivery.session, delivery.id, delivery.ending) == (HEIR, ID, Ending.LOST)
+
+
+@pytest.mark.parametrize("feature", [Feature.LATE_CREATES, Feature.FAIR_SHARES])
+def test_task_that_fails_after_it_was_revoked_has_one_final_state(feature) -> None:
+    """While a node of ea1ab1a6 may apply the log, the task is also finalized as revoked."""
+    shard, failure = working(ENDS_TASKS_LOGGED), encode_end(TaskEnd("pay", "a", EndState.FAILURE))
+    shard.apply(4, 4, [c.EndsBegin(), c.FeaturesReach(int(feature))])
+    shard.apply(5, 5, [c.Revoke(CALLER, 2, 0, (KEY,))])
+    shard.apply(6, 6, [c.Settle(WORKER, 2, 0, QUEUE, c.Outcome.DROP, (ID,), (failure,))])
+    queues = shard[QueueMachine]
+    assert queues.seen(QUEUE, ID) is None
+    assert bool(queues.unended) == (feature == Feature.LATE_CREATES)
 
 
 def test_two_workers_that_are_lost_at_once_leave_the_end_to_a_third() -> None:
