@@ -159,7 +159,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of {{ $labels.instance }} is nearly full; new messages will be rejected.
-          advice: Free some space, and check the disks of the other nodes.
+          advice: Free some space, or shrink the data file with `raftmq node compact`. Check all nodes.
           runbook: docs/runbook.md#a-disk-is-full
 
       - alert: RaftMQStoreFills

@@ -168,7 +168,7 @@ def _severity_of_room(free: float) -> Severity:
 
 @rule(
     "runbook.md#a-disk-is-full",
-    "Free some space, and check the disks of the other nodes.",
+    "Free some space, or shrink the data file with `raftmq node compact`. Check all nodes.",
     "RaftMQDiskFills",
     "raftmq_disk_free_ratio",
     f"< {DISK_FREE:g}",

@@ -55,7 +55,9 @@ def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
     for each in usage:
         if each.kind in sizes:
             sizes[each.kind] += each.bytes
-    backlog, shares = sizes.pop(QUEUE), {}
+    queued, shares = sizes.pop(QUEUE), {}
+    # After a purge, the backlog consists of removed tasks.
+    backlog = {kind: queued + (sizes[REMOVED] if kind != REMOVED else 0) for kind in sizes}
     if gauge.level < Level.FULL:
         del sizes[REMOVED]
     if gauge.free < HYSTERESIS * gauge.reserve:
@@ -63,7 +65,7 @@ def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
             kind: size - KEPT_SHARE * gauge.reserve
             for kind, size in sizes.items()
             if size > KEPT_SHARE * gauge.reserve
-            and (gauge.level >= Level.CRITICAL or BACKLOG_RATIO * size >= backlog)
+            and (gauge.level >= Level.CRITICAL or BACKLOG_RATIO * size >= backlog[kind])
         }
         part = min(1, (SHED_UNTIL * gauge.reserve - gauge.free) / (sum(spare.values()) or 1))
         shares = {kind: part * size / sizes[kind] for kind, size in spare.items()}
@@ -87,6 +89,7 @@ class SpaceService(Service):
         self._cluster = host.cluster
         self._steps: Generator[int, None, None] | None = None
         self._finished_ms = self._cluster.now_ms
+        self._spared_ms = -math.inf  #: when removed tasks were last spared
         self._free = 0  #: of the scarcest resource, at the start of the last estimate
         self._estimates: dict[int, tuple[int, list[Usage]]] = {}  #: by shard, with its index
         self._evictions: dict[int, int] = {}  #: by shard: results that are left to evict
@@ -149,6 +152,9 @@ class SpaceService(Service):
     def _shed_for(self, node: str, gauge: Gauge) -> None:
         cluster = self._cluster
         shares = shares_to_shed(gauge, cluster.pressure.usage)
+        if REMOVED in shares and cluster.now_ms > self._spared_ms + PAUSE_MS:
+            self._spared_ms = cluster.now_ms
+            del shares[REMOVED]  # trimming their bodies may free enough by the next estimate
         led = [
             shard
             for shard in cluster.shards.values()
@@ -164,8 +170,11 @@ class SpaceService(Service):
         if REMOVED in shares:
             for shard in led:
                 _forget_removed(shard)
-        what = " and ".join(f"{share:.0%} of the {kind}" for kind, share in shares.items())
-        cluster.log(f"node {node} is short of {gauge.resource} space: deleting the oldest {what}")
+        what = " and ".join(
+            f"all {kind}" if kind == REMOVED else f"the oldest {share:.0%} of the {kind}"
+            for kind, share in shares.items()
+        )
+        cluster.log(f"node {node} is short of {gauge.resource} space: deleting {what}")
 
     def _evict_results(self) -> None:
         number, left = self._evictions.popitem()

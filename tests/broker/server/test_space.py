@@ -180,6 +180,7 @@ def test_purge_of_small_tasks_frees_the_disk_without_a_worker():
         (1300, Level.LOW, {HISTORY: 4000}, {HISTORY: 0.75}),
         (1150, Level.LOW, {RESULTS: 6000, REMOVED: 2000}, {RESULTS: 0.1}),
         (900, Level.FULL, {RESULTS: 2000, QUEUE: 7000}, {}),
+        (900, Level.FULL, {RESULTS: 500, REMOVED: 8500}, {REMOVED: 0.1}),
         (900, Level.FULL, {RESULTS: 60, CACHE: 9000}, {}),
         (250, Level.CRITICAL, {RESULTS: 2000, QUEUE: 7000}, {RESULTS: 0.75}),
     ],
