@@ -1,10 +1,11 @@
-"""`make release`: the files for a package index, from what is committed.
+"""Builds the distribution files for a package index from the committed tree (`make release`).
 
     python deploy/release.py [--home-page https://example.org/raftmq] [--into dist]
 
-It builds source archive and wheel twice, in two places, and compares their bytes. Then it installs
-each in a new environment outside the checkout and runs the demo there. A version that ends in
-`.dev` is built and tried in the same way, but is no release. See docs/release.md.
+The sdist and wheel are built twice, in different directories, to verify that the build is
+reproducible. Each is then installed in a fresh virtual environment outside the checkout and tested
+by running the demo. A `.dev` version is built and tested in the same way, but only as a dry run.
+See docs/release.md.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ REMOTE = re.compile(r"(?:https://|ssh://)?(?:[^@/]+@)?([\w.-]+\.\w+)[:/]([\w./~-
 
 
 def main() -> None:
-    """Build, compare, try, and say what comes next."""
+    """Build, verify and smoke-test the release, then print the next step."""
     parser = argparse.ArgumentParser(prog="make release", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--home-page", default="", help="where the source can be read")
@@ -59,7 +60,7 @@ def main() -> None:
 
 
 def version_to_release() -> str:
-    """Return the number, or end if something is not committed or not described."""
+    """Return the version, or exit if the tree is dirty or the changelog lacks an entry."""
     if changed := git("status", "--porcelain"):
         sys.exit(f"commit or remove these first:\n{changed}")
     number: str = runpy.run_path(str(ROOT / "broker" / "version.py"))["NUMBER"]
@@ -72,13 +73,13 @@ def version_to_release() -> str:
 
 
 def home_page(remote: str) -> str:
-    """Return the page of a repository that git knows by this URL, "" for a folder."""
+    """Return the web URL for a Git remote, or "" if the remote is a local path."""
     found = REMOTE.fullmatch(remote)
     return f"https://{found[1]}/{found[2]}" if found else ""
 
 
 def environment(folder: Path, *packages: str) -> Path:
-    """Make a new environment with these packages, and return the folder of its programs."""
+    """Create a virtual environment with `packages` and return its scripts directory."""
     venv.create(folder, with_pip=True)
     programs = folder / ("Scripts" if sys.platform == "win32" else "bin")
     run(programs / "python", "-m", "pip", "install", "--quiet", *packages)
@@ -86,7 +87,7 @@ def environment(folder: Path, *packages: str) -> Path:
 
 
 def build(tools: Path, checkout: Path, home: str, umask: int) -> Path:
-    """Build both files in a clone at this place; return their folder."""
+    """Build the sdist and wheel in a fresh clone at `checkout`, and return their directory."""
     before = os.umask(umask)
     try:
         run("git", "clone", "--quiet", ROOT, checkout)
@@ -102,7 +103,7 @@ def build(tools: Path, checkout: Path, home: str, umask: int) -> Path:
 
 
 def hashes(folder: Path) -> dict[str, str]:
-    """Return the SHA-256 of each file by its name."""
+    """Return the SHA-256 digest of each file in `folder`, by file name."""
     return {
         file.name: hashlib.sha256(file.read_bytes()).hexdigest()
         for file in sorted(folder.iterdir())
@@ -110,14 +111,14 @@ def hashes(folder: Path) -> dict[str, str]:
 
 
 def run(*command: str | Path, **options: object) -> None:
-    """Run it outside the checkout, and end if it fails."""
+    """Run a command outside the checkout, and exit if it fails."""
     done = subprocess.run([*map(str, command)], cwd=tempfile.gettempdir(), check=False, **options)
     if done.returncode:
         sys.exit(f"{command[0]} failed with code {done.returncode}")
 
 
 def git(*words: str, missing: str | None = None) -> str:
-    """Return what git says about this checkout; `missing` if it has nothing to say."""
+    """Run git in this checkout and return its output, or `missing` if given and git fails."""
     done = subprocess.run(
         ["git", "-C", str(ROOT), *words], stdout=subprocess.PIPE, text=True, check=False
     )

@@ -1,1 +1,1 @@
-"""Reads and writes definition files, in RaftMQ's and in RabbitMQ's format."""
+"""Import and export of definitions files in the RaftMQ and RabbitMQ formats."""

@@ -1,8 +1,8 @@
-"""Exports and imports the complete arguments of queues, exchanges and bindings.
+"""Lossless export and import of queue, exchange and binding arguments.
 
-lists of the cluster       cut long, nested and binary arguments
-`Inspect` of "arguments"   has these complete, in MessagePack
-a file, which is JSON      {"arguments": readable ones, "packed_arguments": the others, in base64}
+cluster listings           truncate long, nested and binary arguments
+`Inspect` of "arguments"   returns them in full, as MessagePack
+definitions file (JSON)    {"arguments": readable form, "packed_arguments": full form, base64}
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _Key: TypeAlias = "tuple[str, str, tuple[str, ...], bytes]"
 
 
 class WholeTable:
-    """Finds the complete arguments for an entry of a list."""
+    """Maps the truncated arguments in a listing to their full values."""
 
     def __init__(self, rows: Iterable[WholeArguments]) -> None:
         self._packed: dict[_Key, list[bytes]] = {}
@@ -32,8 +32,10 @@ class WholeTable:
     def of(
         self, vhost: str, kind: str, names: tuple[str, ...], seen: dict[str, Any]
     ) -> dict[str, Any]:
-        """Return the complete arguments. If several bindings look the same in the list, each call
-        returns those of the next one."""
+        """Return the full arguments of a listed queue, exchange or binding.
+
+        If several bindings are identical after truncation, each call returns the next one.
+        """
         packed = self._packed.get(_key(vhost, kind, names, seen))
         return msgspec.msgpack.decode(packed.pop(0), type=dict[str, Any]) if packed else seen
 
@@ -43,7 +45,7 @@ def _key(vhost: str, kind: str, names: tuple[str, ...], seen: Mapping[str, Any])
 
 
 def for_file(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of a file's entry. Only arguments that JSON cannot represent are packed."""
+    """Return the argument fields of a file entry, packed only if JSON would lose data."""
     text = msgspec.json.encode(arguments, enc_hook=str)
     if msgspec.json.decode(text) == arguments:
         return {"arguments": arguments}
@@ -52,8 +54,7 @@ def for_file(arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def from_file(entry: dict[str, Any]) -> dict[str, Any]:
-    """Return a file's entry with its complete arguments. Raise `ValueError` if they are not
-    valid."""
+    """Return a file entry with its arguments unpacked. Raise `ValueError` if invalid."""
     packed = entry.get(PACKED)
     if not packed:
         return entry

@@ -1,6 +1,7 @@
-"""Reads and writes files with definitions: RaftMQ's own, and those of RabbitMQ 3.6 to 4.x.
+"""Reads definitions files from RaftMQ and RabbitMQ 3.6 to 4.x, and writes RaftMQ's.
 
-Both have the same lists. `FileContents.left_out` names the entries that RaftMQ does not support.
+Both formats use the same top-level lists. Entries that RaftMQ does not support are reported in
+`FileContents.left_out`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from broker.wire.settings import POLICY_SETTINGS, without_unlimited
 
 
 class ExchangeDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An exchange in a file."""
+    """An exchange in a definitions file."""
 
     vhost: str
     name: str
@@ -37,7 +38,7 @@ class ExchangeDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A queue in a file."""
+    """A queue in a definitions file."""
 
     vhost: str
     name: str
@@ -48,25 +49,25 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class BindingDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A binding in a file."""
+    """A binding in a definitions file."""
 
     vhost: str
     source: str
     destination: str
-    destination_type: str = "queue"  #: or exchange
+    destination_type: str = "queue"  #: "queue" or "exchange"
     routing_key: str = ""
     arguments: dict[str, Any] = {}
 
     @property
     def name(self) -> str:
-        """The binding's name in messages."""
+        """The display name of the binding."""
         return f"{self.source} -> {self.destination}"
 
 
 class PolicyDefinition(
     msgspec.Struct, frozen=True, omit_defaults=True, rename={"apply_to": "apply-to"}
 ):
-    """A policy in a file."""
+    """A policy in a definitions file."""
 
     vhost: str
     name: str
@@ -77,20 +78,20 @@ class PolicyDefinition(
 
 
 class UserDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A user in a file."""
+    """A user in a definitions file."""
 
     name: str
-    grants: dict[str, str] = {}  #: virtual host or `*` -> role
+    grants: dict[str, str] = {}  #: role by virtual host, or `*` for all
     password: str = ""  #: never exported
 
     @property
     def vhost(self) -> str:
-        """Users belong to no virtual host."""
+        """Always empty, because users do not belong to a virtual host."""
         return ""
 
 
 class Definitions(msgspec.Struct, frozen=True):
-    """All entries of a file, in the order in which an import creates them."""
+    """All entries of a definitions file, in the order in which an import creates them."""
 
     limits: dict[str, int] = {}
     exchanges: list[ExchangeDefinition] = []
@@ -101,18 +102,18 @@ class Definitions(msgspec.Struct, frozen=True):
 
 
 class FileContents(NamedTuple):
-    """The content of a file."""
+    """The result of parsing a definitions file."""
 
     definitions: Definitions
-    left_out: list[str]  #: entries and settings that RaftMQ does not support, each with the reason
+    left_out: list[str]  #: unsupported entries and settings, each with the reason
 
 
 class FileFault(ValueError):
-    """The file is not valid. The text has the reason and the place."""
+    """The definitions file is invalid. The message gives the reason and location."""
 
 
 def written(definitions: Definitions) -> str:
-    """Return the text of a file, with a line for each entry."""
+    """Serialize definitions as JSON, with one entry per line."""
     lines = []
     for name, part in msgspec.structs.asdict(definitions).items():
         if isinstance(part, dict):
@@ -127,15 +128,16 @@ def written(definitions: Definitions) -> str:
 
 
 def _entry(definition: Any) -> dict[str, Any]:
-    """Convert a definition into plain data for JSON."""
+    """Convert a definition to a JSON-serializable dict."""
     entry: dict[str, Any] = msgspec.to_builtins(definition)
     return {**entry, **for_file(definition.arguments)} if entry.get("arguments") else entry
 
 
 def read(text: str, vhost: str) -> FileContents:
-    """Parse the text of a file. vhost: the virtual host of entries that name none.
+    """Parse a definitions file, using `vhost` for entries that do not specify one.
 
-    Raise `FileFault` if the file is not valid.
+    Raises:
+        FileFault: The file is invalid.
     """
     for number, line in enumerate(text.splitlines(), 1):
         if any("\udc80" <= character <= "\udcff" for character in line):
@@ -161,13 +163,15 @@ _REASONS: Final = {
     "federation": "there is no federation",
     "queue-": "the cluster decides how queues are stored",
 }
-"""Prefix of a policy's setting in RabbitMQ -> why RaftMQ does not have or need it."""
+"""Why RaftMQ ignores a RabbitMQ policy setting, keyed by the setting's prefix."""
 _GUEST: Final = "guest"
 
 
 def _number(text: str) -> int | float:
-    """Parse a number. Return whole numbers as int, because tools that convert YAML to JSON write
-    large ones as 8.64e+07."""
+    """Parse a JSON float, returning an int if it is a whole number.
+
+    YAML-to-JSON converters write large integers in the form 8.64e+07.
+    """
     number = float(text)
     return int(number) if number.is_integer() else number
 
@@ -177,16 +181,16 @@ def _no_number(text: str) -> object:
 
 
 class _Reader:
-    """Reads the lists of one file."""
+    """Parses the sections of one definitions file."""
 
     def __init__(self, table: dict[str, Any], vhost: str) -> None:
         self._table, self._vhost = table, vhost
         self._left_out: list[str] = []
         self._missing: set[tuple[str, str, str]] = set()
-        """(kind, virtual host, name) of exchanges and queues that were left out."""
+        """(kind, virtual host, name) of each skipped exchange and queue."""
 
     def found(self) -> FileContents:
-        """Read all lists."""
+        """Parse all sections and return the definitions and the skipped entries."""
         definitions = Definitions(
             limits=self._limits(),
             exchanges=list(self._exchanges()),
@@ -198,10 +202,10 @@ class _Reader:
         self._others()
         return FileContents(definitions, self._left_out)
 
-    # --- entries --------------------------------------------------------------------------
+    # --- Entries --------------------------------------------------------------------------
 
     def _entries(self, key: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield each entry of a list, with its place for messages."""
+        """Yield each entry of a section, with its location for use in error messages."""
         entries = self._table.get(key) or []
         if not isinstance(entries, list):
             raise FileFault(f"{key} must be a list")
@@ -211,7 +215,7 @@ class _Reader:
             yield f"{key}, entry {number}", entry
 
     def _made(self, kind: type[_T], place: str, entry: dict[str, Any]) -> _T:
-        """Convert an entry into a struct. RabbitMQ may write an empty table as `[]`."""
+        """Convert an entry to a struct, allowing for RabbitMQ writing empty tables as `[]`."""
         entry = {
             key: {} if value == [] else value for key, value in entry.items() if value is not None
         }
@@ -232,7 +236,7 @@ class _Reader:
 
     def _limits(self) -> dict[str, int]:
         limits = self._table.get("limits") or {}
-        if limits and "rabbitmq_version" in self._table:  # in RabbitMQ's file of one virtual host
+        if limits and "rabbitmq_version" in self._table:  # a RabbitMQ single-vhost export
             self._leave_out("limits of the virtual host", "limits are for the whole cluster")
             return {}
         try:
@@ -311,7 +315,7 @@ class _Reader:
                     each, pattern=pattern, definition=settings, apply_to=to
                 )
 
-    # --- users ----------------------------------------------------------------------------
+    # --- Users ----------------------------------------------------------------------------
 
     def _users(self) -> Iterator[UserDefinition]:
         lists = ("permissions", "topic_permissions")
@@ -338,7 +342,7 @@ class _Reader:
         for what, why in permissions.left_out():
             self._leave_out(what, why)
 
-    # --- what only RabbitMQ has -----------------------------------------------------------
+    # --- RabbitMQ-only sections -----------------------------------------------------------
 
     def _others(self) -> None:
         for _, entry in self._entries("parameters"):
@@ -353,7 +357,7 @@ class _Reader:
 
 
 def _is_guest(entry: dict[str, Any]) -> bool:
-    """Whether a user has the password of RabbitMQ's default user."""
+    """Return whether a user entry has RabbitMQ's default password, `guest`."""
     if entry.get("password") == _GUEST:
         return True
     with suppress(ValueError, TypeError):

@@ -1,10 +1,10 @@
-r"""Converts patterns of RabbitMQ's policies into the syntax of RaftMQ's policies.
+r"""Translates RabbitMQ policy patterns to RaftMQ's pattern syntax.
 
     ^(?!amq\.).*     ->  ^([^a]|a[^m]|am[^q]|amq[^.])|^(a|am|amq)$
     \Aorders\z       ->  ^orders$
     [[:alnum:]_]+    ->  [A-Za-z0-9_]+
 
-RaftMQ's syntax has no look-around, because it can make matching very slow.
+RaftMQ does not support lookaround, because it can make matching very slow.
 """
 
 from __future__ import annotations
@@ -31,8 +31,7 @@ _SPECIAL_IN_BRACKETS: Final = "\\]^-"
 
 
 def rewritten(pattern: str) -> str:
-    """Return a pattern that matches the same names. Parts that cannot be converted stay as they
-    are."""
+    """Return an equivalent RaftMQ pattern, leaving untranslatable parts unchanged."""
     pattern = _ESCAPED.sub(lambda found: _ENDS.get(found[0], found[0]), pattern)
     pattern = _CLASS.sub(lambda found: _CLASSES.get(found[1], found[0]), pattern)
     return _without_lookahead(pattern)

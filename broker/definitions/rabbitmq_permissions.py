@@ -1,10 +1,10 @@
-"""Converts the permissions of RabbitMQ's users into roles.
+"""Translates RabbitMQ user permissions to RaftMQ roles.
 
-configure, write, read          in RaftMQ
-all names                       a role
-no names                        no role
-some names, or some topics      no role, because any role would allow more; the command to grant one
-                                is shown
+configure, write, read      in RaftMQ
+match all names             a role
+match no names              no role
+match some names or topics  no role, because any role would grant more access; the
+                            command to grant one is reported instead
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ _KINDS: Final = ("configure", "write", "read")
 
 
 class UserPlace(NamedTuple):
-    """A user in a virtual host."""
+    """A (user, virtual host) pair."""
 
     user: str
     vhost: str
 
 
 class Permissions:
-    """The lists `permissions` and `topic_permissions` of a file."""
+    """The `permissions` and `topic_permissions` sections of a definitions file."""
 
     def __init__(
         self, entries: Iterable[Mapping[str, Any]], topics: Iterable[Mapping[str, Any]], vhost: str
     ) -> None:
-        """vhost: the virtual host of entries that name none."""
+        """Classify the permissions, using `vhost` for entries that do not specify one."""
         self._whole: dict[UserPlace, None] = {}
         self._limited: dict[UserPlace, list[str]] = {}
         for entry in entries:
@@ -50,12 +50,12 @@ class Permissions:
         self._limited.setdefault(place, []).append(shown + where)
 
     def vhosts_of(self, user: str) -> list[str]:
-        """Return the virtual hosts in which the user has all permissions."""
+        """Return the virtual hosts in which the user has unrestricted permissions."""
         whole = self._whole.keys() - self._limited.keys()
         return sorted(each.vhost for each in whole if each.user == user)
 
     def left_out(self) -> Iterable[tuple[str, str]]:
-        """Yield (permissions that cannot be converted, what to do)."""
+        """Yield a description and a remedy for each permission that cannot be translated."""
         for (user, vhost), patterns in self._limited.items():
             what = f"permissions of user '{user}' in '{vhost}' ({'; '.join(patterns)})"
             grant = f"raftmq user grant {quote(user)} --vhost {quote(vhost)}"

@@ -1,13 +1,13 @@
-"""Finds the problems of a cluster. Each rule has an alarm for Prometheus and advice for operators.
+"""Cluster health checks, each with advice for operators and usually a Prometheus alert.
 
-    NodeStatus, signs of each node (`Signs`), measurements  --findings-->  [Finding, ...]
+    NodeStatus, per-node `Signs`, measurements  --`findings`-->  [Finding, ...]
 
-The web page, `raftmq status` and `raftmq doctor` show the findings. From the same rules `make docs`
-writes the alarms of Prometheus (deploy/alerts.yml), the dashboard of Grafana, and the table in
-docs/monitoring.md. An alarm can take into account how long a problem lasts; a finding only has the
-present state. Only Prometheus notices that no node answers.
+The dashboard, `raftmq status` and `raftmq doctor` display the results. `make docs` generates the
+Prometheus alerts (deploy/alerts.yml), the Grafana dashboard and the manual's alert table from the
+same rules. An alert can require a problem to persist, whereas a health check sees only the current
+state. Only Prometheus can detect that no node responds at all.
 
-Do not change the names and the expressions of alarms, because users have them in their settings.
+Do not change alert names or expressions, because users' configurations depend on them.
 """
 
 from __future__ import annotations
@@ -46,15 +46,18 @@ ALARMS: Final = [
     for alarm in REGISTERED
     if alarm.look.__module__ == subject.__name__
 ]
-"""All rules, in the order in which the documents list them."""
+"""All rules, in the order in which the documentation lists them."""
 
 
 def findings(
     status: NodeStatus, signs: Mapping[str, Signs] | None = None, measured: Measured | None = None
 ) -> list[Finding]:
-    """Return the problems of a cluster, the worst first; [] if there are none.
+    """Run all health checks and return the problems found, most severe first.
 
-    signs: the signs that each node reports about itself. None: only those in `status`.
+    Args:
+        status: The cluster status, as reported by one node.
+        signs: Health indicators by node name. Defaults to those in `status`.
+        measured: Additional measurements from `raftmq doctor`.
     """
     known = {status.node: status.signs} if signs is None else signs
     seen = Evidence(status, known, measured or Measured())

@@ -1,4 +1,4 @@
-"""Rules about nodes that do not answer or cannot serve clients."""
+"""Health checks for nodes that are unreachable or cannot serve clients."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from broker.findings.rules import CRITICAL, Evidence, Found, rule
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
-"""`up` exists for other programs too. A node is a target that had a series of RaftMQ before."""
+"""`up` exists for every scrape target, so match only those that have exported RaftMQ metrics."""
 
 
 @rule(
@@ -28,7 +28,7 @@ _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])
     severity=CRITICAL,
 )
 def _seen_from_outside(seen: Evidence) -> Found:
-    yield from ()  # this code runs only where a node answers
+    yield from ()  # alert only: a node that runs this check is evidently up
 
 
 @rule(
@@ -42,7 +42,7 @@ def _seen_from_outside(seen: Evidence) -> Found:
     severity=CRITICAL,
 )
 def _not_ready(seen: Evidence) -> Found:
-    if not seen.status.ready and not seen.is_outdated:  # that has other advice
+    if not seen.status.ready and not seen.is_outdated:  # a stalled disk has its own check
         text = f"Node {seen.status.node} serves no clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"
 
@@ -51,7 +51,7 @@ def _not_ready(seen: Evidence) -> Found:
     "runbook.md#a-disk-is-full",
     "Workers can still drain the backlog, and publishing resumes by itself.",
     "RaftMQNoRoom",
-    "max_over_time(raftmq_no_room[2m])",  # at the limit, a node alternates between two levels
+    "max_over_time(raftmq_no_room[2m])",  # at the limit, a node flaps between two pressure levels
     "== 1",
     "{{ $labels.instance }} is full and new messages are rejected; `raftmq status` has the cause.",
     severity=CRITICAL,
@@ -60,5 +60,5 @@ def _no_room(seen: Evidence) -> Found:
     for signs in seen.signs.values():
         if why := signs.no_room:
             yield CRITICAL, f"N{why[1:]}.", "/queues"
-    if not seen.signs and seen.status.signs.no_room:  # the user may not see all queues
+    if not seen.signs and seen.status.signs.no_room:  # the user cannot see all virtual hosts
         yield CRITICAL, f"Node {seen.status.node} is full and rejects new messages.", "/queues"

@@ -1,4 +1,4 @@
-"""Rules that compare the nodes of a cluster. Most of them need `raftmq doctor`."""
+"""Health checks that compare nodes with each other. Most run only in `raftmq doctor`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _not_finalized(seen: Evidence) -> Found:
         yield WARNING, "The upgrade is not finalized, so new features are off.", "/cluster/members"
 
 
-# --- what only `raftmq doctor` finds ------------------------------------------------------
+# --- Checks that only `raftmq doctor` runs ------------------------------------------------
 
 
 @rule(
@@ -52,7 +52,7 @@ def _silent(seen: Evidence) -> Found:
 @rule("operate.md#add-a-node", "Add a node, or remove one if that leaves at least three.")
 def _members(seen: Evidence) -> Found:
     count = len(seen.measured.members)
-    if 1 < count < MEMBERS_LEAST:  # a single node is a choice, not an unfinished cluster
+    if 1 < count < MEMBERS_LEAST:  # a single node is assumed to be intentional
         text = (
             f"The cluster has {count} of {MEMBERS_LEAST} members: it does not survive any failure."
         )

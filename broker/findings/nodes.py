@@ -1,4 +1,4 @@
-"""Rules about leaders, replicas, disks and open files."""
+"""Health checks for leaders, replicas, disks, CPU, memory and file descriptors."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def _slow_disk(seen: Evidence) -> Found:
             continue
         if signs.slow_write_ms > COMMIT_MS:
             text = f"The disk of node {node} takes {signs.slow_write_ms:.0f} ms for a write"
-            if led := len(signs.behind):  # it has an entry for each shard that the node leads
+            if led := len(signs.behind):  # one entry per shard that the node leads
                 yield WARNING, f"{text}, and the node leads {count_text(led, 'shard')}.", "/status"
             else:
                 yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
@@ -122,7 +122,7 @@ def _hanging_disk(seen: Evidence) -> Found:
     "Shards of {{ $labels.job }} change their leaders although all nodes run.",
 )
 def _elections(seen: Evidence) -> Found:
-    # Nodes that stopped have caused elections too. Another rule finds them.
+    # A node that is down also causes elections, but another check reports that.
     count = sum(signs.elections for signs in seen.signs.values())
     shards = len(seen.status.shards)
     if count >= ELECTIONS + shards and all(peer.connected for peer in seen.status.peers):

@@ -1,4 +1,4 @@
-"""Rules about messages that wait in queues."""
+"""Health checks for queue backlogs and dead letters."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def _unconsumed(seen: Evidence) -> Found:
         and not queue.consumers
         and not queue.is_paused
         and not (queue.exclusive or queue.auto_delete)
-        and queue.name != FAILED_TASKS  # somebody has to decide about them, not a worker
+        and queue.name != FAILED_TASKS  # this queue is handled by operators, not workers
         and UNCONSUMED_S < (queue.oldest_age_s or 0.0) <= WAITS_S
     ]
     if queues:

@@ -1,4 +1,4 @@
-"""The types and thresholds that all rules share, and the decorator that registers a rule."""
+"""Shared types and thresholds for health checks, and the decorator that registers them."""
 
 from __future__ import annotations
 
@@ -13,127 +13,128 @@ from broker.wire.status import NodeStatus, ShardTasks, Signs
 
 
 class Severity(str, Enum):
-    """The severity of a finding."""
+    """The severity of a health check result."""
 
-    CRITICAL = "critical"  #: something does not work, or data is at risk
-    WARNING = "warning"  #: everything works, but a problem is coming
+    CRITICAL = "critical"  #: something is broken, or data is at risk
+    WARNING = "warning"  #: the cluster works but needs attention
 
     def __str__(self) -> str:
         return self.value
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """A problem of the cluster."""
+    """A problem detected by a health check."""
 
     severity: Severity
-    text: str  #: one sentence; it may contain any character, because users choose names of queues
-    link: str  #: path of the HTTP API with the details
-    help: str  #: page and section below docs/ that explain what to do
-    name: str = ""  #: name of the alarm in Prometheus, if there is one
-    advice: str = ""  #: what to do first, in one sentence
-    about: dict[str, str] = {}  #: of a finding about tasks: the filters that select their runs
+    text: str  #: the message; it includes user-chosen names, so it may contain any character
+    link: str  #: HTTP API path that provides details
+    help: str  #: manual page and section with the remedy, relative to docs/
+    name: str = ""  #: name of the corresponding Prometheus alert, if any
+    advice: str = ""  #: the recommended first step
+    about: dict[str, str] = {}  #: for task problems, history filters that select the runs
 
 
 COMMIT_MS: Final = 20.0
 WRITE_MS: Final = 50.0
-"""A disk is slow if the mean of 5 minutes is above `COMMIT_MS`, or its last writes above this."""
+"""A disk is slow if recent writes exceed this, or its 5-minute average exceeds `COMMIT_MS`."""
 ONE_MACHINE_MS: Final = 100.0
-"""Replaces both if all nodes run on one machine. That is often a laptop, whose healthy disk may
-take tens of milliseconds for a sync."""
+"""Replaces both disk thresholds when all nodes run on one machine. That is often a laptop, where a
+healthy disk can take tens of milliseconds per fsync.
+"""
 ELECTIONS: Final = 3
 LAPSES: Final = 10
 WAITERS: Final = 20
 SNAPSHOTS: Final = 3
 LOST: Final = 0.1
-"""Share of the sessions whose clients are away."""
+"""Fraction of disconnected sessions above which a warning is reported."""
 CERTIFICATE_DAYS: Final = 14
 DISK_FREE: Final = 0.2
 THROTTLED: Final = 0.1
 FULL_SOON_S: Final = 12 * 3600
 FILES: Final = 0.8
-"""Share of the files and connections that a node may have open."""
+"""Fraction of the file descriptor limit above which a warning is reported."""
 FILES_SPARE: Final = 200
-"""Files and connections that a node needs besides those of its clients."""
+"""Number of file descriptors that a node needs in addition to client connections."""
 NEAR: Final = 0.9
-"""Share of a limit that is used."""
+"""Fraction of a cluster limit at which a warning is reported."""
 UNCONSUMED_S: Final = 30.0
-"""Messages may wait this long without a consumer, because workers restart."""
+"""Seconds that messages may wait without a consumer, to allow for worker restarts."""
 WAITS_S: Final = 3600
 FLOOD: Final = 1000
 FLOOD_SHARE: Final = 0.8
-"""One key floods a queue with at least so many ready messages, and this share of all."""
+"""A fairness key floods a queue if it has at least `FLOOD` ready messages and this share."""
 APART_MS: Final = 500
 ROUND_TRIP_MS: Final = 50
 MEMBERS_LEAST: Final = 3
 NAMED: Final = 3
-"""Most names in one sentence. It only counts the others."""
+"""Maximum number of names listed in a message. The rest are summarized as a count."""
 
 CRITICAL, WARNING = Severity.CRITICAL, Severity.WARNING
 
 
 class Pair(msgspec.Struct, frozen=True, kw_only=True):
-    """Two nodes that are connected."""
+    """Measurements of the link between two nodes."""
 
     nodes: tuple[str, str]
-    round_trip_ms: int  #: including the time that a busy node takes to answer
-    clocks_apart_ms: int  #: how far the clock of the second node is ahead
+    round_trip_ms: int  #: includes the processing delay of a busy node
+    clocks_apart_ms: int  #: how far the second node's clock is ahead of the first's
 
 
 class Measured(NamedTuple):
-    """Measurements that only `raftmq doctor` has, because it asks all nodes."""
+    """Measurements available only to `raftmq doctor`, which queries every node directly."""
 
     nodes: Mapping[str, NodeStatus] = {}
     members: Sequence[str] = ()
     pairs: Sequence[Pair] = ()
-    silent: Sequence[str] = ()  #: nodes that run but do not answer over HTTP
-    shadowed_policies: Sequence[str] = ()  #: a sentence for each unintended policy conflict
+    silent: Sequence[str] = ()  #: nodes that are running but unreachable over HTTP
+    shadowed_policies: Sequence[str] = ()  #: one message per unintended policy conflict
 
 
 class Evidence(NamedTuple):
-    """The data that the rules check."""
+    """The input to the health checks."""
 
     status: NodeStatus
-    signs: Mapping[str, Signs]  #: by node
+    signs: Mapping[str, Signs]  #: by node name
     measured: Measured
 
     @property
     def tasks(self) -> dict[int, ShardTasks]:
-        """What the shards know of tasks. One node may not keep all of them."""
+        """Task statistics by shard, merged because one node may not host every shard."""
         every = (*self.measured.nodes.values(), self.status)
         return {number: shard for each in every for number, shard in each.tasks.items()}
 
     @property
     def is_outdated(self) -> bool:
-        """Whether `status` is from a node whose disk hangs: it learns of no leader or session."""
+        """Whether `status` is stale: a node with a stalled disk misses cluster updates."""
         return bool(self.status.signs.stalled_s)
 
     @property
     def is_on_one_machine(self) -> bool:
-        """Whether there is only one node, or all serve clients at loopback addresses."""
+        """Whether there is a single node, or all nodes serve clients on loopback addresses."""
         peers = self.status.peers
-        # A node that was never heard has not told its address.
+        # A peer that has never connected has no known address.
         addresses = [self.status.client_address, *filter(None, (p.client_address for p in peers))]
         return not peers or all(is_here(split_address(each)[0]) for each in addresses)
 
 
 Found = Iterator[tuple[Severity, str, str] | tuple[Severity, str, str, dict[str, str]]]
-"""(severity, text, link), and perhaps `Finding.about`"""
+"""The results of a check: (severity, text, link), optionally followed by `Finding.about`."""
 
 
 Look = Callable[[Evidence], Found]
 
 
 class Alarm(NamedTuple):
-    """A rule, and its alarm in Prometheus."""
+    """A health check and its Prometheus alert."""
 
     help: str  #: see `Finding`
     advice: str
-    name: str  #: name of the alarm; "": Prometheus has no metric for this rule
-    figure: str  #: the Prometheus expression of the value that is checked
-    limit: str  #: the condition for the alarm, for example `> 0.02`
-    summary: str  #: text of the alarm, a template of Prometheus with labels
-    lasts: str  #: how long the condition must last, for example `5m`; "": no minimum
-    severity: Severity  #: of the alarm
+    name: str  #: alert name; empty if the check has no alert
+    figure: str  #: PromQL expression for the monitored value
+    limit: str  #: alert condition, for example `> 0.02`
+    summary: str  #: alert summary, as a Prometheus template
+    lasts: str  #: how long the condition must hold, for example `5m`; empty to fire immediately
+    severity: Severity  #: severity of the alert
     look: Look
 
 
@@ -151,7 +152,7 @@ def rule(
     lasts: str = "",
     severity: Severity = WARNING,
 ) -> Callable[[Look], Look]:
-    """Decorator that adds a rule: the function finds the problem. See `Alarm` for the arguments."""
+    """Register the decorated function as a health check. See `Alarm` for the arguments."""
 
     def add(look: Look) -> Look:
         REGISTERED.append(Alarm(help, advice, name, figure, limit, summary, lasts, severity, look))

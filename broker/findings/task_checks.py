@@ -1,6 +1,6 @@
-"""Finds the tasks that fail or have become slow, and the workers that died, and says so.
+"""Detects failing, slow, crashing and retrying tasks, and lost workers.
 
-`findings/` makes rules of these. The metrics for their alarms come from the same functions.
+The health checks in `tasks.py` and the metrics behind their alerts both use these functions.
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ from broker.wire.tasks import DAY_MS, FINE_MS, Deploy, GoneWorker, merged_worker
 
 FAILED_LEAST: Final = 5
 IN_A_ROW: Final = 3
-"""A task that runs seldom is failing after so many failures without a success, for a day."""
+"""Number of consecutive failures that marks an infrequent task as failing, for one day."""
 TIMED_LEAST: Final = 20
 SLOWER: Final = 3.0
 SLOWER_S: Final = 1.0
-"""A task is slow if it takes so many times as long as usual, and so much longer."""
+"""A task is slow if it takes `SLOWER` times as long as usual and this many seconds longer."""
 CRASHES_LEAST: Final = 5
 RETRIES_LEAST: Final = 100
 RETRIES_PER_END: Final = 3
-"""A retry storm has `RETRIES_LEAST` recent retries, and this many for each run that finished."""
+"""A retry storm needs `RETRIES_LEAST` recent retries and this many per finished run."""
 AFTER_DEPLOY_MS: Final = 15 * 60_000
-"""What begins within this time after a deploy is said to be so since that deploy."""
+"""A problem that starts within this time after a deploy is attributed to that deploy."""
 SHOWN_MAX: Final = 5
-"""Tasks that have a finding of each kind. The last one says how many more there are."""
+"""Maximum number of tasks reported per check. The last message counts the remainder."""
 
 
 class Trouble(NamedTuple):
-    """A sentence, and the filters that select its runs in the history."""
+    """A warning message and the task history filters that select the affected runs."""
 
     text: str
     about: dict[str, str]
 
 
 def failing_share(task: TaskStatus, now_ms: int) -> float:
-    """Return the share of a task's runs that fail; 0 if they are too few to matter."""
+    """Return the fraction of a task's runs that fail, or 0 if below the threshold."""
     if task.failing_since_ms is None:
         return 0.0
     if task.failed >= FAILED_LEAST and task.failed * FAILING_SHARE >= task.ended:
@@ -55,7 +55,7 @@ def failing_share(task: TaskStatus, now_ms: int) -> float:
 
 
 def slowdown(task: TaskStatus) -> float:
-    """Return how many times as long as usual a task takes; 0 if that does not matter."""
+    """Return a task's recent run time relative to normal, or 0 if below the threshold."""
     if min(task.timed, task.usual_timed) < TIMED_LEAST:
         return 0.0
     mean_s, usual_s = task.ran_s / task.timed, max(task.usual_ran_s / task.usual_timed, 1e-6)
@@ -63,22 +63,22 @@ def slowdown(task: TaskStatus) -> float:
 
 
 def crash_loop_size(task: TaskStatus) -> int:
-    """Return a task's recent crashes; 0 if they are too few to matter."""
+    """Return the number of a task's recent crashes, or 0 if below the threshold."""
     return task.crashed if task.crashed >= CRASHES_LEAST else 0
 
 
 def retry_storm_size(task: TaskStatus) -> int:
-    """Return a task's recent retries; 0 if they are too few to matter."""
+    """Return the number of a task's recent retries, or 0 if below the threshold."""
     return task.retried if task.retried >= max(RETRIES_LEAST, RETRIES_PER_END * task.ended) else 0
 
 
 def crash_loops(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
-    """Return the tasks that keep crashing their processes, the worst first."""
+    """Return warnings for tasks that keep crashing their process, worst first."""
     return _repeating(shards, crash_loop_size, "has crashed", "crashed", "crash")
 
 
 def retry_storms(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
-    """Return the tasks that retry far more often than they finish, the worst first."""
+    """Return warnings for tasks that retry far more often than they finish, worst first."""
     return _repeating(shards, retry_storm_size, "was retried", "retry", "keep retrying")
 
 
@@ -99,9 +99,9 @@ def _repeating(
 
 
 def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
-    """Return the tasks that fail, the one with the most failures first."""
+    """Return warnings for failing tasks, ordered by number of failures."""
     now_ms = _now_ms(shards)
-    # A task may be well in one queue and fail in another.
+    # Filter before merging, because a task can be healthy in one queue and failing in another.
     tasks = _merged(task for task in _tasks(shards) if failing_share(task, now_ms))
     troubles = []
     for task in sorted(tasks, key=lambda each: (-each.failed, each.task)):
@@ -117,13 +117,13 @@ def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
             when, since_ms = f" since deploy {excerpt(deploy.name)}", min(since_ms, deploy.at_ms)
         error = excerpt(f"{task.error} {task.message.partition(chr(10))[0]}".strip(), 120)
         about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
-        period = "" if error.endswith(".") else "."  # an excerpt ends with an ellipsis
+        period = "" if error.endswith(".") else "."  # a truncated excerpt already ends with dots
         troubles.append(Trouble(f"{what}{when}: {error}{period}", about))
     return _few(troubles, "fail")
 
 
 def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
-    """Return the tasks that have become slow, the one that has slowed most first."""
+    """Return warnings for tasks that have slowed down, largest slowdown first."""
     now_ms, troubles = _now_ms(shards), []
     tasks = _merged(task for task in _tasks(shards) if slowdown(task))
     for task in sorted(tasks, key=lambda each: (-slowdown(each), each.task)):
@@ -138,12 +138,12 @@ def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
 
 
 def gone_workers(shards: Mapping[int, ShardTasks]) -> list[GoneWorker]:
-    """Return the workers that died, or lost tasks, in the last hour; the last one first."""
+    """Return the workers that died or lost tasks in the last hour, most recent first."""
     return merged_workers(each for shard in shards.values() for each in shard.workers)
 
 
 def of_vhosts(shards: Mapping[int, ShardTasks], vhosts: frozenset[str]) -> dict[int, ShardTasks]:
-    """Return only what belongs to these virtual hosts."""
+    """Filter the shards' task statistics to the given virtual hosts."""
     return {
         number: ShardTasks(
             now_ms=shard.now_ms,
@@ -164,7 +164,7 @@ def _tasks(shards: Mapping[int, ShardTasks]) -> Iterator[TaskStatus]:
 
 
 def _merged(tasks: Iterable[TaskStatus]) -> list[TaskStatus]:
-    """Return each task once, with its recent runs in all shards."""
+    """Merge per-shard statistics into one entry per task."""
     known: dict[tuple[str, str], TaskStatus] = {}
     summed: tuple[str, ...] = (
         "ended",

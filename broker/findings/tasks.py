@@ -1,4 +1,4 @@
-"""Rules about Celery's tasks and workers."""
+"""Health checks for Celery tasks and workers."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def _tasks_lost(seen: Evidence) -> Found:
         about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
         text = _lost_with(sum(each.lost for each in workers), names)
         yield WARNING, text, f"/workers/gone?{urlencode({'vhost': vhost})}", about
-    # Workers of earlier versions do not tell the shards their names.
+    # Workers running older versions do not report their names to the shards.
     told = [each for signs in seen.signs.values() for each in signs.lost_workers]
     named = {each.worker for each in gone_workers(seen.tasks)}
     others = [each for each in told if each.lost and each.worker not in named]
@@ -114,7 +114,7 @@ def _lost_with(count: int, workers: Sequence[str]) -> str:
     "A worker went away without a goodbye in the last hour: {{ $labels.worker }}.",
 )
 def _workers_died(seen: Evidence) -> Found:
-    """Those that lost tasks have the finding before this one."""
+    """Report workers that disconnected unexpectedly, unless `_tasks_lost` covers them."""
     gone = [each for each in gone_workers(seen.tasks) if not each.goodbye and not each.lost]
     for vhost in dict.fromkeys(each.vhost for each in gone):
         workers = [each for each in gone if each.vhost == vhost]

@@ -1,4 +1,4 @@
-"""Formats counts and names for the text of findings."""
+"""Formats counts and names for health check messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def is_or_are(count: str) -> str:
 
 
 def list_text(what: str, names: Sequence[str]) -> str:
-    """Return `shard 3`, or `shards 1, 2, 3 and 4 more`."""
+    """Format a list of names, such as `shard 3` or `shards 1, 2, 3 and 4 more`."""
     shown = ", ".join(names[:NAMED])
     more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
     return f"{what} {shown}" if len(names) == 1 else f"{what}s {shown}{more}"

@@ -1,4 +1,4 @@
-"""Rules about sessions, security, snapshots, limits, locks and caches."""
+"""Health checks for sessions, security, snapshots, limits, locks and caches."""
 
 from __future__ import annotations
 
@@ -91,11 +91,11 @@ _LIMITED: Final = {
     "queues_max": ("queues", "max by (job) (raftmq_queues)"),
     "sessions_max": ("sessions", "sum by (job) (raftmq_sessions)"),
 }
-"""Limit -> (the things that it limits, the Prometheus expression of their number)"""
+"""For each limit, the display name of what it counts and the PromQL for current usage."""
 
 
 def used_of_limits(status: NodeStatus) -> dict[str, int]:
-    """Return how much is used of each limit; for limits of a shard, in the fullest shard."""
+    """Return the current usage of each limit, using the fullest shard for per-shard limits."""
     return {
         "results_per_shard_max": max((shard.results for shard in status.shards), default=0),
         "locks_per_shard_max": max((shard.locks for shard in status.shards), default=0),
@@ -106,7 +106,7 @@ def used_of_limits(status: NodeStatus) -> dict[str, int]:
 
 
 def _used_limits() -> str:
-    """Return the Prometheus expression of the used share of each limit, with the label `limit`."""
+    """Return PromQL for the fraction of each limit in use, labeled by `limit`."""
     return " or ".join(
         f'{count} / on (job) group_right max by (job, limit) (raftmq_limit{{limit="{name}"}})'
         for name, (_, count) in _LIMITED.items()

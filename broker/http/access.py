@@ -1,16 +1,16 @@
-"""Authenticates the user of each HTTP request, and checks the user's role.
+"""Authentication and role checks for HTTP requests.
 
-    a path that needs no login                     --> answered
-    security is off                                --> answered: every user has all roles
-    clear text from another machine                --> 403: use https://
-    a user and a password (HTTP Basic), or a cookie
-      --> wrong, or neither                        --> 401
-      --> the user's role allows the path          --> answered
-      --> it does not                              --> 403
+    public route                                   --> served
+    security is off                                --> served, with admin rights
+    plain HTTP from another machine                --> 403: use https://
+    HTTP Basic credentials or a login cookie
+      --> invalid or missing                       --> 401
+      --> the user's role permits the route        --> served
+      --> the role is insufficient                 --> 403
 
-A login on the web page sets a cookie. The cookie has the user's name, its expiry time, and a
-signature with a key that all nodes derive from the cluster's secret. So each node accepts the
-cookies of the others. A cookie is valid only as long as the password of that login.
+Logging in to the dashboard sets a cookie that contains the user name and an expiry time. It is
+signed with a key derived from the cluster secret, so every node accepts it. A cookie becomes
+invalid when the password that was used to log in does.
 """
 
 from __future__ import annotations
@@ -57,64 +57,75 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Users(Protocol):
-    """The users of the cluster, as this node knows them."""
+    """This node's view of the cluster's user accounts."""
 
-    own_key: bytes  #: with this key, the clients inside this node log in as any user
-    get: Callable[[str], UserRecord | None]  #: user by name
+    own_key: bytes  #: lets the node's internal clients log in as any user
+    get: Callable[[str], UserRecord | None]  #: looks up a user by name
     note: Callable[[str, str, str, Mapping[str, Any], str], None]  #: see `AuditLog.decided`
 
     async def records(self) -> list[AuditRecord]:
-        """Return the last records of all nodes' audit logs, the newest first."""
+        """Return the most recent audit log records of all nodes, newest first."""
         ...
 
     def security(self) -> bool | None:
-        """Return whether users must log in. None: the node does not know yet."""
+        """Return whether login is required, or None if the setting is not yet available."""
 
     def secrets(self) -> Sequence[bytes]:
-        """Return the cluster's secrets. The first signs new cookies; all can verify a cookie."""
+        """Return the cluster secrets. The first signs new cookies; any can verify one."""
 
     async def refresh(self) -> None:
-        """Wait until this node has applied all changes of users that are committed now."""
+        """Wait until this node has applied all user changes committed so far."""
 
     async def check(self, user: str, password: bytes, origin: Origin) -> None:
-        """Raise `AccessRefused` if a password is wrong, `Unavailable` if it cannot be checked."""
+        """Verify a user's password.
+
+        Raises:
+            AccessRefused: The password is incorrect.
+            Unavailable: The password cannot be verified right now.
+        """
 
 
 class LoginNeeded(Exception):
-    """The request has no valid login; the text says why."""
+    """The request is not authenticated. The message gives the reason."""
 
 
 class Credentials(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of a login."""
+    """The body of a login request."""
 
     user: str
     password: str
 
 
 class WebAccess:
-    """Finds the user of a request."""
+    """Authenticates HTTP requests and records changes in the audit log."""
 
     def __init__(self, users: Users | None) -> None:
-        """users: None means that there are no users, and every request is allowed."""
+        """Authenticate against `users`, or allow every request if `users` is None."""
         self._users = users
 
     async def records(self) -> list[AuditRecord]:
-        """Return the last records of the audit log, the newest first."""
+        """Return the most recent audit log records, newest first."""
         return [] if self._users is None else await self._users.records()
 
     def is_off(self) -> bool:
-        """Return whether it is certain that no login is needed."""
+        """Return True if security is known to be off, so that no login is required."""
         return self._users is None or self._users.security() is False
 
     async def asker(self, request: web.Request) -> Asker:
-        """Return the user of a request. Raise `LoginNeeded`, `AccessRefused` or `Unavailable`."""
+        """Authenticate a request and return its user.
+
+        Raises:
+            LoginNeeded: The credentials are missing, invalid or expired.
+            AccessRefused: The request is unencrypted or is a cross-site write.
+            Unavailable: The credentials cannot be verified right now.
+        """
         users = self._needed()
         if users is None:
             return EVERYBODY
         origin, header = _safe_origin(request), request.headers.get("Authorization")
         if COOKIE in request.cookies:
-            # The cookie takes precedence, because the header may have the login for a proxy in
-            # front of this node.
+            # The cookie takes precedence, because the header may carry credentials for a reverse
+            # proxy in front of this node.
             try:
                 return _asker(await _owner(users, request.cookies[COOKIE]))
             except LoginNeeded:
@@ -126,11 +137,10 @@ class WebAccess:
         return _asker(await _checked(users, user, password, origin))
 
     def may_see_nodes(self, request: web.Request) -> bool:
-        """Return whether a browser may see the addresses of the other nodes. If users must log in,
-        it needs a valid cookie.
+        """Return whether the addresses of the other nodes may be disclosed to a browser.
 
-        This reads only the cookie, because the page is also served while the node cannot check
-        users.
+        With security on, this requires a valid cookie. Only the cookie itself is checked, because
+        the dashboard must load even while the node cannot look up users.
         """
         if self._users is None or self._users.security() is False:
             return True
@@ -138,7 +148,7 @@ class WebAccess:
         return opened(cookie, map(key_of, self._users.secrets())) is not None
 
     async def login(self, request: web.Request, body: Credentials) -> web.Response:
-        """Check the password, and set a cookie in the answer."""
+        """Verify the password and return a response that sets the login cookie."""
         users = self._needed()
         if users is None:
             return response(_shown(EVERYBODY))
@@ -153,11 +163,12 @@ class WebAccess:
     async def answer(
         self, request: web.Request, asker: Asker, handler: _Handler
     ) -> web.StreamResponse:
-        """Answer a request of a user. If it changes something, write a record to the audit log."""
+        """Handle an authenticated request, and write an audit record if it is a change."""
         users = self._users
         if users is None:
             return await handler(request)
-        address = _origin(request).address  # read now, because the connection may close meanwhile
+        # Read the address now, because the connection may be closed by the time it is logged.
+        address = _origin(request).address
 
         def write(did: str, what: Mapping[str, Any], outcome: str) -> None:
             users.note(asker.user, address, did, what, outcome)
@@ -165,7 +176,7 @@ class WebAccess:
         return await audited(request, lambda: _answer_or_failure(request, handler), write)
 
     def _needed(self) -> Users | None:
-        """Return the users; None if no login is needed."""
+        """Return the user accounts, or None if no login is required."""
         if self._users is None or (security := self._users.security()) is False:
             return None
         if security is None:
@@ -174,7 +185,7 @@ class WebAccess:
 
 
 async def _checked(users: Users, name: str, password: bytes, origin: Origin) -> UserRecord:
-    """Return the user with this password."""
+    """Verify a user name and password, and return the user's record."""
     if not password:
         raise LoginNeeded(NO_LOGIN)
     try:
@@ -188,7 +199,7 @@ async def _checked(users: Users, name: str, password: bytes, origin: Origin) -> 
 
 
 async def _owner(users: Users, cookie: str) -> UserRecord:
-    """Return the user to whom a cookie belongs."""
+    """Validate a login cookie and return the record of its user."""
     ticket = opened(cookie, map(key_of, users.secrets()))
     if ticket is None:
         raise LoginNeeded(ENDED)
@@ -196,25 +207,25 @@ async def _owner(users: Users, cookie: str) -> UserRecord:
         return UserRecord(NODE, [], {EVERYWHERE: Role.MONITOR}, 0)
     record = users.get(ticket.user)
     if ticket.changed > (record.changed if record is not None else 0):
-        await users.refresh()  # another node has applied a change that this node has not
+        await users.refresh()  # the cookie was issued by a node that is ahead of this one
         record = users.get(ticket.user)
     if record is None or not _counts(ticket, record):
         raise LoginNeeded(ENDED)
     return record
 
 
-# --- what the application uses ------------------------------------------------------------
+# --- Middleware and handlers --------------------------------------------------------------
 
 
 ACCESS: Final = web.AppKey("access", WebAccess)
 OPEN_ANSWERS: Final = web.AppKey("open_answers", set[Any])
-"""The handlers of paths that need no login."""
+"""Handlers of the routes that require no login."""
 _ASKER: ContextVar[Asker] = ContextVar("asker")
 
 
 @web.middleware
 async def known_users(request: web.Request, handler: _Handler) -> web.StreamResponse:
-    """Require a login for all paths except the open ones, even for paths that do not exist."""
+    """Require a login for everything except public routes, including unknown paths."""
     try:
         if request.match_info.handler in request.app[OPEN_ANSWERS]:
             return await handler(request)
@@ -229,7 +240,7 @@ async def known_users(request: web.Request, handler: _Handler) -> web.StreamResp
 
 
 async def hide_versions(request: web.Request, answer: web.StreamResponse) -> None:
-    """Replace the header `Server`, which would show the versions of Python and aiohttp."""
+    """Replace the `Server` header, which would reveal the Python and aiohttp versions."""
     answer.headers["Server"] = "RaftMQ"
 
 
@@ -245,7 +256,7 @@ async def _answer_or_failure(request: web.Request, handler: _Handler) -> web.Str
 
 
 def told_as_json(request: web.Request, fault: web.HTTPException) -> web.Response:
-    """Return an error of the HTTP server in the format of all other errors."""
+    """Convert an aiohttp exception to the API's JSON error format."""
     answer = error(fault.status, f"{fault.reason}: {request.path}")
     if "Allow" in fault.headers:
         answer.headers["Allow"] = fault.headers["Allow"]
@@ -253,13 +264,15 @@ def told_as_json(request: web.Request, fault: web.HTTPException) -> web.Response
 
 
 def asker_of_request() -> Asker:
-    """Return the user of the present request. Only for paths that need a login."""
+    """Return the user of the current request. Not available on public routes."""
     return _ASKER.get()
 
 
 def permit(request: web.Request, role: Role, vhost: str) -> None:
-    """Raise `AccessRefused` unless the user has this role in a virtual host. `*` means all virtual
-    hosts."""
+    """Raise `AccessRefused` unless the current user has at least `role` in `vhost`.
+
+    A `vhost` of `*` requires the role in all virtual hosts.
+    """
     asker = asker_of_request()
     has = asker.role(vhost)
     if has >= role:
@@ -276,28 +289,28 @@ def permit(request: web.Request, role: Role, vhost: str) -> None:
 
 
 async def login(request: web.Request, body: Credentials) -> web.Response:
-    """Check a password, and set a cookie for 12 hours."""
+    """Log in and set a cookie that is valid for 12 hours."""
     return await request.app[ACCESS].login(request, body)
 
 
 async def logout(request: web.Request) -> web.Response:
-    """Delete the cookie."""
+    """Log out by deleting the login cookie."""
     answer = response({"done": True})
     _set_cookie(request, answer, "", 0)
     return answer
 
 
 async def audit(request: web.Request) -> object:
-    """The audit log: the last 1,000 changes in the cluster, the newest first."""
+    """List the last 1,000 changes in the cluster's audit log, newest first."""
     return await request.app[ACCESS].records()
 
 
 async def me(request: web.Request) -> object:
-    """The user of this request, with all roles."""
+    """Return the current user and their roles."""
     return _shown(asker_of_request())
 
 
-# --- users --------------------------------------------------------------------------------
+# --- Authentication -----------------------------------------------------------------------
 
 
 def _asker(record: UserRecord) -> Asker:
@@ -310,8 +323,11 @@ def _shown(asker: Asker) -> dict[str, object]:
 
 
 def _login_needed(request: web.Request, text: str) -> web.Response:
-    """Return 401. Leave out the header `WWW-Authenticate` for scripts of a page, because it makes
-    browsers open a login window of their own."""
+    """Return a 401 response.
+
+    `WWW-Authenticate` is omitted for requests made by browser scripts, because it would make the
+    browser open its own login dialog.
+    """
     answer = error(web.HTTPUnauthorized.status_code, text)
     if not _is_of_page(request.headers):
         answer.headers["WWW-Authenticate"] = 'Basic realm="RaftMQ", charset="UTF-8"'
@@ -319,15 +335,20 @@ def _login_needed(request: web.Request, text: str) -> web.Response:
 
 
 def _is_of_page(headers: Mapping[str, str]) -> bool:
-    """Return whether a script of a web page sent this request: not another program, and not a
-    browser that opens an address."""
+    """Return whether a browser script sent the request, as opposed to a navigation.
+
+    Requests from clients other than browsers also return False.
+    """
     is_of_browser = headers.get("User-Agent", "").startswith("Mozilla/") or "Origin" in headers
     return headers.get("Sec-Fetch-Mode", "" if is_of_browser else "navigate") != "navigate"
 
 
 def _safe_origin(request: web.Request) -> Origin:
-    """Return the origin of a request with a password or a cookie. Raise `AccessRefused` if the
-    request is not encrypted, or comes from a page of another site."""
+    """Return the origin of a request that carries a password or a cookie.
+
+    Raises:
+        AccessRefused: The request is unencrypted or is a cross-site write.
+    """
     origin = _origin(request)
     if not origin.is_safe:
         raise AccessRefused(HTTPS)
@@ -337,14 +358,16 @@ def _safe_origin(request: web.Request) -> Origin:
 
 
 def refuse_clear_text(request: web.Request) -> None:
-    """Raise `AccessRefused` if others on the network could read this request."""
+    """Raise `AccessRefused` if the request crossed the network unencrypted."""
     if not _origin(request).is_safe:
         raise AccessRefused(IN_CLEAR)
 
 
 def _origin(request: web.Request) -> Origin:
-    """Return the origin of a request. A request from this machine has the address 127.0.0.1, even
-    if it uses the machine's address in the network."""
+    """Return the client address of a request and whether the connection is encrypted.
+
+    A request from this machine is reported as 127.0.0.1, even if it used an external address.
+    """
     transport = request.transport
     if transport is None:
         return Origin("?")
@@ -356,7 +379,7 @@ def _origin(request: web.Request) -> Origin:
 
 
 def is_of_another_page(method: str, headers: Mapping[str, str]) -> bool:
-    """Return whether this is a request for a change from a page of another site."""
+    """Return whether the request is a cross-site write made by a browser."""
     if method in ("GET", "HEAD"):
         return False
     site = headers.get("Sec-Fetch-Site")
@@ -371,18 +394,18 @@ def _is_basic(header: str) -> bool:
 
 
 def _basic(header: str) -> tuple[str, bytes]:
-    """Return the user and the password of a header `Authorization`."""
+    """Parse the user name and password from an HTTP Basic `Authorization` header."""
     coded = header.partition(" ")[2]
     try:
         user, colon, password = b64decode(coded.strip(), validate=True).partition(b":")
         if _is_basic(header) and colon:
             return user.decode(), password
-    except ValueError:  # not valid base64, or not UTF-8
+    except ValueError:  # invalid base64 or UTF-8
         pass
     raise BadRequest("Authorization: expected Basic, and base64 of USER:PASSWORD")
 
 
-# --- cookies ------------------------------------------------------------------------------
+# --- Cookies ------------------------------------------------------------------------------
 
 
 def _set_cookie(request: web.Request, answer: web.Response, value: str, max_age_s: int) -> None:
@@ -392,13 +415,13 @@ def _set_cookie(request: web.Request, answer: web.Response, value: str, max_age_
 
 
 def _counting(record: UserRecord) -> list[PasswordHash]:
-    """Return the passwords of a user that have not expired."""
+    """Return the user's unexpired password hashes."""
     unix_ms = time.time() * 1000
     return [kept for kept in record.passwords if not 0 < kept.until_ms <= unix_ms]
 
 
 def _used(record: UserRecord, password: bytes) -> PasswordHash:
-    """Return the record of this password, which is known to be one of the user's."""
+    """Return the stored hash that matches a password that has already been verified."""
     newest, *older = _counting(record) or record.passwords
     return next((kept for kept in older if matches(password, kept)), newest)
 
@@ -408,20 +431,20 @@ def _mark(password: PasswordHash) -> bytes:
 
 
 def _mark_of_all(record: UserRecord) -> bytes:
-    # Without the cost, so that nodes of all versions compute the same mark.
+    # Exclude the hashing cost, so that nodes of all versions compute the same fingerprint.
     fields = [(each.salt, each.digest, each.until_ms) for each in record.passwords]
     return blake2b(msgspec.msgpack.encode(fields), digest_size=8).digest()
 
 
 def _counts(ticket: Ticket, record: UserRecord) -> bool:
-    """Return whether a cookie is still valid for a user. A change of roles does not end it."""
+    """Return whether a cookie is still valid for a user. Role changes do not revoke it."""
     if ticket.password:
         return ticket.password in map(_mark, _counting(record))
     return (record.changed, _mark_of_all(record)) == (ticket.changed, ticket.mark)
 
 
 def _cookie_for(record: UserRecord, used: PasswordHash, secret: bytes) -> str:
-    """Return a new cookie for a user who has logged in with this password."""
+    """Return a new login cookie that is tied to the password hash `used`."""
     ends_s = int(time.time()) + COOKIE_S
     ticket = Ticket(record.name, ends_s, record.changed, _mark_of_all(record), _mark(used))
     return signed(ticket, key_of(secret))

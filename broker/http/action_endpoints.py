@@ -1,4 +1,4 @@
-"""Paths of the HTTP API that are made from an action: its fields are in the path, query or body."""
+"""Generates HTTP routes from actions, mapping their fields to the path, query and body."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from broker.http.shared_answers import SharedAnswers
 
 _IN_QUERY: Final[dict[Any, Field]] = {str: TEXT, bool: YES, tuple[int, ...]: IDS}
 _MAY_BE_EMPTY: Final = {"domain": TEXT_OR_EMPTY, "after": CURSOR}
-"""Query fields for which an empty value means the default lock domain, or the first page."""
+"""Query parameters that may be empty, meaning the default lock domain or the first page."""
 _LATE: Final = {"Client": PageClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
-"""The types that actions name without importing them, so that commands start faster."""
+"""Types that actions reference without importing them, to keep CLI startup fast."""
 _NUMBER: Final = number(ID_MAX)
 _NODE: Final = Body(NodeChange, "send the name of a node")
 _LEADER: Final = Body(LeaderChange, "send node, and shards to transfer")
@@ -45,10 +45,13 @@ _LEADER: Final = Body(LeaderChange, "send node, and shards to transfer")
 def endpoint(
     action: type[Action], after: Callable[..., Any], answer: Callable[..., Any] | None = None
 ) -> Endpoint:
-    """Return the path that carries out an action.
+    """Build the endpoint that executes an action.
 
-    after: wraps what changes something. answer: does the same as the action's `act` in another way,
-    for example without a thread; None: `act` does it.
+    Args:
+        action: The action class.
+        after: Decorator applied to the default handler of an action that changes state.
+        answer: Handler to use instead of the action's `act`, for example one that needs no
+            thread.
     """
     told, path = msgspec.structs.fields(action), action.path
     in_path = [each for each in told if f"{{{each.name}}}" in path]
@@ -107,7 +110,7 @@ def _in_query(field: msgspec.structs.FieldInfo) -> Field:
 
 
 def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:
-    """Return the path by which a node does what an action says."""
+    """Build the endpoint for a membership or leadership action."""
     is_member_change = get_type_hints(action.request)["return"] is NodeChange
     change = node.change_members if is_member_change else node.change_leaders
 
@@ -126,13 +129,13 @@ def node_endpoint(action: type[NodeAction], node: NodePages) -> Endpoint:
 
 
 def _view(action: type[Action]) -> Any:
-    """Return the type of the answer. Without one there is an error, and no null."""
+    """Return the response type of an action, without None, which becomes a 404."""
     view = get_type_hints(action.act, localns=_LATE)["return"]
     return next((kind for kind in get_args(view) if NoneType in get_args(view)), view)
 
 
 def _body_type(action: type[Action], fields: list[msgspec.structs.FieldInfo]) -> type:
-    """Return the type of the body, with what is needed first."""
+    """Build the request body type of an action, with required fields first."""
     made = msgspec.defstruct(
         action.body_name or action.__name__,
         [
@@ -154,6 +157,6 @@ def _default(field: msgspec.structs.FieldInfo) -> Any:
 
 
 def _needed(fields: list[msgspec.structs.FieldInfo]) -> str:
-    """Return what the error says to send; "" if the body may be missing."""
+    """Return an error hint that lists the required fields, or "" if there are none."""
     names = [each.name for each in fields if each.required]
     return f"send {' and '.join(names)}" if names else ""

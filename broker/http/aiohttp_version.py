@@ -1,7 +1,7 @@
-"""Warns if a node runs on a version of aiohttp whose HTTP server has known vulnerabilities.
+"""Detects aiohttp versions whose HTTP server has known vulnerabilities.
 
-A plain install accepts such versions, so that RaftMQ fits into the lock file of an application,
-whose workers never import aiohttp. The extra `server` requires a fixed one.
+A plain installation accepts these versions to avoid conflicts with an application's lock file,
+since workers never import aiohttp. The `server` extra requires a fixed version.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ FIXED_IN: Final = "3.14.3"
 
 
 def aiohttp_warning(version: str | None = None) -> str | None:
-    """Return a warning if this version, by default the installed one, is older than `FIXED_IN`."""
+    """Return a warning if `version` (default: the installed one) predates `FIXED_IN`."""
     if version is None:
         import aiohttp
 

@@ -1,4 +1,4 @@
-"""Converts values, texts and errors into HTTP answers."""
+"""Converts return values and exceptions to HTTP responses."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ HTTP_STATUS: Final[dict[int, int]] = {
 
 
 class BadRequest(ValueError):
-    """A field of a request has a wrong value. The text begins with the field's name."""
+    """A request field has an invalid value. The message starts with the field name."""
 
 
 class TextAnswer(NamedTuple):
-    """An answer that is not JSON."""
+    """A response body in a format other than JSON."""
 
     text: str
     content_type: str
 
 
 def error(status: int, text: str) -> web.Response:
-    """An error as JSON: `{"error": "..."}`."""
+    """Return a JSON error response of the form `{"error": "..."}`."""
     return response({"error": text}, status)
 
 
 def failure(fault: Exception) -> web.Response | None:
-    """The answer to a request that raised this exception; None: the exception is a bug."""
+    """Return the error response for an exception, or None if it indicates a bug."""
     match fault:
         case StorageFull():
             return error(507, str(fault))
@@ -52,8 +52,11 @@ def failure(fault: Exception) -> web.Response | None:
 
 
 def response(seen: object, status: int = 200) -> web.Response:
-    """Convert a value into an answer: a `TextAnswer` becomes text, and all else JSON. Bytes are
-    JSON already."""
+    """Convert a handler's return value to a response.
+
+    A `TextAnswer` is sent as text, bytes are treated as encoded JSON, and any other value is
+    encoded as JSON.
+    """
     if isinstance(seen, web.Response):
         return seen
     if isinstance(seen, TextAnswer):
@@ -66,7 +69,7 @@ T = TypeVar("T")
 
 
 def or_not_found(seen: T | None, text: str) -> T:
-    """Return the value. If it is None, raise the refusal for HTTP status 404, with this text."""
+    """Return the value, or raise a not-found error (404) with `text` if it is None."""
     if seen is None:
         raise Refused(text, Code.NOT_FOUND)
     return seen

@@ -1,18 +1,18 @@
-"""The HTTP server of a node: its paths, the files of the web page, and the headers for browsers.
+"""The HTTP server of a node, which serves the API and the dashboard.
 
-    GET / from a browser --> index.html        GET / from a program --> the list of all paths
-    GET /page/...        --> the other files
+    GET / from a browser --> index.html        GET / from other clients --> list of routes
+    GET /page/...        --> dashboard assets
 
-The files of the web page need no login, because they contain no data of the cluster. Only after a
-login do the headers of index.html have the addresses of the other nodes.
+Dashboard assets require no login, because they contain no cluster data. The headers of index.html
+include the addresses of the other nodes only after a login.
 
-`routes.py` has the table of all paths, and `access.py` checks users and roles. Request bodies are
-JSON with its content type, and have at most `BODY_BYTES_MAX` bytes. The node answers browsers only
-under known host names (`KnownHosts`). So a web page of another site cannot read or change anything
-through the browser of its visitor.
+`routes.py` defines the routes, and `access.py` authenticates and authorizes requests. Request
+bodies must be JSON with the matching content type, and are limited to `BODY_BYTES_MAX` bytes by
+default. Browsers are served only under known host names (`KnownHosts`). Together, these rules
+prevent another website from reading or changing anything through a visitor's browser.
 
-Errors are JSON: {"error": "..."}. A node that waits for a quorum is healthy but not ready, because
-a restart would not help.
+Errors are JSON: {"error": "..."}. A node that is waiting for a quorum reports healthy but not
+ready, because restarting it would not help.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from broker.wire.status import excerpt
 logger = logging.getLogger(__name__)
 
 SHUTDOWN_S = 1.0
-"""How long open HTTP connections may still be served when the node stops."""
+"""Grace period in seconds for open HTTP connections when the node shuts down."""
 
 MISDIRECTED = 421
 
@@ -69,15 +69,24 @@ async def start_web(
     ca: str | None = None,
     users: Users | None = None,
 ) -> web.AppRunner:
-    """Serve in the running event loop until the runner's `cleanup()`. Raise `OSError` if the node
-    cannot listen there.
+    """Start the HTTP server on the running event loop.
 
-    clients: host:port where this node serves clients; "": leave out the paths that need a client,
-    for example those for messages, locks and caches.
-    hosts: the host names that browsers may use; None: addresses, and names without a dot.
-    listen: called with the factory for the protocol of new connections, instead of listening here.
-    ca: file with the CA for the nodes' certificates; "": the CAs of the system; None: no TLS.
-    users: None allows every request.
+    Args:
+        engine_view: The node to report on.
+        host: Address to listen on.
+        port: Port to listen on.
+        clients: The node's client address as host:port. If empty, routes that need a cluster
+            client (messages, locks, caches and others) are omitted.
+        hosts: Host names that browsers may use. By default, only IP addresses and local names.
+        listen: If given, it is called with the protocol factory and no socket is opened.
+        ca: CA file for node certificates; "" uses the system CAs and None disables TLS.
+        users: The user accounts. None allows every request.
+
+    Returns:
+        The runner. Call its `cleanup()` to stop the server.
+
+    Raises:
+        OSError: The address cannot be bound.
     """
     scheme, query = ("raftmq", "") if ca is None else ("raftmqs", f"?ca={quote(ca)}" if ca else "")
     own_key = users.own_key if users is not None else b""
@@ -109,7 +118,7 @@ def application(
     clients: WebClients | None = None,
     users: Users | None = None,
 ) -> web.Application:
-    """The application without a socket, as tests use it."""
+    """Build the aiohttp application without binding a socket."""
     app = web.Application(
         middlewares=[
             report_progress,
@@ -147,10 +156,10 @@ def application(
 
 @web.middleware
 async def _known_hosts(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuse browsers that use an unknown host name, and changes by pages of other sites.
+    """Reject browser requests to unknown host names, and cross-site writes.
 
-    If users log in, every host name is allowed: the browser has no cookie for the name of another
-    site.
+    With security on, any host name is allowed, because the browser has no login cookie for another
+    site's name.
     """
     if not request.app[ACCESS].is_off():
         return await handler(request)
@@ -160,7 +169,7 @@ async def _known_hosts(request: web.Request, handler: Handler) -> web.StreamResp
 
 @web.middleware
 async def _json_posts(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuse bodies that are not JSON, because a form on any web page could send those."""
+    """Reject non-JSON request bodies, which an HTML form on any website could send."""
     taken = request.match_info.http_exception is None
     if taken and request.method in ("POST", "PUT") and request.content_type != "application/json":
         return error(415, "send JSON, as content type application/json")
@@ -178,6 +187,6 @@ async def _json_errors(request: web.Request, handler: Handler) -> web.StreamResp
             return told
         if isinstance(fault, OSError) and request.transport is None:
             return error(400, "the connection closed before the request was complete")
-        # A bug in a handler must not stop the node, and its traceback must be in the log.
+        # A bug in a handler must not stop the node, but its traceback belongs in the log.
         logger.exception("%s %s failed", request.method, excerpt(request.path))
         return error(500, "this request failed because of a bug; the node's log has the details")

@@ -1,12 +1,13 @@
-"""Writes HTTP requests to the audit log: user, address, change and outcome.
+"""Records HTTP requests in the audit log, with user, address, operation and outcome.
 
-    GET                                       no record, because it changes nothing
-    routine operations of applications        a record only if the user's role does not allow them
-    a dry run                                 the same
-    all other requests                        a record
+    GET                               never recorded, because it changes nothing
+    routine application operations    recorded only if access is denied
+    dry runs                          recorded only if access is denied
+    all other requests                always recorded
 
-`RECORDS` has a name for each change. The record of any other path is named after the path.
-A record has only fields that the route accepts; the outcome of a rejected request names the others.
+`RECORDS` names the operation of each route. A route without an entry is recorded under its method
+and path. Records contain only the fields that the route accepts; unknown fields appear in the
+outcome of the rejected request.
 """
 
 from __future__ import annotations
@@ -26,24 +27,24 @@ from broker.system.text_files import as_utf_8
 
 
 class Recorded(NamedTuple):
-    """How the audit log records the requests of one path."""
+    """Describes how requests to one route appear in the audit log."""
 
-    did: str  #: name of the change
-    more: Mapping[str, Any] = {}  #: fields of the record, besides those of the request
-    name: str = "name"  #: the record's name for the field `{name}` of the path
-    counts: tuple[str, ...] = ()  #: fields of the answer that are numbers of changed things
-    is_routine: bool = False  #: a routine operation of applications
+    did: str  #: operation name
+    more: Mapping[str, Any] = {}  #: constant fields added to the record
+    name: str = "name"  #: field name under which the `{name}` path parameter is recorded
+    counts: tuple[str, ...] = ()  #: response fields that count the affected items
+    is_routine: bool = False  #: recorded only if access is denied
 
 
 class AcceptedFields(NamedTuple):
-    """The names of the fields that a route accepts."""
+    """The query parameters and body fields that a route accepts."""
 
     query: tuple[str, ...]
-    body: tuple[str, ...] | None  #: None: any names
+    body: tuple[str, ...] | None  #: None if the body may have arbitrary keys
 
 
 ACCEPTED_FIELDS: Final = web.AppKey("accepted_fields", dict[Any, AcceptedFields])
-"""By the handler of each route."""
+"""The accepted fields of each route, keyed by handler."""
 
 
 def _routine(did: str) -> Recorded:
@@ -66,18 +67,18 @@ RECORDS: Final[Mapping[tuple[str, str], Recorded]] = {
         for each in ALL
         if not issubclass(each, ReadAction)
     },
-    ("POST", "/login"): _routine("log in"),  # the check of the password records failed logins
+    ("POST", "/login"): _routine("log in"),  # the password check records failed logins
     ("POST", "/logout"): _routine("log out"),
     ("PUT", "/log"): Recorded("set log level"),
-    # nodes
+    # Nodes
     ("POST", "/cluster/limits"): Recorded("set limits"),
     ("POST", "/cluster/backup"): Recorded("back up cluster"),
-    ("POST", "/cluster/backup/{shard}"): _routine("back up shard"),  # a part of that backup
-    # users
+    ("POST", "/cluster/backup/{shard}"): _routine("back up shard"),  # covered by the entry above
+    # Users
     ("POST", "/users"): Recorded("set user", {"new": True}),
     ("PUT", "/users/{name}"): Recorded("set user"),
     ("POST", "/security"): Recorded("set security"),
-    # queues
+    # Queues
     ("POST", f"{_QUEUE}/purge"): Recorded("delete messages", name="queue", counts=_DONE),
     ("POST", f"{_QUEUE}/delete"): Recorded("delete messages", name="queue", counts=_DONE),
     ("POST", f"{_QUEUE}/move"): Recorded("move messages", name="queue", counts=_DONE),
@@ -89,10 +90,10 @@ RECORDS: Final[Mapping[tuple[str, str], Recorded]] = {
     ("POST", f"{_QUEUE}/ack"): _routine("acknowledge messages"),
     ("POST", f"{_QUEUE}/return"): _routine("return messages"),
     ("POST", f"{_QUEUE}/keep"): _routine("keep message"),
-    # tasks
+    # Tasks
     ("POST", "/tasks"): _routine("send task"),
     ("POST", "/tasks/{id}/again"): Recorded("run task again"),
-    # locks and caches
+    # Locks and caches
     ("DELETE", _LOCK): Recorded("break lock"),
     ("POST", f"{_LOCK}/acquire"): _routine("acquire lock"),
     ("POST", f"{_LOCK}/renew"): _routine("renew lock"),
@@ -102,12 +103,12 @@ RECORDS: Final[Mapping[tuple[str, str], Recorded]] = {
 
 READS: Final = ("GET", "HEAD", "OPTIONS")
 _COUNTED: Final = ("ids", "task_ids")
-"""Lists of which the record has only the length."""
+"""List fields that are recorded by their length only."""
 _PAGING: Final = ("after", "limit", "dry_run")
-"""Fields that divide a long change into several requests. The record leaves them out."""
+"""Pagination and dry-run fields, which are omitted from records."""
 
 Write: TypeAlias = Callable[[str, Mapping[str, Any], str], None]
-"""Writes a record: name of the change, fields of the request, outcome."""
+"""Callback that writes a record, given the operation name, request fields and outcome."""
 
 
 async def audited(
@@ -115,10 +116,13 @@ async def audited(
     answer: Callable[[], Awaitable[web.StreamResponse]],
     write: Write,
 ) -> web.StreamResponse:
-    """Return the answer to a user's request. If the request is a change, write its record.
+    """Handle a request and write its audit record if it needs one.
 
-    answer: makes the answer, also to a refused request. It raises an exception only if it fails, or
-    if the client has closed the connection.
+    Args:
+        request: The authenticated request.
+        answer: Produces the response, including rejections. It raises only on an internal
+            error or when the client disconnects.
+        write: Writes the record.
     """
     resource = request.match_info.route.resource
     if request.method in READS or resource is None:
@@ -146,7 +150,7 @@ async def audited(
 
 
 async def _sent(request: web.Request) -> Mapping[str, Any]:
-    """Return the accepted fields of the body; none if the body is incomplete or not JSON."""
+    """Return the accepted fields of the body, or {} if it is incomplete or not JSON."""
     try:
         data = as_utf_8((await request.read()).removeprefix(BOM_UTF8))
         sent = msgspec.json.decode(data, type=dict[str, Any])
@@ -165,7 +169,7 @@ async def _is_dry(request: web.Request) -> bool:
 
 
 async def _fields(request: web.Request, action: Recorded) -> dict[str, Any]:
-    """Return the fields of a request for its record, without passwords."""
+    """Return the request fields to record, with passwords redacted."""
     fields: dict[str, Any] = {
         action.name if name == "name" else name: value for name, value in request.match_info.items()
     }
@@ -186,7 +190,7 @@ async def _fields(request: web.Request, action: Recorded) -> dict[str, Any]:
 
 def _outcome(action: Recorded, answer: web.StreamResponse) -> str:
     told: dict[str, Any] = {}
-    is_json = answer.content_type == "application/json"  # false for parts of a backup
+    is_json = answer.content_type == "application/json"  # backup parts are binary
     if is_json and isinstance(answer, web.Response) and isinstance(answer.body, bytes):
         with suppress(msgspec.DecodeError):
             told = msgspec.json.decode(answer.body, type=dict[str, Any])

@@ -1,4 +1,4 @@
-"""Checks of JSON bodies for input that decoding would silently drop."""
+"""Validates JSON bodies, rejecting input that the decoder would silently ignore."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from broker.wire.status import excerpt
 
 _EMPTY_VALUES: Final = ("", ())
 _LATER_FIELDS: Final = frozenset({"exact_task"})
-"""Fields that were added to a released body. Clients that were generated earlier omit them."""
+"""Fields added to a body after its release, which older generated clients omit."""
 
 
 class _FieldName:
-    """An object key that is compared by identity, so that a dict keeps repeated keys apart."""
+    """A JSON object key compared by identity, so that a dict preserves duplicate keys."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -28,10 +28,13 @@ _decode_fields = msgspec.json.Decoder(
 
 
 def check_fields(data: bytes, body: Any, non_empty: Collection[str]) -> None:
-    """Raise `BadRequest` if a JSON object repeats a field or has an empty filter.
+    """Raise `BadRequest` if a JSON object has conflicting duplicates or an empty filter.
 
-    data: the object. body: its decoded value. non_empty: fields for which `""` or `[]` would
-    select everything, or the default virtual host.
+    Args:
+        data: The encoded object.
+        body: The decoded object.
+        non_empty: Fields for which `""` or `[]` would select everything or the default
+            virtual host.
     """
     sent: dict[str, msgspec.Raw] = {}
     for name, value in _decode_fields(data).items():
@@ -39,7 +42,7 @@ def check_fields(data: bytes, body: Any, non_empty: Collection[str]) -> None:
             raise BadRequest(f"{excerpt(name.text)} is repeated with different values: send one")
     if not non_empty:
         return
-    # Not `msgspec.structs.fields`, which evaluates all annotations on every call.
+    # Avoid `msgspec.structs.fields`, which evaluates all annotations on every call.
     attributes = dict(zip(body.__struct_encode_fields__, body.__struct_fields__, strict=True))
     for field in non_empty:
         is_empty = field in sent and getattr(body, attributes[field]) in _EMPTY_VALUES
@@ -48,15 +51,15 @@ def check_fields(data: bytes, body: Any, non_empty: Collection[str]) -> None:
 
 
 def empty_field(name: str) -> BadRequest:
-    """Return the error for a field that must not be empty."""
+    """Return the error for an empty value in a field that requires one."""
     return BadRequest(f"{name} is empty: send a value, or omit the field")
 
 
 def _has_every_default(body: msgspec.Struct, sent: Collection[str]) -> bool:
-    """Return whether a request has every field whose default is not null.
+    """Return whether a request includes every field that has a non-null default.
 
-    Generated clients serialize their whole model, with `""` and `[]` for the filters that the
-    caller left unset. In such a request an empty filter is not a sign of a mistake.
+    Generated clients serialize their whole model, using `""` and `[]` for filters that the caller
+    left unset, so an empty filter in such a request is not a mistake.
     """
     fields = msgspec.structs.fields(body)
     expected = {field.encode_name for field in fields if field.default is not None}

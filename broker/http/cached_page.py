@@ -1,6 +1,6 @@
-"""Caches answers that take a node long to make, such as its status and its metrics.
+"""Caches responses that are expensive to compute, such as node status and metrics.
 
-One answer is made at a time, for all requests that wait for it.
+Only one response is computed at a time, and all waiting requests share it.
 """
 
 from __future__ import annotations
@@ -13,46 +13,49 @@ from typing import Final, Generic, TypeVar
 Seen = TypeVar("Seen")
 
 KEPT_FROM_S: Final = 0.005
-"""A snapshot of the cluster that took less CPU time than this is not cached."""
+"""CPU time in seconds above which a cluster snapshot is cached."""
 PAGE_KEPT_FROM_S: Final = 0.05
-"""The same for an answer about the node itself."""
+"""CPU time in seconds above which a response about this node is cached."""
 KEPT_S: Final = 1.0
-"""Longest time in the cache."""
+"""Maximum time in seconds that a response stays cached."""
 SHARE: Final = 0.05
-"""An answer stays in the cache until making it again takes at most this share of a CPU."""
+"""Target share of one CPU for recomputing a response, which determines the cache time."""
 
 
 def kept_s(cost_s: float, from_s: float) -> float:
-    """Return how long to cache something that took this much CPU time; 0: do not cache it."""
+    """Return the cache time for a result that cost `cost_s` of CPU time (0: no caching)."""
     return min(KEPT_S, cost_s / SHARE) if cost_s > from_s else 0.0
 
 
 RESTS = 4
-"""After making an answer, the node makes no other for this many times the CPU time it took."""
+"""Pause between two computations, as a multiple of the CPU time that the first one took."""
 
 
 class CachedPage(Generic[Seen]):
-    """An answer that is made again when it is requested and the cached one is too old."""
+    """A response body that is recomputed on demand once the cached copy is stale."""
 
     def __init__(self, look: Callable[[], Seen], make: Callable[[Seen], bytes]) -> None:
-        """look: takes a snapshot in the event loop, so that nothing changes meanwhile. make: makes
-        the answer from the snapshot, in a thread."""
+        """Set up the two stages that compute the response.
+
+        Args:
+            look: Takes a snapshot. It runs on the event loop, so the snapshot is consistent.
+            make: Renders the snapshot. It runs in a thread.
+        """
         self._look, self._make = look, make
         self._making = asyncio.Lock()
-        self._next: asyncio.Task[bytes] | None = None  #: its snapshot is not taken yet
-        self._now: asyncio.Task[bytes] | None = None  #: kept, because the loop has no reference
+        self._next: asyncio.Task[bytes] | None = None  #: queued; has not taken its snapshot
+        self._now: asyncio.Task[bytes] | None = None  #: the loop holds only a weak reference
         self._rests_until = 0.0
-        self._looked = 0.0  #: when the snapshot of `_now` was taken
-        self._kept_s = 0.0  #: how long `_now` stays in the cache
+        self._looked = 0.0  #: time at which `_now` took its snapshot
+        self._kept_s = 0.0  #: cache time of `_now`
 
     async def page(self) -> bytes:
-        """Return the answer. Its snapshot is newer than this call, or from the cache and at most
-        `KEPT_S` old."""
+        """Return the response body, either fresh or cached for at most `KEPT_S` seconds."""
         if self._now is not None and time.monotonic() < self._looked + self._kept_s:
             return await asyncio.shield(self._now)
         if self._next is None:
             self._next = asyncio.create_task(self._make_next())
-        # If one request is cancelled, the others still get the answer.
+        # Canceling one request must not cancel the computation that others are waiting for.
         return await asyncio.shield(self._next)
 
     async def _make_next(self) -> bytes:

@@ -1,4 +1,4 @@
-"""Reads and writes the cluster's cache over HTTP."""
+"""HTTP handlers that read, write and delete cached values."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from broker.http.page_clients import PageClient
 
 
 class NewValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A value to store."""
+    """A value to store in a cache."""
 
     value: Any
-    ttl: Seconds = 0.0  #: seconds until it expires; 0: never
+    ttl: Seconds = 0.0  #: time to live in seconds; 0 means no expiry
     version: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] | None = None
-    """Store the value only if the key still has this version; 0: only if the key has no value."""
+    """Store the value only if the key still has this version. 0 requires that the key is absent."""
 
 
 class ValueView(msgspec.Struct, frozen=True):
-    """A cached value."""
+    """A cached value and its version."""
 
     value: Any
-    version: int  #: changes with each write
+    version: int  #: changes on every write
 
 
 async def read(client: PageClient, cache: str, key: str) -> ValueView:
-    """The value of a key."""
+    """Return the cached value of a key."""
     found = await AsyncCache(client.cache(cache)).look(key)
     if found is None:
         raise Refused(f"key '{key}' of cache '{cache}' has no value", Code.NOT_FOUND)
@@ -39,9 +39,9 @@ async def read(client: PageClient, cache: str, key: str) -> ValueView:
 
 
 async def write(client: PageClient, cache: str, key: str, body: NewValue) -> DoneView:
-    """Store a value.
+    """Store a value in a cache.
 
-    Once the answer arrives, no client can read an older value.
+    Once the response is received, no client can read an older value.
     """
     values = AsyncCache(client.cache(cache))
     if body.version is None:
@@ -58,8 +58,8 @@ async def write(client: PageClient, cache: str, key: str, body: NewValue) -> Don
 
 
 async def delete(client: PageClient, cache: str, key: str) -> DoneView:
-    """Delete a value.
+    """Delete a cached value.
 
-    `done` is 0 if the key had no value.
+    `done` is 0 if the key did not exist.
     """
     return DoneView(int(await AsyncCache(client.cache(cache)).delete(key)))

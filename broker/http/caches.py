@@ -1,4 +1,4 @@
-"""Caches over HTTP: how many keys one has."""
+"""HTTP handler for cache statistics."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from broker.wire.cache import CacheView
 
 
 def count_keys(client: Client, cache: str, prefix: str = "") -> CacheView:
-    """The number of keys in a cache."""
+    """Count the keys in a cache."""
     return client.caches.count(cache, prefix)

@@ -1,11 +1,11 @@
-"""Signed cookies for browsers that have logged in, and for commands on a node's machine.
+"""Signed login cookies for browsers and for CLI commands run on a node's machine.
 
-    signature, 32 bytes | Ticket in MessagePack        as URL-safe base64
+    32-byte signature | Ticket in MessagePack        encoded as URL-safe base64
 
-The key is derived from the secret that the nodes of a cluster share, so each node accepts the
-cookies of the others. A command that can read this secret may read the nodes' status without a
-user: `for_node` makes its cookie. So a script that stops a node needs no password, and works after
-all changes of passwords.
+The signing key is derived from the cluster secret, so every node accepts every other node's
+cookies. A command that can read the secret gets a cookie from `for_node` and may read node status
+without a user account. Scripts that stop a node therefore need no password and are unaffected by
+password changes.
 """
 
 from __future__ import annotations
@@ -22,35 +22,36 @@ from broker.wire.access import NODE
 
 COOKIE: Final = "raftmq"
 NODE_S: Final = 300
-"""How long a cookie of `for_node` is valid. Each request gets a new one."""
+"""Lifetime in seconds of a `for_node` cookie. A new one is created for each request."""
 _KEY_TEXT: Final = b"raftmq cookie 1"
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True):
-    """The content of a cookie."""
+    """The payload of a login cookie."""
 
     user: str
-    ends_s: int  #: expiry, in Unix time
-    changed: int = 0  #: version of the user's record
-    mark: bytes = b""  #: hash of all passwords of the user, for nodes that do not know `password`
+    ends_s: int  #: expiry time in Unix seconds
+    changed: int = 0  #: version of the user record
+    mark: bytes = b""  #: fingerprint of all the user's passwords, for nodes that predate `password`
     password: bytes = b""
-    """Hash of the password with which the user has logged in, because another cluster may have the
-    same user and secret. b"": the cookie is from a node that knows only `mark`."""
+    """Fingerprint of the password used to log in, because another cluster may have the same user
+    and secret. Empty if the cookie was issued by a node that supports only `mark`.
+    """
 
 
 def key_of(secret: bytes) -> bytes:
-    """Return the key for cookies that is derived from a secret of the nodes."""
+    """Derive the cookie signing key from a cluster secret."""
     return hmac.digest(secret, _KEY_TEXT, "sha256")
 
 
 def signed(ticket: Ticket, key: bytes) -> str:
-    """Return a cookie."""
+    """Encode and sign a ticket, and return it as a cookie value."""
     said = msgspec.msgpack.encode(ticket)
     return urlsafe_b64encode(hmac.digest(key, said, "sha256") + said).decode().rstrip("=")
 
 
 def opened(cookie: str, keys: Iterable[bytes]) -> Ticket | None:
-    """Return the content of a cookie; None if its signature is not valid or it has expired."""
+    """Verify and decode a cookie. Return None if it is invalid or has expired."""
     try:
         data = urlsafe_b64decode(cookie + "=" * (-len(cookie) % 4))
     except ValueError:
@@ -63,5 +64,5 @@ def opened(cookie: str, keys: Iterable[bytes]) -> Ticket | None:
 
 
 def for_node(secret: bytes) -> str:
-    """Return a cookie for a command that knows the nodes' secret."""
+    """Return a short-lived cookie for a command that has access to the cluster secret."""
     return signed(Ticket(NODE, int(time.time()) + NODE_S), key_of(secret))

@@ -1,8 +1,8 @@
-"""Lets a path contain the names "." and "..", which are written as `=.` and `=..`.
+"""Supports the names "." and ".." in URL paths, escaped as `=.` and `=..`.
 
-Browsers and most HTTP clients resolve dot segments before they send a request, even percent-encoded
-ones, so the request would reach another route. A name that really is `=..` is written `%3D..`, as
-URL encoders do anyway.
+Browsers and most HTTP clients resolve dot segments, even percent-encoded ones, before sending a
+request, which would then reach a different route. A literal `=..` is written `%3D..`, as URL
+encoders do anyway.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ ESCAPES: Final = {"=.": ".", "=..": ".."}
 
 @web.middleware
 async def unescape_dot_segments(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Replace the escapes in the path parameters. It must run before authorization and auditing."""
+    """Unescape dot segments in path parameters. Must run before authorization and auditing."""
     resource = request.match_info.route.resource
     if resource is not None:
         segments = request.rel_url.raw_path.split("/")

@@ -1,15 +1,14 @@
-"""One path of the HTTP API: who may ask, which fields a request has, and how it is answered.
+"""Defines `Endpoint`, an HTTP route with its required role, fields and handler.
 
-One answer for many is compressed once: the last ones are remembered by their hash.
+    request --> role check --> typed query and body --> handler --> JSON, gzip and ETag
 
-    request --> the role --> query and body, by their types --> the answer --> JSON
-                                                                compressed, with an ETag
+`GET /openapi.json` is generated from the same types, so the specification cannot drift from the
+validation. Large compressed responses are cached by content hash, so a response that many clients
+request is compressed only once.
 
-The types are also what `GET /openapi.json` says, so the document and the checks are the same.
-
-Every field of a request either applies or causes a 400. `Endpoint.handler` enforces this for all
-routes: it rejects unknown fields, repeated fields with different values, empty filters, and a body
-with fields on a route that reads none.
+Every request field either takes effect or causes a 400. `Endpoint.handler` enforces this for all
+routes: it rejects unknown fields, repeated fields with different values, empty filters, and a
+non-empty body on a route that accepts none.
 """
 
 from __future__ import annotations
@@ -39,20 +38,25 @@ from broker.wire.nesting import IS_UNLIMITED, refuse_deep_json
 from broker.wire.status import excerpt
 
 LEAST_BYTES: Final = 1400
-"""What fits into one packet is not compressed."""
+"""Minimum response size for compression. Smaller responses fit in one packet."""
 LARGE_BYTES: Final = 16 << 10
-"""From this size on an answer is compressed outside of the node's loop."""
+"""Response size from which compression runs in a thread, off the event loop."""
 REMEMBERED: Final = 8
 REMEMBERED_BYTES_MAX: Final = 1 << 20
 LEVEL: Final = 1
-"""Others take much longer and save little."""
+"""The gzip compression level. Higher levels are much slower and save little."""
 
 _compressed: OrderedDict[str, bytes] = OrderedDict()
 _lock = threading.Lock()
 
 
 def compressed(answer: web.Response, asked: Mapping[str, str]) -> web.Response:
-    """Return the answer to a GET with these headers as it is to be sent. Any thread may call it."""
+    """Apply ETag validation and gzip compression to a GET response. Thread-safe.
+
+    Args:
+        answer: The uncompressed response.
+        asked: The request headers.
+    """
     body = answer.body
     if answer.status != 200 or not isinstance(body, bytes) or "ETag" in answer.headers:
         return answer
@@ -69,7 +73,7 @@ def compressed(answer: web.Response, asked: Mapping[str, str]) -> web.Response:
 
 
 def _gzipped(tag: str, body: bytes) -> bytes:
-    """Return the compressed body. Simultaneous requests for the same large one share the work."""
+    """Compress a body, reusing the result across requests for the same large body."""
     if len(body) < LARGE_BYTES:
         return gzip.compress(body, LEVEL, mtime=0)
     with _lock:
@@ -88,22 +92,22 @@ TOKEN_MAX: Final = (1 << 63) - 1
 
 
 OPEN: Final = None
-"""In place of a role: nobody has to log in."""
+"""Used in place of a role for routes that require no login."""
 USER, MONITOR, APP, OPERATOR, ADMIN = Role
-"""The least roles; `USER` is for all who have logged in."""
+"""Minimum roles for routes. `USER` admits any authenticated user."""
 
 
 class Field(NamedTuple):
-    """A field of a query."""
+    """The type and parser of a query parameter."""
 
-    type: Any  #: as msgspec describes types
-    read: Callable[[str, str], Any]  #: (its name, its text) -> its value; None: as if not given
+    type: Any  #: a type annotation that msgspec supports
+    read: Callable[[str, str], Any]  #: parses (name, raw value); a None result omits the parameter
     read_all: Callable[[str, list[str]], Any] | None = None
-    """Of a list, in place of `read`: it may be given several times, once for each item."""
-    may_be_empty: bool = False  #: an empty value has a meaning, such as the first page
+    """Replaces `read` for list parameters, which may be repeated once per item."""
+    may_be_empty: bool = False  #: an empty value is meaningful, such as the first page
 
     def value_of(self, name: str, texts: list[str]) -> Any:
-        """Return the value that a request gives. texts: each time that it has the field."""
+        """Parse the parameter from `texts`, the raw values of all its occurrences."""
         if "" in texts and not self.may_be_empty:
             raise empty_field(name)
         if self.read_all:
@@ -115,23 +119,23 @@ class Field(NamedTuple):
 
 BODY_BYTES_MAX: Final = 64 << 10
 LARGE_BODY_BYTES_MAX: Final = 8 << 20
-"""For messages, tasks and cached values."""
+"""Body size limit for messages, tasks and cached values."""
 GONE_S: Final = 1.0
-"""How often a request that waits looks whether its sender is still there."""
+"""Interval in seconds at which a pending request checks whether its client disconnected."""
 DECODED_BYTES_MAX: Final = 64 << 10
-"""A larger body is decoded outside of the node's loop."""
+"""Body size above which decoding runs in a thread, off the event loop."""
 
 
 class Body(NamedTuple):
-    """The JSON that a request has."""
+    """Describes the JSON body that a route accepts."""
 
     type: Any
-    needed: str = ""  #: what the error says to send; "": a request without a body means `{}`
+    needed: str = ""  #: hint for error messages; if empty, a missing body is treated as `{}`
     bytes_max: int = BODY_BYTES_MAX
-    shown: Any = None  #: the type for documents, if `type` leaves checks to others
-    rule: str = ""  #: what holds for several fields together, for people
-    is_secret: bool = False  #: it may have a password, and must not cross the network in clear text
-    filters: tuple[str, ...] = ()  #: fields that would select everything if they were empty
+    shown: Any = None  #: type to publish in OpenAPI if `type` leaves validation to the handler
+    rule: str = ""  #: description of constraints that span several fields
+    is_secret: bool = False  #: may contain a password, so it must not be sent unencrypted
+    filters: tuple[str, ...] = ()  #: fields that would match everything if empty
 
     @property
     def non_empty(self) -> tuple[str, ...]:
@@ -142,37 +146,37 @@ class Body(NamedTuple):
 class NoFields(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An empty object, `{}`.
 
-    A change is sent as JSON even if it has no fields, because a form on any website could send
-    other requests.
+    Write requests must be JSON even if they have no fields, because an HTML form on any website
+    could send other content types.
     """
 
 
 class Endpoint(NamedTuple):
-    """A path, and what answers it.
+    """An HTTP route and its handler.
 
-    role: the least role of a user who may ask for it. `OPEN`: everybody may, without a login.
+    `role` is the minimum role required, or `OPEN` if no login is needed.
 
-    answer: gets the fields of the path, the query and the body (as `body`) by name, and something
-    before them. A function is called in a thread, and gets a client. A coroutine function gets a
-    client if its first parameter is called so. Otherwise it gets the request, and is about the node
-    itself.
+    `answer` is the handler. It receives path and query parameters and `body` as keyword arguments,
+    after one positional argument that depends on its kind. A regular function runs in a thread and
+    receives a cluster client. A coroutine function receives a client if it has a parameter named
+    `client`; otherwise it receives the request and is served by the node itself.
     """
 
     method: str
     path: str
-    name: str  #: in generated clients, as in `sendTask`: programs use it, so it never changes
+    name: str  #: OpenAPI operation ID, such as `sendTask`; generated clients depend on it
     role: Role | None
     answer: Callable[..., Any]
-    query: Mapping[str, Field] | None = None  #: None: the query has no fields
-    body: Body | None = None  #: None: the body has no fields
-    view: Any = None  #: the type of the answer, if the function that gives it does not say so
-    about: str = ""  #: for people; "": the first paragraph of the docstring of what answers
+    query: Mapping[str, Field] | None = None  #: None if the route has no query parameters
+    body: Body | None = None  #: None if the route has no body fields
+    view: Any = None  #: response type, if the handler's annotation does not provide it
+    about: str = ""  #: summary; defaults to the first paragraph of the handler's docstring
     is_summary: bool = False
-    """The answer has names and numbers of messages that the user himself may not see."""
+    """Whether the response summarizes messages that the user may not be allowed to read."""
 
     @property
     def function(self) -> Callable[..., Any]:
-        """Return what answers, without what is wrapped around it."""
+        """The handler, with decorators and partial applications unwrapped."""
         function = self.answer
         while inner := getattr(function, "__wrapped__", None) or getattr(function, "func", None):
             function = inner
@@ -180,41 +184,40 @@ class Endpoint(NamedTuple):
 
     @property
     def text(self) -> str:
-        """Return what the path is for, in one paragraph."""
+        """The one-paragraph summary of the route."""
         about = self.about or getdoc(self.function) or ""
         return " ".join(about.partition("\n\n")[0].split())
 
     @property
     def awaits_client(self) -> bool:
-        """Whether the answer is a coroutine that uses a client."""
+        """Whether the handler is a coroutine function that takes a cluster client."""
         return iscoroutinefunction(self.answer) and "client" in signature(self.answer).parameters
 
     @property
     def asks_cluster(self) -> bool:
-        """Whether a client of the cluster is needed to answer."""
+        """Whether the handler needs a cluster client."""
         return self.awaits_client or not iscoroutinefunction(self.answer)
 
     @property
     def is_about_nodes(self) -> bool:
-        """Whether the role is needed in all virtual hosts: the node answers by itself."""
+        """Whether this is a node-level route, which requires its role in all virtual hosts."""
         return bool(self.role) and not self.asks_cluster
 
     @property
     def names_vhost(self) -> bool:
-        """Whether a request says which virtual host it is about. Otherwise the answer has all that
-        the user may see."""
+        """Whether requests specify a virtual host, as opposed to covering all visible ones."""
         body = self.body.type if self.body is not None else None
         return "{vhost}" in self.path or "vhost" in (self.query or ()) or hasattr(body, "vhost")
 
     @property
     def body_fields(self) -> tuple[str, ...] | None:
-        """The names of the body's fields, or None if the body is an object with arbitrary keys."""
+        """The body's field names, or None if the body is an object with arbitrary keys."""
         if self.body is None:
             return ()
         return getattr(self.body.type, "__struct_encode_fields__", None)
 
     def handler(self, clients: WebClients | None) -> Callable[[web.Request], Any]:
-        """What answers requests in the application."""
+        """Build the aiohttp handler that authorizes, parses and dispatches requests."""
         awaits_client, asks_cluster = self.awaits_client, self.asks_cluster
         in_body = self.body is not None and hasattr(self.body.type, "vhost")
 
@@ -252,7 +255,7 @@ class Endpoint(NamedTuple):
         return handle
 
     async def _sent(self, request: web.Request, answer: web.Response) -> web.Response:
-        """Make an answer economical, in a thread if that takes long."""
+        """Add an ETag to a GET response and compress it, in a thread if it is large."""
         body = answer.body
         if request.method != "GET" or not isinstance(body, bytes):
             return answer
@@ -261,7 +264,7 @@ class Endpoint(NamedTuple):
         return await asyncio.to_thread(compressed, answer, request.headers)
 
     def _parse_query(self, request: web.Request) -> dict[str, Any]:
-        """Return the fields of the query as arguments for `answer`."""
+        """Parse the query string into keyword arguments for `answer`."""
         fields = self.query or {}
         for name in request.query:
             if name not in fields:
@@ -274,7 +277,7 @@ class Endpoint(NamedTuple):
         return {name: value for name, value in given.items() if value is not None}
 
     async def _parse_body(self, request: web.Request) -> dict[str, Any]:
-        """Return the body as an argument for `answer`, or no arguments if the route reads none."""
+        """Parse the body into a keyword argument for `answer`, if the route accepts one."""
         if self.body is not None:
             return {"body": await _read(self.body, request)}
         if request.body_exists:
@@ -288,7 +291,7 @@ class Endpoint(NamedTuple):
         return {}
 
     def _usage(self) -> str:
-        """Return which fields the route accepts and where, for error messages."""
+        """Describe the fields that the route accepts, for use in error messages."""
         in_body = ("its fields",) if self.body_fields is None else self.body_fields
         places = (("query", tuple(self.query or ())), ("JSON body", in_body))
         accepted = [f"{', '.join(names)} in the {place}" for place, names in places if names]
@@ -298,7 +301,7 @@ class Endpoint(NamedTuple):
 async def _while_asked(
     request: web.Request, answer: Coroutine[Any, Any, web.Response]
 ) -> web.Response:
-    """Await an answer, and cancel it if nobody waits for it any more."""
+    """Await a handler, canceling it if the client disconnects."""
     task = asyncio.create_task(answer)
     try:
         while not task.done():
@@ -322,7 +325,7 @@ async def _read(body: Body, request: web.Request) -> Any:
 
 
 def _normalize(data: bytes) -> bytes:
-    """Return a body in UTF-8, without the byte order mark that editors on Windows write."""
+    """Convert a body to UTF-8 and strip the byte order mark that Windows editors add."""
     data = as_utf_8(data.removeprefix(BOM_UTF8))
     if IS_UNLIMITED:
         refuse_deep_json(data)
@@ -338,7 +341,7 @@ def _decoded(body: Body, data: bytes) -> Any:
     except UnicodeError as fault:
         raise BadRequest("body: not valid UTF-8") from fault
     except msgspec.DecodeError as fault:
-        # Name the field that msgspec complains of, as far as it says.
+        # Extract the field name from msgspec's error message, if it has one.
         found = re.search(r"\$\.([a-z_]+)|field `([a-z_]+)`", str(fault))
         name = found[1] or found[2] if found else "body"
         raise BadRequest(f"{body.needed or name}: {fault}") from fault
@@ -346,7 +349,7 @@ def _decoded(body: Body, data: bytes) -> Any:
         raise BadRequest("body: its lists and objects are nested too deeply") from fault
 
 
-# --- fields of queries --------------------------------------------------------------------
+# --- Query parameter types ----------------------------------------------------------------
 
 
 def number(most: int, least: int = 0) -> Field:
@@ -369,7 +372,7 @@ def word(*words: str) -> Field:
 
 
 def text(pattern: str, meant: str) -> Field:
-    """A text of this form. meant: what the error says to send."""
+    """Return a string parameter that must match `pattern`, with `meant` as the error hint."""
 
     def read(name: str, given: str) -> str:
         if not re.search(pattern, given):

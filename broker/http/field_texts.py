@@ -1,8 +1,8 @@
-"""What the fields of requests and answers mean: the comments beside them in the code.
+"""Extracts OpenAPI field descriptions from the source comments of structs.
 
-    ttl: float = 10.0  #: seconds for which it is held  -->  {"ttl": "seconds for ..."}
+    ttl: float = 10.0  #: lock lifetime in seconds  -->  {"ttl": "lock lifetime in seconds"}
 
-A text below the field counts as well.
+A docstring below the field works too.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from msgspec import inspect
 
 
 def texts_of(kind: type) -> dict[str, str]:
-    """Return field -> text for a struct, also what it inherits; {} without its source."""
+    """Return a struct's field descriptions, including inherited ones, by field name.
+
+    The result is empty if the source code is unavailable.
+    """
     found: dict[str, str] = {}
     for base in reversed(kind.__mro__):
         if issubclass(base, msgspec.Struct) and base is not msgspec.Struct:
@@ -29,7 +32,7 @@ def texts_of(kind: type) -> dict[str, str]:
 
 
 def structs_in(types: Iterable[Any]) -> Iterator[type]:
-    """Return the structs that these types are, or have in their fields, each once."""
+    """Yield each struct type that is reachable from `types`, once."""
     seen: set[type] = set()
     waiting: list[Any] = [inspect.type_info(one) for one in types]
     while waiting:
@@ -49,7 +52,7 @@ def structs_in(types: Iterable[Any]) -> Iterator[type]:
 
 @cache
 def _texts_in(module: str) -> Mapping[str, Mapping[str, str]]:
-    """Return class -> field -> text."""
+    """Return the field descriptions in a module, by class name and then field name."""
     try:
         source = getsource(sys.modules[module])
     except (OSError, TypeError):

@@ -1,4 +1,4 @@
-"""Locks that programs hold over HTTP: acquire, renew and release by a token."""
+"""HTTP handlers that acquire, renew and release locks, identified by fencing token."""
 
 from __future__ import annotations
 
@@ -30,38 +30,37 @@ from broker.http.taken_messages import WAIT_S_MAX
 TTL_S: Final = 10.0
 TTL_S_MAX: Final = 1200.0
 LEASE: Final = 1.6
-"""The node's lease lasts at least this many times the program's `ttl`."""
+"""Minimum duration of the node's lease, as a multiple of the client's `ttl`."""
 DRIFT: Final = 1.02
-"""The node releases a lock that is not renewed after this many times its `ttl`, because the
-program's clock may run slower."""
+"""Multiple of `ttl` after which an unrenewed lock is released, allowing for clock drift."""
 HOLDS_MAX: Final = 10_000
 
 Ttl = Annotated[float, Meta(ge=1, le=TTL_S_MAX)]
 
 
 class Acquisition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How to acquire a lock."""
+    """Options for acquiring a lock."""
 
-    ttl: Ttl = TTL_S  #: seconds until the lock is released, unless it is renewed
-    wait: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)] = 0.0  #: seconds to wait if the lock is taken
+    ttl: Ttl = TTL_S  #: seconds until the lock expires unless it is renewed
+    wait: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)] = 0.0  #: seconds to wait if the lock is held
     mode: Literal["exclusive", "shared"] = "exclusive"
-    domain: Name = ""  #: locks of one domain are checked for deadlocks
-    note: Name = ""  #: shown to operators in lists of locks
+    domain: Name = ""  #: deadlocks are detected among locks in the same domain
+    note: Name = ""  #: shown to operators in lock listings
 
 
 class LockToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The token of a held lock."""
+    """The fencing token that identifies a held lock."""
 
     token: Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
     domain: Name = ""
 
 
 class HeldView(msgspec.Struct, frozen=True, kw_only=True):
-    """A lock that a program holds."""
+    """A lock held by an HTTP client."""
 
-    token: int  #: higher than those of all earlier holders
-    valid: float  #: seconds for which the lock is certainly held, counted from sending the request
-    node: str  #: the node to which the program must send `renew` and `release`
+    token: int  #: fencing token, higher than that of any earlier holder
+    valid: float  #: seconds the lock is guaranteed to be held, from when the request was sent
+    node: str  #: the node that must receive the `renew` and `release` requests
 
 
 @dataclass(slots=True, eq=False)
@@ -74,7 +73,7 @@ class _HeldLock:
 
 
 class _HoldKey(NamedTuple):
-    """Identifies one hold of a lock."""
+    """Identifies one acquisition of a lock."""
 
     vhost: str
     domain: str
@@ -83,10 +82,10 @@ class _HoldKey(NamedTuple):
 
 
 class LockCalls:
-    """Keeps the locks that programs hold through this node. Only for the node's event loop."""
+    """Tracks the locks that HTTP clients hold through this node. Event loop only."""
 
     def __init__(self, node: Callable[[], str]) -> None:
-        """node: returns the name of this node."""
+        """Start with no locks held. `node` returns this node's name."""
         self._node = node
         self._holds: dict[_HoldKey, _HeldLock] = {}
         self._owners = count(1)
@@ -94,7 +93,7 @@ class LockCalls:
     async def acquire(self, client: PageClient, name: str, body: Acquisition) -> HeldView:
         """Acquire a lock.
 
-        The program must renew it before its `ttl` ends, or release it.
+        The client must renew or release the lock before its `ttl` expires.
         """
         if len(self._holds) >= HOLDS_MAX:
             text = f"programs hold {HOLDS_MAX} locks through this node, which is the limit"
@@ -121,17 +120,14 @@ class LockCalls:
         return self._valid(place, hold)
 
     async def renew(self, client: PageClient, name: str, body: LockToken) -> HeldView:
-        """Renew a lock.
-
-        The program holds it for another `ttl`.
-        """
+        """Renew a lock for another `ttl` period."""
         place = _HoldKey(client.address.vhost, body.domain, name, body.token)
         return self._valid(place, self._find(place, client.asker))
 
     async def release(self, client: PageClient, name: str, body: LockToken) -> DoneView:
         """Release a lock.
 
-        The lock is free when the answer arrives.
+        The lock is free by the time the response is received.
         """
         place = _HoldKey(client.address.vhost, body.domain, name, body.token)
         hold = self._find(place, client.asker)
@@ -143,7 +139,7 @@ class LockCalls:
         return DoneView()
 
     def _valid(self, place: _HoldKey, hold: _HeldLock) -> HeldView:
-        """Return for how long the lock is held, and restart its timer."""
+        """Restart the lock's expiry timer and return how long the lock remains valid."""
         valid = min(hold.ttl, hold.lock.left)
         if hold.lock.state is LockState.JEOPARDY:
             raise Unavailable(
@@ -164,9 +160,9 @@ class LockCalls:
             hold.lock.abandon()
 
     def _find(self, place: _HoldKey, asker: Asker) -> _HeldLock:
-        """Return a hold of this user. Check the user, because lists of locks show the token."""
+        """Return a held lock after checking its owner, since lock listings expose tokens."""
         hold = self._holds.get(place)
-        # While security is off, users have no name. It may be switched on or off during the hold.
+        # User names are empty while security is off, and it may be toggled while a lock is held.
         if hold is None or (asker.user and hold.user and asker.user != hold.user):
             raise self._lost(place)
         return hold
@@ -188,8 +184,7 @@ class LockCalls:
 
 
 def _lease_s(ttl: float) -> float:
-    """Return the ttl of the node's lease: a power of two, so that the locks of a session share few
-    leases."""
+    """Return the lease duration, rounded up to a power of two so that locks share leases."""
     lease_s = 1.0
     while lease_s < LEASE * ttl:
         lease_s *= 2

@@ -1,6 +1,7 @@
-"""Checks the header `Host` of browsers, so that a page of another site cannot reach a node.
+"""Validates the `Host` header of browser requests to prevent DNS rebinding.
 
-Such a page could otherwise give its own name the address of a node (DNS rebinding).
+Without this check, another website could reach a node by pointing its own domain name at the node's
+address.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from broker.config import Config, split_address, split_names
 from broker.wire.status import ClusterStatus
 
 OPEN_PATHS: Final = ("/health", "/ready")
-"""Probes may use any host name here, because the answers contain no data."""
+"""Probe paths that accept any host name, because their responses contain no data."""
 
 _OF_BROWSERS: Final = ("Origin", "Referer", "Accept-Language", "Sec-Fetch-Site", "Sec-Fetch-Mode")
 _PORT: Final = re.compile(r":[0-9]*$")
 
 
 class KnownHosts:
-    """The host names of this cluster's machines, and those that operators add."""
+    """The allowed host names: those of the cluster's machines and any the operator adds."""
 
     def __init__(
         self,
@@ -29,14 +30,19 @@ class KnownHosts:
         added: Iterable[str] = (),
         nodes: Callable[[], Iterable[str]] = lambda: (),
     ) -> None:
-        """own: names of this node. added: names that the operator has set, for example of proxies.
-        nodes: returns the hosts of the cluster's present nodes."""
+        """Collect the allowed host names.
+
+        Args:
+            own: This node's names.
+            added: Names configured by the operator, for example those of proxies.
+            nodes: Returns the hosts of the current cluster members.
+        """
         self._added = frozenset(name.lower() for name in added)
         self._own = self._added.union(name.lower() for name in own)
         self._nodes = nodes
 
     def fault(self, method: str, path: str, headers: Mapping[str, str]) -> str:
-        """Return why a request is refused; "" if it is allowed."""
+        """Return the reason for rejecting a request, or "" if it is allowed."""
         if path in OPEN_PATHS or not _is_of_browser(headers):
             return ""
         authority = headers.get("Host", "").lower()
@@ -55,19 +61,19 @@ class KnownHosts:
     def _knows(self, host: str) -> bool:
         if not host:
             return False
-        # Only the local network resolves names without a dot, so no other site can have one.
+        # Single-label names resolve only on the local network, so no other site can own one.
         if _is_address(host) or "." not in host or host.endswith(".localhost"):
             return True
         return host in self._own or host in {node.lower() for node in self._nodes()}
 
     def _is_own(self, origin: str, authority: str) -> bool:
-        """Whether a page was loaded from this node, or from a proxy in front of it."""
+        """Return whether `origin` is this node or a proxy in front of it."""
         asked_from = origin.lower().partition("://")[2]
         return asked_from == authority or _host_of(asked_from) in self._added
 
 
 def known_hosts(config: Config, machine: str, members: Callable[[], ClusterStatus]) -> KnownHosts:
-    """Collect a node's names from its settings, its machine, and the cluster's list of nodes."""
+    """Build the allowed host names from the settings, machine name and member list."""
     own = (config.http_host, config.host, config.peer_host, config.advertise_host, machine)
     founders = (peer.host for peer in config.cluster_nodes)
     return KnownHosts(
@@ -83,7 +89,7 @@ def _is_of_browser(headers: Mapping[str, str]) -> bool:
 
 
 def _host_of(authority: str) -> str:
-    """Return the host without port, without the brackets of IPv6, and without a dot at its end."""
+    """Return the host without its port, IPv6 brackets or trailing dot."""
     return _PORT.sub("", authority).strip("[]").removesuffix(".")
 
 

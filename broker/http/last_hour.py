@@ -1,4 +1,4 @@
-"""Adds up the message counts of all nodes in the last hour, with gaps where counts are missing.
+"""Sums all nodes' message counts for the last hour, leaving gaps where data is missing.
 
 n1            5 5 5 5 5 5 5 5
 n2            3 3 3 .              n2 stopped; the other nodes have a copy of its rows
@@ -17,31 +17,34 @@ from broker.wire.status import Hour
 
 ROW_S: Final = 10
 LOST_ROWS: Final = 2
-"""Number of rows after the last known row of a stopped node. The node may have counted messages
-there, so the sums of these rows are unknown."""
+"""Number of rows treated as unknown after a stopped node's last reported row, because the node may
+have counted messages that it never reported.
+"""
 
 
 class LastHour(msgspec.Struct, frozen=True, kw_only=True):
-    """Numbers of messages in rows of `row_s` seconds, the oldest first; null: not known."""
+    """Message counts in intervals of `row_s` seconds, oldest first. Unknown values are null."""
 
-    ends_ms: int  #: Unix time at the end of the last row
+    ends_ms: int  #: end of the last interval, in Unix milliseconds
     row_s: int = ROW_S
     published: list[int | None] = []
     delivered: list[int | None] = []
     acked: list[int | None] = []
-    ready: list[int | None] = []  #: at the end of each row
+    ready: list[int | None] = []  #: ready messages at the end of each interval
 
 
 def last_hour(hours: Mapping[str, Hour], ended: Mapping[int, Hour]) -> LastHour | None:
-    """Add up the counts of the nodes. Return None if no node has reported any.
+    """Sum the message counts of all nodes, or return None if no node has reported any.
 
-    hours: the node's own counts, by node. ended: copies of the counts of stopped nodes, by boot.
+    Args:
+        hours: The counts that running nodes report, by node name.
+        ended: Copies of the counts of stopped nodes, by boot ID.
     """
     boots = {hour.boot for hour in hours.values()}
     told = [hour for hour in hours.values() if hour.newest]
     if not told:
         return None
-    # Leave out a row that some nodes have not completed, because its sum would be too low.
+    # Omit a row that some nodes have not finished, because its sum would be too low.
     newest = max(hour.newest for hour in told)
     ends = min(hour.newest for hour in told if hour.newest >= newest - 1)
     told += [hour for boot, hour in ended.items() if boot not in boots]

@@ -1,4 +1,4 @@
-"""Locks over HTTP: lists them, shows who waits for whom, and breaks them."""
+"""HTTP handlers that list locks, show waiters and deadlocks, and break locks."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from broker.wire.locks import Broken, DeadlockView, LockPage, WaitEdge
 
 
 class GraphView(msgspec.Struct, frozen=True):
-    """The clients that wait for locks, with the clients that block them."""
+    """The wait-for graph: clients waiting for locks, and the clients that block them."""
 
     edges: list[WaitEdge]
-    cut: bool  #: the list is incomplete
+    cut: bool  #: whether the list was truncated
 
 
 class DeadlocksView(msgspec.Struct, frozen=True):
-    """The last deadlocks, newest first."""
+    """The most recent deadlocks, newest first."""
 
     deadlocks: list[DeadlockView]
 
@@ -31,7 +31,7 @@ class DeadlocksView(msgspec.Struct, frozen=True):
 def locks(
     client: Client, after: Sequence[str] = (), after_domain: str | None = None, **chosen: Any
 ) -> LockPage:
-    """A page of locks."""
+    """List locks, one page at a time."""
     match after, after_domain:
         case [], None:
             place = None
@@ -47,7 +47,7 @@ def locks(
 
 
 def waits(client: Client, domain: str | None = None, format: str = "json") -> object:
-    """The clients that wait for locks, and who blocks them, as `json`, `text` or `dot`."""
+    """List waiting clients and the clients that block them, as `json`, `text` or `dot`."""
     seen = client.locks.waits(domain)
     match format:
         case "dot":
@@ -58,7 +58,7 @@ def waits(client: Client, domain: str | None = None, format: str = "json") -> ob
 
 
 def deadlocks(client: Client, domain: str | None = None, format: str = "json") -> object:
-    """The last deadlocks, as `json` or `text`."""
+    """List recent deadlocks, as `json` or `text`."""
     found = client.locks.waits(domain).deadlocks
     if format == "text":
         return TextAnswer("\n\n".join(map(deadlock_text, found)) + "\n", "text/plain")
@@ -66,7 +66,7 @@ def deadlocks(client: Client, domain: str | None = None, format: str = "json") -
 
 
 def break_lock(client: Client, name: str, domain: str = "", token: int = 0) -> Broken:
-    """Take a lock from its holders, so that the next client that waits gets it."""
+    """Forcibly release a lock so that the next waiter acquires it."""
     wanted = ShowLock(name=name, domain=domain)
     seen = or_not_found(wanted.act(client), wanted.missing(client))
     if token and token not in [holder.token for holder in seen.holders]:

@@ -1,4 +1,4 @@
-"""Logs malformed HTTP requests with one line each, without a traceback, at most one a second."""
+"""Logs malformed HTTP requests as single lines without tracebacks, at most once a second."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ EVERY_S = 1.0
 
 
 class _MalformedFilter(logging.Filter):
-    """Shortens aiohttp's log record of a malformed request to one line, and drops records that
-    follow within `EVERY_S` seconds."""
+    """Shortens aiohttp's malformed-request records and limits them to one per `EVERY_S`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,7 +42,7 @@ _malformed = _MalformedFilter()
 
 
 def requests_logger() -> logging.Logger:
-    """Return the logger for aiohttp's server."""
+    """Return the logger to pass to the aiohttp server."""
     logger = logging.getLogger("raftmq.http")
-    logger.addFilter(_malformed)  # has no effect if the logger has this filter already
+    logger.addFilter(_malformed)  # a no-op if the filter is already installed
     return logger

@@ -1,4 +1,4 @@
-"""Counts the messages of queues by task, reason and others, and lists what is dead or scheduled."""
+"""HTTP handlers that count messages by group and list dead and scheduled messages."""
 
 from __future__ import annotations
 
@@ -15,46 +15,46 @@ from broker.wire.status import BindingStatus, QueueStatus
 
 LOOKED_MAX: Final = 10_000
 LOOK_COST: Final = 100
-"""A page of a queue counts as so many messages at least."""
+"""Minimum number of messages that one page counts for against `LOOKED_MAX`."""
 QUEUES_MAX: Final = 200
-"""Queues of which one request shows scheduled messages."""
+"""Maximum number of queues that one request scans for scheduled messages."""
 BY: Final = ("task", "reason", "origin", "routing_key")
-"""By what messages can be grouped."""
+"""Fields that messages can be grouped by."""
 SCHEDULED: Final = 100
 
-# Patterns for the fields of requests.
+# Validation patterns for query parameters.
 BY_PATTERN: Final = rf"^(({'|'.join(BY)})(,({'|'.join(BY)}))*)?$"
 CURSOR_PATTERN: Final = r"^([0-9]{1,19}(,[0-9]{1,19})?)?$"
 PLACE_PATTERN: Final = rf"^(({'|'.join(STATES)}):([0-9]{{1,19}}(,[0-9]{{1,19}})?)?:[^\n]*)?$"
 
 
 class MessageGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """The number of messages with the same values. Fields that `by` does not name are null."""
+    """A count of messages that share the `by` fields. Other grouping fields are null."""
 
     vhost: str
     queue: str
     state: str
-    task: str | None = None  #: "": not from Celery
-    reason: str | None = None  #: why they are dead letters; "": they are not
-    origin: str | None = None  #: the queue in which they died
+    task: str | None = None  #: empty if the messages are not Celery tasks
+    reason: str | None = None  #: why the messages were dead-lettered; empty if they were not
+    origin: str | None = None  #: the queue that dead-lettered the messages
     routing_key: str | None = None
     count: int
-    oldest_ms: int  #: when the oldest was published, in Unix time
+    oldest_ms: int  #: publish time of the oldest message, in Unix milliseconds
     newest_ms: int
 
 
 class GroupsView(msgspec.Struct, frozen=True):
-    """Groups of messages."""
+    """Message counts by group."""
 
     groups: list[MessageGroup]
-    next: str | None  #: send it as `after` for more messages; null: there are no more
+    next: str | None  #: cursor to pass as `after`; null on the last page
     looked: int
 
 
 class DeadView(GroupsView, frozen=True):
-    """Groups of dead letters, newest first."""
+    """Dead letter counts by group, newest first."""
 
-    vhosts: list[str] = []  #: virtual hosts with dead messages, as far as the user may see them
+    vhosts: list[str] = []  #: virtual hosts visible to the user that have dead letters
 
 
 class ScheduledView(msgspec.Struct, frozen=True):
@@ -62,26 +62,26 @@ class ScheduledView(msgspec.Struct, frozen=True):
 
     messages: list[MessageView]
     next: str | None
-    left_out: int = 0  #: queues that were left out, because there are too many
+    left_out: int = 0  #: number of queues omitted because there are too many to scan
 
 
 def groups(
     client: PageClient, name: str, state: str = "ready", by: str = "task,reason", after: str = ""
 ) -> GroupsView:
-    """The number of messages in a queue by task, reason, origin or routing key."""
+    """Count the messages in a queue by task, reason, origin or routing key."""
     return _counted(client, [(name, state)], _fields(by), after, dead=False)
 
 
 class QueueGroups:
-    """Pages about the messages of all queues of a virtual host."""
+    """Handlers that report on messages across all queues of a virtual host."""
 
     def __init__(self, cluster: ClusterPages) -> None:
         self._cluster = cluster
 
     def dead(self, client: PageClient, by: str = "task,reason,origin", after: str = "") -> DeadView:
-        """The number of dead letters in all queues by task, reason, origin or routing key.
+        """Count the dead letters in all queues by task, reason, origin or routing key.
 
-        Messages count that died and stayed in their queue, and those in queues for dead letters.
+        This includes dead letters parked in their original queue and those in dead-letter queues.
         """
         queues = self._cluster.seen(client)
         own = [queue for queue in queues if queue.vhost == client.address.vhost]
@@ -96,14 +96,15 @@ class QueueGroups:
     def scheduled(
         self, client: PageClient, limit: int = SCHEDULED, after: str = ""
     ) -> ScheduledView:
-        """Scheduled messages of all queues, earliest first."""
+        """List the scheduled messages of all queues, earliest first."""
         vhost = client.address.vhost
         queues = [q for q in self._cluster.seen(client) if q.vhost == vhost and q.scheduled]
         queues.sort(key=lambda queue: queue.scheduled, reverse=True)
         names = [queue.name for queue in queues[:QUEUES_MAX]]
         size = max(1, min(limit, 2 * limit // max(1, len(names))))
         begin = _cursor(after) if after else None
-        # The next message of each queue; its page is read on when it is used up.
+        # Merge the queues with a heap. A queue's next page is fetched when its current one runs
+        # out.
         heap: list[tuple[int, int, str, list[MessageView], tuple[int, ...] | None]] = []
 
         def read(name: str, place: tuple[int, ...] | None) -> None:
@@ -134,7 +135,7 @@ class QueueGroups:
 
 
 def _without_content(message: MessageView) -> MessageView:
-    """Return a message for who may see names and numbers alone."""
+    """Strip a message's content for users who may see only names and counts."""
     return msgspec.structs.replace(
         message, headers={}, properties={}, body="", deaths=[], timeline=[], holder=None
     )
@@ -143,14 +144,14 @@ def _without_content(message: MessageView) -> MessageView:
 def dead_letter_queues(
     queues: Iterable[QueueStatus], bindings: Iterable[BindingStatus]
 ) -> frozenset[str]:
-    """Return the queues to which dead letters of these queues may go."""
+    """Return the names of the queues that can receive dead letters from `queues`."""
     found: set[str] = set()
     exchanges: set[str] = set()
     for queue in queues:
         exchange = queue.settings.get("dead-letter-exchange")
         if exchange:
             exchanges.add(str(exchange))
-        elif exchange is not None:  # the default exchange: the routing key names the queue
+        elif exchange is not None:  # default exchange: the routing key is the queue name
             found.add(str(queue.settings.get("dead-letter-routing-key") or queue.name))
     leads: dict[str, list[BindingStatus]] = {}
     for binding in bindings:
@@ -167,7 +168,7 @@ def dead_letter_queues(
 
 
 def _bindings(client: PageClient, queues: Iterable[QueueStatus]) -> list[BindingStatus]:
-    """Return the bindings of the client's virtual host, if a dead letter needs one."""
+    """Return the virtual host's bindings, or [] if no queue has a dead-letter exchange."""
     if not any(queue.settings.get("dead-letter-exchange") for queue in queues):
         return []
     rows = client.inspect("bindings", vhost=client.address.vhost)
@@ -186,7 +187,7 @@ def _counted(
     *,
     dead: bool,
 ) -> GroupsView:
-    """Count messages at (queue, state) places. dead: skip messages that never died."""
+    """Count the messages in each (queue, state) pair; only dead letters if `dead` is set."""
     begin, cursor = _place(after) if after else (("", ""), None)
     counts: dict[tuple[Any, ...], list[int]] = {}
     looked = spent = 0

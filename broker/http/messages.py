@@ -1,4 +1,4 @@
-"""Messages of a queue over HTTP: lists, deletes, moves and requeues them."""
+"""HTTP handlers that list, delete, move and requeue the messages in a queue."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from broker.wire.queues import STATES, PageView
 from broker.wire.status import excerpt
 
 CHOSEN_MAX: Final = 1000
-"""Most messages that one request changes. `next` of its answer continues after them."""
+"""Maximum number of messages changed per request. Use the response's `next` to continue."""
 
 PAGES_MAX: Final = 50
-"""Most pages of a queue that one request reads."""
+"""Maximum number of queue pages scanned per request."""
 
 MESSAGE_CHANGES: Final[Mapping[str, str]] = {
     "purge": "Without ids, task, task_id and older_than, all ready messages are deleted.",
@@ -27,22 +27,22 @@ MESSAGE_CHANGES: Final[Mapping[str, str]] = {
     "requeue": "Without state, dead messages are requeued.",
     "redrive": "Without to and exchange, the messages return to the queues where they died.",
 }
-"""Change of messages -> the rule for its fields."""
+"""The bulk operations, each with the description of its field constraints."""
 
 FILTERS: Final = ("ids", "task", "task_id")
-"""Fields of `MessageChoice` that would select all messages if they were empty."""
+"""Fields of `MessageChoice` that would match all messages if empty."""
 
 RATE_S: Final = 5.0
-"""Longest time for which a request with a rate runs."""
+"""Maximum duration in seconds of a rate-limited request."""
 
 
 MessageId = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class MessageChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A selection of messages, and what changes."""
+    """Filters that select messages, and options for the operation applied to them."""
 
-    state: str = ""  #: "": `ready`, or `parked` for requeue
+    state: str = ""  #: defaults to `ready`, or to `parked` for requeue
     task: str | None = None
     task_id: str | None = None
     older_than: Annotated[float, Meta(ge=0, le=1e9)] | None = None  #: minimum age in seconds
@@ -53,23 +53,23 @@ class MessageChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rate: Annotated[float, Meta(gt=0, lt=1e6)] | None = None  #: messages per second
     limit: Annotated[int, Meta(ge=1, le=CHOSEN_MAX)] = CHOSEN_MAX
     after: Annotated[tuple[MessageId, ...], Meta(min_length=1, max_length=2)] | None = None
-    """`next` of the previous answer."""
+    """The `next` value from the previous response."""
     dry_run: bool = False
 
 
 class ChosenView(msgspec.Struct, frozen=True):
-    """The result of a change of messages."""
+    """The result of a bulk operation on messages."""
 
-    matched: int  #: selected messages
-    done: int  #: changed messages; 0 with `dry_run`
-    skipped: dict[str, int]  #: reason -> number of messages that did not change
+    matched: int  #: number of messages that matched
+    done: int  #: number of messages changed; 0 with `dry_run`
+    skipped: dict[str, int]  #: number of messages left unchanged, by reason
     next: tuple[int, ...] | None
-    """Send it as `after` for the next messages; null: there are no more."""
+    """Cursor to pass as `after` to continue, or null if there are no more messages."""
     dry_run: bool
 
 
 def messages(client: Client, name: str, **chosen: Any) -> PageView:
-    """A page of messages."""
+    """List the messages in a queue, one page at a time."""
     page = client.browse(name, **chosen)
     if "ids" in chosen and "state" in chosen:
         page = selection.in_state(page, chosen["state"])
@@ -77,7 +77,7 @@ def messages(client: Client, name: str, **chosen: Any) -> PageView:
 
 
 def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str) -> ChosenView:
-    """Change messages."""
+    """Apply a bulk operation to the selected messages."""
     if len(body.ids) > body.limit:
         raise BadRequest(
             f"ids: {len(body.ids)} are more than limit, {body.limit}; send them in parts"

@@ -1,16 +1,16 @@
-"""Converts a node's counters and status into metrics for Prometheus.
+"""Exports a node's counters and status as Prometheus metrics.
 
-The engine counts in plain ints, which costs tens of nanoseconds, and does not call the Prometheus
-client for each message. At a scrape, the counters and the node's status are copied, and the
-collector converts them into the families below, in a thread.
+The engine counts in plain ints, which costs tens of nanoseconds, instead of calling the Prometheus
+client for every message. On each scrape the counters and status are copied, and a thread converts
+them to the metric families below.
 
     family                      labels
-    raftmq_*_total              none, these count since the node's start; dead_lettered: reason
+    raftmq_*_total              none (counted since node startup); dead_lettered: reason
     raftmq_queue_*              vhost, queue; raftmq_queue_messages also state (ready, scheduled,
                                 checked_out, parked, departing)
     raftmq_raft_*               shard
     raftmq_results, raftmq_departures  shard
-    raftmq_lock*, raftmq_cache* shard, if it is a size; only shards that this node leads
+    raftmq_lock*, raftmq_cache* shard, for sizes; only shards that this node leads
     raftmq_task_*               vhost, task, shard; only shards that this node leads
     raftmq_sessions, raftmq_peer_connected, raftmq_ready, raftmq_build_info
 """
@@ -37,7 +37,7 @@ from broker.tasks.metrics import task_families
 from broker.wire.status import NodeStatus, ShardStatus, Signs
 
 SAMPLES_AT_ONCE = 50
-"""Number of samples between two pauses of the thread. Writing them takes about half a ms."""
+"""Number of samples written between pauses, which takes about 0.5 ms."""
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -76,7 +76,7 @@ _HELP = {
 
 
 class MetricsSource(Protocol):
-    """The object from which the collector reads: the engine, or a replacement in tests."""
+    """The collector's data source: the engine, or a stand-in during tests."""
 
     @property
     def counters(self) -> Counters: ...
@@ -85,13 +85,13 @@ class MetricsSource(Protocol):
 
 
 class NodeCollector(Collector):
-    """Makes the metric families from one node's counters and status."""
+    """Builds Prometheus metric families from one node's counters and status."""
 
     def __init__(self, measured: MetricsSource) -> None:
         self._measured = measured
 
     def describe(self) -> Iterable[Metric]:
-        # Without this method, registering the collector would already compute a status.
+        # Without this method, registering the collector would trigger a status computation.
         return ()
 
     def collect(self) -> Iterator[Metric]:
@@ -107,19 +107,19 @@ class NodeCollector(Collector):
 
 
 class Measurement(NamedTuple):
-    """A snapshot of a node's counters and status. Other threads may read it."""
+    """A snapshot of a node's counters and status that other threads can safely read."""
 
     counters: Counters
     status: Callable[[], NodeStatus]
 
 
 def measure(counters: Counters, status: Callable[[], NodeStatus]) -> Measurement:
-    """Take a snapshot. status: computes the status of this moment later, in any thread."""
+    """Snapshot the counters. `status` lazily computes the matching status, in any thread."""
     return Measurement(deepcopy(counters), status)
 
 
 class _Paused(list[Sample]):
-    """Samples with a pause after every `SAMPLES_AT_ONCE`."""
+    """A list of samples that pauses iteration after every `SAMPLES_AT_ONCE` items."""
 
     def __init__(self, samples: Iterable[Sample], rest: Callable[[], None]) -> None:
         super().__init__(samples)
@@ -143,15 +143,15 @@ class _PausedCollector(Collector):
 
 
 def paused_exposition(measurement: Measurement, rest: Callable[[], None]) -> bytes:
-    """Return the text for a scrape, of type `CONTENT_TYPE`.
+    """Render the metrics in the Prometheus text format (`CONTENT_TYPE`).
 
-    rest: called regularly, to let other threads run.
+    `rest` is called periodically to let other threads run.
     """
     return generate_latest(_PausedCollector(NodeCollector(measurement), rest))
 
 
 _NO_COUNTERS: Final = ("services", "certificate_left_s", "disk_free", "store_free")
-"""Fields of `Counters` that have families of their own."""
+"""Fields of `Counters` that are not plain counters and are exported separately."""
 
 
 def _counter_families(counters: Counters) -> Iterator[Metric]:
@@ -163,13 +163,13 @@ def _counter_families(counters: Counters) -> Iterator[Metric]:
 
 
 def _gauge(name: str, text: str, number: float | None) -> Metric:
-    """Return a family with one series, or with no series if the number is None."""
+    """Return a gauge family with one series, or with none if `number` is None."""
     family = GaugeMetricFamily(f"raftmq_{name}", text, labels=[])
     return filled(family, [] if number is None else [([], float(number))])
 
 
 def _gauges(name: str, text: str, label: str, series: Iterable[tuple[str, float]]) -> Metric:
-    """Return a family with a series for each value of its label."""
+    """Return a gauge family with one series per label value."""
     family = GaugeMetricFamily(f"raftmq_{name}", text, labels=[label])
     return filled(family, (([value], float(number)) for value, number in series))
 

@@ -1,4 +1,4 @@
-"""Messages that programs publish over HTTP."""
+"""Request types and helpers for publishing messages over HTTP."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ class NewMessage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A message to publish."""
 
     body: str = ""
-    base64: Base64 | None = None  #: instead of `body`, for bytes that are not text
+    base64: Base64 | None = None  #: replaces `body` for binary data
     content_type: Name = "text/plain"
     headers: dict[str, Any] = {}
-    properties: dict[str, Any] = {}  #: of AMQP, for example correlation_id and reply_to
+    properties: dict[str, Any] = {}  #: AMQP properties, such as correlation_id and reply_to
     priority: Priority = 0  #: 9 is the highest
-    delay: Seconds = 0.0  #: seconds until the message is ready
-    ttl: Seconds | None = None  #: seconds until the message expires in its queue
-    deduplication_id: Name = ""  #: the queue drops a second message with the same id
+    delay: Seconds = 0.0  #: seconds until the message becomes available for delivery
+    ttl: Seconds | None = None  #: seconds until the message expires from its queue
+    deduplication_id: Name = ""  #: the queue drops duplicates with the same ID
 
 
 class RoutedMessage(NewMessage, frozen=True, forbid_unknown_fields=True):
@@ -53,7 +53,7 @@ class RoutedMessage(NewMessage, frozen=True, forbid_unknown_fields=True):
 async def asked(
     client: PageClient, build: Callable[[int], AnyOperation], timeout: float | None = None
 ) -> Any:
-    """As `Client.call`."""
+    """Send an operation and await its result. The async equivalent of `Client.call`."""
     check_sendable(build(0))
     io = await AWAITING.io_thread(client, timeout)
     call = Call()
@@ -69,7 +69,7 @@ async def published(
     priority: int,
     options: Any,
 ) -> None:
-    """Publish a message that some queue must take. Raise `NoRoute` if none does."""
+    """Publish a mandatory message, raising `NoRoute` if it is not routed to any queue."""
     payload = encode_content(content)
     io = await AWAITING.io_thread(client, None)
     check_publish(io, exchange, routing_key, payload)
@@ -98,7 +98,7 @@ async def publish_message(
 
 
 def options_of(body: NewMessage) -> dict[str, Any]:
-    """Return the options of `Publish`."""
+    """Convert a request body to the options of a `Publish` operation."""
     options: dict[str, Any] = {}
     if body.delay:
         options["not_before_ms"] = int((time() + body.delay) * 1000)

@@ -1,4 +1,4 @@
-"""HTTP answers about a node and the list of nodes: status, metrics, log level, changes, backups."""
+"""HTTP handlers for node status, metrics, log level, membership, limits and backups."""
 
 from __future__ import annotations
 
@@ -38,24 +38,24 @@ from broker.wire.status import (
 )
 
 CHANGE_S = 5.0
-"""Longest time until a change of limits takes effect at this node."""
+"""Timeout in seconds for a limit change to take effect on this node."""
 LOOK_S = 0.02
-"""Time between two checks whether it has taken effect."""
+"""Polling interval in seconds while waiting for a limit change."""
 ATTEMPTS = 50
-"""Number of checks after which the change is requested again."""
+"""Number of polls after which a limit change is resubmitted."""
 MEMBERS_S = 10.0
-"""Longest wait for the answer to a change of the list of nodes."""
+"""Timeout in seconds for a membership change."""
 ASK_AGAIN_S = 0.1
 BACKUPS_MAX = 64
-"""Most backups that this node remembers. An older one has to start again."""
+"""Maximum number of backup tickets kept. A backup whose ticket is evicted must restart."""
 BACKUP_S = 5.0
-"""Longest wait of a request for a part of a backup for the shard's leader."""
+"""Timeout in seconds for a shard's leader to return a backup part."""
 REST_S = 0.0002
-"""Length of the pauses in which the thread that writes metrics lets the event loop run."""
+"""Duration in seconds of each pause in which the metrics thread yields to the event loop."""
 
 
 class Documents:
-    """The OpenAPI description, made at the first request for it."""
+    """The OpenAPI document, generated on first use."""
 
     def __init__(self, make: Callable[[], Any]) -> None:
         self.made: Callable[[], bytes] = cache(lambda: msgspec.json.encode(make()))
@@ -65,19 +65,19 @@ DOCUMENT: Final = web.AppKey("document", Documents)
 
 
 class PathList(msgspec.Struct, frozen=True):
-    """All paths, as in `GET /queues`."""
+    """All routes, in the form `GET /queues`."""
 
     paths: list[str]
 
 
 class NewLogLevel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A new log level."""
+    """A log level."""
 
     level: Literal["debug", "info", "warning", "error"]
 
 
 class EngineView(Protocol):
-    """The part of the engine that HTTP uses."""
+    """The interface through which the HTTP server accesses the engine."""
 
     @property
     def node(self) -> str:
@@ -88,42 +88,42 @@ class EngineView(Protocol):
     def counters(self) -> Counters: ...
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        """Ask all nodes, and call `then` with their answers."""
+        """Query all nodes and call `then` with the combined responses."""
         ...
 
     def look(self) -> Callable[[], NodeStatus]:
-        """Take a snapshot of the node. The returned function computes its status, in any thread."""
+        """Snapshot the node and return a function that computes its status in any thread."""
         ...
 
     def readiness(self) -> tuple[bool, str]:
-        """Whether the node serves clients, and if not, the reason."""
+        """Return whether the node is ready to serve clients and, if not, why."""
         ...
 
     @property
     def changes(self) -> Changes:
-        """The changes of the list of nodes that operators have requested."""
+        """The membership changes that operators have requested."""
         ...
 
     def members(self) -> ClusterStatus:
-        """The list of nodes."""
+        """Return the cluster membership."""
         ...
 
     def limits(self) -> dict[str, int]:
-        """The limits in force."""
+        """Return the limits currently in effect."""
         ...
 
     def change_limits(self, changes: Mapping[str, int]) -> str:
-        """Request other limits. Return why this is not possible, or ""."""
+        """Request a change of limits. Return an error message, or "" if it was submitted."""
         ...
 
     @property
     def backups(self) -> BackupQuestions:
-        """Requests the parts of backups from the shards' leaders."""
+        """The component that fetches backup parts from shard leaders."""
         ...
 
 
 class NodePages:
-    """Answers about the node and the list of nodes, made in the node's event loop."""
+    """Handlers for node-level and membership routes. They run on the node's event loop."""
 
     def __init__(self, view: EngineView) -> None:
         self._view = view
@@ -135,15 +135,15 @@ class NodePages:
         self._tickets: deque[str] = deque(maxlen=BACKUPS_MAX)
 
     def name(self) -> str:
-        """The name of the node."""
+        """Return the name of this node."""
         return self._view.node
 
     async def document(self, request: web.Request) -> bytes:
-        """The OpenAPI description of all paths."""
+        """Return the OpenAPI document for this API."""
         return await asyncio.to_thread(request.app[DOCUMENT].made)
 
     async def paths(self, request: web.Request) -> bytes:
-        """All paths."""
+        """List all routes."""
         found = {
             f"{route.method} {route.resource.canonical}"
             for route in request.app.router.routes()
@@ -153,38 +153,38 @@ class NodePages:
         return msgspec.json.format(msgspec.json.encode({"paths": in_order}))
 
     async def health(self, request: web.Request) -> object:
-        """200 while the process runs."""
+        """Liveness probe: return 200 while the process is running."""
         return {"alive": True}
 
     async def ready(self, request: web.Request) -> object:
-        """200 while the node serves clients, else 503 with the reason."""
+        """Readiness probe: return 200 if the node can serve clients, otherwise 503."""
         ready, reason = self._view.readiness()
         if ready:
             return {"ready": True}
-        # The reason has names of nodes. So if users must log in, only /status shows it.
+        # The reason contains node names, so with security on it is available only from /status.
         told = {"reason": reason} if request.app[ACCESS].is_off() else {}
         return response({"ready": False, **told}, 503)
 
     async def status(self, request: web.Request) -> bytes:
-        """The status of the node, with its shards, queues and sessions."""
+        """Return the status of this node, including its shards, queues and sessions."""
         return await self._status.page()
 
     async def metrics(self, request: web.Request) -> web.Response:
-        """Metrics for Prometheus."""
+        """Return Prometheus metrics."""
         return web.Response(body=await self._metrics.page(), headers={"Content-Type": CONTENT_TYPE})
 
     async def log_level(self, request: web.Request) -> object:
-        """The node's log level. Lines of lower levels are not logged."""
+        """Return this node's log level."""
         level = logging.getLogger("raftmq").getEffectiveLevel()
         return {"level": logging.getLevelName(level).lower()}
 
     async def change_log(self, request: web.Request, body: NewLogLevel) -> object:
-        """Change the node's log level until its next start: `{"level": "debug"}`."""
+        """Set this node's log level until it restarts, for example `{"level": "debug"}`."""
         logging.getLogger("raftmq").setLevel(body.level.upper())
         return {"level": body.level}
 
     async def members(self, request: web.Request) -> bytes:
-        """The nodes of the cluster."""
+        """List the members of the cluster."""
         return encode_cluster(self._view.members())
 
     async def change_members(self, request: web.Request, body: NodeChange, *, kind: str) -> object:
@@ -200,7 +200,7 @@ class NodePages:
     async def change_leaders(
         self, request: web.Request, body: LeaderChange, *, kind: str
     ) -> object:
-        """Change which nodes lead shards. Only `rebalance` also moves copies of shards."""
+        """Change shard leadership. Only `rebalance` also moves replicas."""
         if (kind in ("rebalance", "finalize")) == bool(body.node):
             needed = f"`{kind}` has no node" if body.node else f"`{kind}` needs a node's name"
             raise BadRequest(f"node: {needed}")
@@ -209,7 +209,7 @@ class NodePages:
         return await self._change(kind, body.node, "", 0, body.shards)
 
     async def moves(self, request: web.Request) -> list[ShardMove]:
-        """The moves that `rebalance` would make to spread the copies of shards evenly."""
+        """List the replica moves that `rebalance` would make to even out the nodes."""
         sizes: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
         moves = self._view.members().uneven
 
@@ -244,11 +244,11 @@ class NodePages:
         return {"done": verdict.text}
 
     async def limits(self, request: web.Request) -> object:
-        """The limits of the cluster."""
+        """Return the cluster's limits."""
         return self._view.limits()
 
     async def change_limits(self, request: web.Request, body: dict[str, msgspec.Raw]) -> object:
-        """Change limits, as in `{"queues_max": 50000}`."""
+        """Change cluster limits, for example `{"queues_max": 50000}`."""
         changes: dict[str, int] = {}
         for name, value in body.items():
             try:
@@ -256,7 +256,7 @@ class NodePages:
             except msgspec.DecodeError as fault:
                 raise BadRequest(f"{name}: {fault}") from fault
         for attempt in range(int(CHANGE_S / LOOK_S)):
-            # Repeat the request now and then, because it is lost if the leader of shard 0 stops.
+            # Resubmit periodically, because the request is lost if the leader of shard 0 fails.
             if attempt % ATTEMPTS == 0 and (text := self._view.change_limits(changes)):
                 raise BadRequest(text)
             await asyncio.sleep(LOOK_S)
@@ -270,10 +270,10 @@ class NodePages:
         return error(503, text)
 
     async def begin_backup(self, request: web.Request) -> BackupTicket:
-        """Begin a backup, as `raftmq backup` does.
+        """Start a backup, as `raftmq backup` does.
 
-        Requests for the parts need the ticket of this answer, so that each backup is in the audit
-        log.
+        The response contains a ticket that is required to fetch the parts, which ensures that every
+        backup appears in the audit log.
         """
         self._tickets.append(secrets.token_hex(16))
         view = self._view
@@ -281,9 +281,9 @@ class NodePages:
         return BackupTicket(cluster, shards, __version__, self._tickets[-1])
 
     async def back_up(self, request: web.Request, shard: str, body: BackupPull) -> web.Response:
-        """The next part of a shard's backup, for `raftmq backup`.
+        """Return the next part of a shard's backup. Used by `raftmq backup`.
 
-        The answer is a `BackupAnswer` in MessagePack.
+        The response is a `BackupAnswer` encoded as MessagePack.
         """
         if body.ticket not in self._tickets:
             return error(409, "unknown ticket: begin the backup with POST /cluster/backup")

@@ -1,9 +1,9 @@
-"""The OpenAPI document: the paths of the HTTP API for programs, and for generators of clients.
+"""Generates the OpenAPI document from the route table.
 
-    the types of requests and answers --msgspec--> JSON schemas --plain--> schemas for generators
+    request and response types --msgspec--> JSON Schema --`plain`--> simplified schemas
 
-A generator makes a number, a list or a method of what it reads, and some know only the plain words.
-So each integer says its size, each list what is in it, and each operation has a name.
+Some client generators support only a subset of JSON Schema, so every integer declares its size,
+every array its item type, and every operation an ID.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from broker.wire.access import Role
 REFERENCE: Final = "#/components/schemas/{name}"
 _PARAMETER: Final = re.compile(r"{(\w+)(?::([^{}]+))?}")
 NUMBER: Final = r"\d+"
-"""The only pattern for a part of a path."""
+"""The only pattern that a path parameter may have."""
 ABOUT: Final = (
     "Each node of a cluster serves this API, and answers for the whole cluster. In a path, write "
     "the virtual host / as %2F. Times are Unix times in milliseconds (_ms). Unknown fields "
@@ -32,13 +32,13 @@ ABOUT: Final = (
 
 
 class ErrorView(msgspec.Struct, frozen=True):
-    """An error."""
+    """An error response."""
 
     error: str
 
 
 def document(table: Iterable[Endpoint]) -> dict[str, Any]:
-    """Return the description of these paths, of OpenAPI 3.1."""
+    """Return the OpenAPI 3.1 document for the given routes."""
     routes = list(table)
     types: list[Any] = [ErrorView]
     for route in routes:
@@ -60,8 +60,8 @@ def document(table: Iterable[Endpoint]) -> dict[str, Any]:
     return {
         "openapi": "3.1.0",
         "info": {"title": "RaftMQ", "version": __version__, "description": ABOUT},
-        # Without a login while security is off. Said once for all: generators then leave the choice
-        # to their users, too.
+        # Authentication is optional because security may be off. Declaring that globally makes
+        # generated clients treat credentials as optional too.
         "security": [{"user": []}, {}],
         "paths": paths,
         "components": {
@@ -87,18 +87,18 @@ def _forbid_empty_values(schemas: dict[str, Any], body: Body) -> None:
 
 
 def _with_texts(schemas: dict[str, Any], types: Iterable[Any]) -> dict[str, Any]:
-    """Return the schemas of these types, with what their fields mean."""
+    """Add field descriptions to the schemas of `types`, and return the schemas."""
     for kind in structs_in(types):
         fields = schemas[kind.__name__].get("properties", {})
         for name, text in texts_of(kind).items():
-            # Some generators give these texts, and what else stands there, to other fields too.
+            # Some generators copy keywords next to `$ref` or `anyOf` to unrelated fields.
             if name in fields and not {"$ref", "anyOf"} & fields[name].keys():
                 fields[name]["description"] = text
     return schemas
 
 
 def view_of(route: Endpoint) -> Any:
-    """Return the type of a path's answer."""
+    """Return the response type of a route."""
     if route.view is not None:
         return route.view
     found = get_type_hints(route.function)["return"]
@@ -151,13 +151,13 @@ def _content(route: Endpoint, answer: dict[str, Any]) -> dict[str, Any]:
 
 
 def _schema_of(pattern: str) -> dict[str, Any]:
-    """Return the schema of a part of a path."""
+    """Return the schema of a path parameter."""
     if pattern == NUMBER:
         return plain({"type": "integer", "minimum": 0, "maximum": (1 << 63) - 1})
     return {"type": "string", "minLength": 1}
 
 
-# --- schemas that every generator reads ---------------------------------------------------
+# --- Schema simplification for client generators ------------------------------------------
 
 
 _SHORT: Final = 1 << 31
@@ -165,7 +165,7 @@ _LONG: Final = 1 << 63
 
 
 def plain(schema: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a schema that means the same, in the words that all generators know."""
+    """Return an equivalent schema that uses only widely supported keywords."""
     made = {key: _VALUES.get(key, _kept)(value) for key, value in schema.items()}
     if "enum" in made:
         made.setdefault("type", "string")
@@ -201,4 +201,4 @@ _VALUES: Final[Mapping[str, Any]] = {
     "items": lambda value: plain(value or {}),
     "additionalProperties": lambda value: plain(value) if isinstance(value, dict) else value,
 }
-"""Keyword -> how to make its value plain, where that has schemas."""
+"""Functions that simplify nested schemas, keyed by the keyword that contains them."""

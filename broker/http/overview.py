@@ -1,10 +1,10 @@
-"""Answers about the whole cluster: overview, queues, sessions, nodes.
+"""HTTP handlers for cluster-wide views: overview, queues, sessions and nodes.
 
-    a request, in a thread --> the last snapshot is new enough --> its part of that
-                           `-> otherwise ask all nodes once, for all requests that wait
+    request, in a thread --> cached snapshot is fresh --> respond from the snapshot
+                         `-> otherwise query all nodes once for all waiting requests
 
-A snapshot costs each node some 40 µs of CPU time for each queue. While this is cheap, each request
-gets a snapshot that is newer than the request. An expensive one is cached for up to a second.
+A snapshot costs each node about 40 µs of CPU time per queue. While snapshots are cheap, every
+request gets a fresh one. Expensive snapshots are cached for up to one second.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from broker.wire.status import QueueStatus, SessionStatus, Signs
 
 ANSWER_S: Final = 10.0
 OLDEST: Final = 5
-"""Number of queues in the overview's list of queues with the oldest messages."""
+"""Number of queues in the overview's oldest-messages list."""
 
 T = TypeVar("T")
 Gather = Callable[[str, Callable[[GatheredStatus], None]], None]
 
 
 class Sums(msgspec.Struct, frozen=True, kw_only=True):
-    """Sums over all queues that the user may see, except the memory queues of workers."""
+    """Totals for all queues visible to the user, excluding workers' in-memory queues."""
 
     queues: int = 0
     ready: int = 0
@@ -53,43 +53,44 @@ class Sums(msgspec.Struct, frozen=True, kw_only=True):
     deliver_rate: float = 0.0
     ack_rate: float = 0.0
     sessions: int = 0
-    workers: int = 0  #: sessions of Celery workers that report their state
+    workers: int = 0  #: number of Celery worker sessions that report their status
 
 
 class QueueLoad(msgspec.Struct, frozen=True):
-    """How much work a queue has."""
+    """The demand for workers on a queue."""
 
     waiting: int
-    """Tasks that workers could get now, given pauses, holds and limits. Tasks that only wait to be
-    finalized count as one."""
-    running: int  #: messages that workers have
-    total: int  #: both together: as many slots of workers have work
+    """Tasks that could be delivered now, taking pauses, holds and limits into account. All pending
+    finalizations together count as one.
+    """
+    running: int  #: messages in flight
+    total: int  #: waiting plus running: the number of worker slots that could be busy
 
 
 class OverviewView(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a cluster: findings, sums, and the last hour."""
+    """Cluster health, totals and message counts for the last hour."""
 
     cluster: str
-    node: str  #: the node that has answered
+    node: str  #: the node that served the request
     version: str
-    findings: list[Finding]  #: problems, the worst first; []: there are none
+    findings: list[Finding]  #: failed health checks, most severe first
     sums: Sums
-    oldest: list[QueueStatus]  #: queues whose oldest ready message waits longest
-    hour: LastHour | None  #: null for users who do not see all virtual hosts
-    vhosts: list[str] = []  #: that have queues or clients; those with workers first
+    oldest: list[QueueStatus]  #: the queues with the oldest ready messages
+    hour: LastHour | None  #: null unless the user can see all virtual hosts
+    vhosts: list[str] = []  #: virtual hosts with queues or clients; those with workers first
 
 
 class NodesView(msgspec.Struct, frozen=True):
-    """The nodes, as they report themselves."""
+    """The status that each node reports about itself."""
 
-    leaders: dict[int, str]  #: leader by shard; "": the shard has none
+    leaders: dict[int, str]  #: the leader of each shard; empty if it has none
     nodes: dict[str, Signs]
     used: dict[str, int] = {}
-    """How much is used of each limit; for limits of a shard, in the fullest shard."""
+    """Current usage of each limit. Per-shard limits report the fullest shard."""
 
 
 class ClusterLook:
-    """A snapshot of the cluster, from the answers of all nodes, and the parts made from it."""
+    """A cluster snapshot combined from all nodes, with a cache of values derived from it."""
 
     def __init__(self, asked: float, gathered: GatheredStatus) -> None:
         self.asked = asked
@@ -101,7 +102,7 @@ class ClusterLook:
         self._making = threading.Lock()
 
     def part(self, key: object, make: Callable[[], T]) -> T:
-        """Return a part of the snapshot. It is made at the first call for this key."""
+        """Return the derived value for `key`, computing it with `make` on first use."""
         with self._making:
             if key not in self._parts:
                 self._parts[key] = make()
@@ -110,30 +111,30 @@ class ClusterLook:
 
 
 class Nodes(Protocol):
-    """The part of the engine that asks all nodes."""
+    """The engine interface for querying all nodes."""
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        """Ask all nodes, and call `then` with their answers. Only in the node's event loop."""
+        """Query all nodes and call `then` with the combined responses. Event loop only."""
         ...
 
 
 class ClusterPages:
-    """Answers about the whole cluster. Methods with a client run in threads."""
+    """Handlers for cluster-wide routes. Methods that take a client run in threads."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
         self._asking = threading.Lock()
         self._look: ClusterLook | None = None
         self._kept_s = 0.0
-        self._changed = 0.0  #: time of the last change; snapshots from before it are too old
+        self._changed = 0.0  #: time of the last write; older snapshots are stale
         self._loop: asyncio.AbstractEventLoop | None = None
 
     async def begin(self, *_: object) -> None:
-        """Remember the node's event loop. Call this before the first request."""
+        """Capture the node's event loop. Must be called before the first request."""
         self._loop = asyncio.get_running_loop()
 
     def look(self) -> ClusterLook:
-        """Return a snapshot that is new, or from the cache and at most a second old."""
+        """Return a cluster snapshot, either fresh or cached for at most one second."""
         wanted = time.monotonic()
         with self._asking:
             last = self._look
@@ -141,19 +142,19 @@ class ClusterPages:
                 asked, gathered = time.monotonic(), self._gathered()
                 began = time.thread_time()
                 last = self._look = ClusterLook(asked, gathered)
-                cost_s = 2 * (time.thread_time() - began)  # the event loop took about as long
+                cost_s = 2 * (time.thread_time() - began)  # the event loop spent about as long
                 self._kept_s = kept_s(cost_s, KEPT_FROM_S)
             return last
 
     def after(self, change: Callable[..., T]) -> Callable[..., T]:
-        """Wrap a function that changes something, so that it drops the cached snapshot."""
+        """Wrap a write handler so that it invalidates the cached snapshot."""
 
         @wraps(change)
         def changing(*given: Any, **named: Any) -> T:
             try:
                 return change(*given, **named)
             finally:
-                self._changed = time.monotonic()  # the user wants to see the change
+                self._changed = time.monotonic()  # the next read must reflect this write
 
         return changing
 
@@ -167,18 +168,18 @@ class ClusterPages:
             raise Unavailable(f"the nodes have not answered within {ANSWER_S:g} s") from None
 
     def seen(self, client: PageClient) -> list[QueueStatus]:
-        """Return the queues that the user of a client may see."""
+        """Return the queues visible to the client's user."""
         sees = client.asker.sees
         return [queue for queue in self.look().status.queues if is_seen(sees, queue.vhost)]
 
     def report_of(self, session: int) -> dict[str, Any]:
-        """Return what a session, such as a Celery worker's, reports about itself."""
+        """Return the status information that a session, such as a Celery worker, reported."""
         return next((each.info for each in self.look().status.sessions if each.id == session), {})
 
-    # --- pages ----------------------------------------------------------------------------
+    # --- Handlers -------------------------------------------------------------------------
 
     def queues(self, client: PageClient) -> bytes:
-        """All queues of the virtual hosts that the user may see."""
+        """List the queues in all virtual hosts visible to the user."""
         look, sees = self.look(), client.asker.sees
         return look.part(
             ("queues", sees),
@@ -188,7 +189,7 @@ class ClusterPages:
         )
 
     def queue(self, client: PageClient, name: str) -> QueueStatus:
-        """One queue."""
+        """Return the status of a queue."""
         look, place = self.look(), (client.address.vhost, name)
         by_place: Mapping[tuple[str, str], QueueStatus] = look.part(
             "by place", lambda: {(queue.vhost, queue.name): queue for queue in look.status.queues}
@@ -199,18 +200,18 @@ class ClusterPages:
         return by_place[place]
 
     def load(self, client: PageClient, name: str) -> QueueLoad:
-        """How many worker slots a queue can keep busy.
+        """Return the number of worker slots that a queue can keep busy.
 
-        This is the metric for autoscalers.
+        This is the metric to use for autoscaling.
         """
         queue = self.queue(client, name)
         waiting = queue.demand
-        if waiting is None:  # an older node leads the queue
+        if waiting is None:  # the queue's leader runs an older version
             waiting = 0 if queue.is_paused else queue.ready
         return QueueLoad(waiting, queue.checked_out, waiting + queue.checked_out)
 
     def sessions(self, client: PageClient) -> bytes:
-        """All sessions of the virtual hosts that the user may see."""
+        """List the sessions in all virtual hosts visible to the user."""
         look, sees = self.look(), client.asker.sees
         return look.part(
             ("sessions", sees),
@@ -220,7 +221,7 @@ class ClusterPages:
         )
 
     async def nodes(self, request: web.Request) -> NodesView:
-        """Version, disk and certificate of each node, and how far other nodes lag behind it."""
+        """Return each node's version, disk and certificate status, and replication lag."""
         look = await asyncio.to_thread(self.look)
         signs = look.known.signs
         leaders = {each.shard: each.leader for each in look.status.shards}
@@ -228,16 +229,16 @@ class ClusterPages:
         return NodesView(leaders, signs, used_of_limits(look.status))
 
     def overview(self, client: PageClient) -> bytes:
-        """Problems of the cluster, sums over its queues, and the message counts of the last hour.
+        """Return health warnings, queue totals and message counts for the last hour.
 
-        The answer has only the virtual hosts that the user may see.
+        The response covers only the virtual hosts visible to the user.
         """
         look, sees = self.look(), client.asker.sees
         return look.part(("overview", sees), lambda: msgspec.json.encode(_overview(look, sees)))
 
 
 def is_seen(sees: frozenset[str], vhost: str) -> bool:
-    """Return whether `vhost` is one of the virtual hosts that a user sees. `*` means all."""
+    """Return whether `vhost` is in the visible set `sees`, where `*` matches all."""
     return EVERYWHERE in sees or vhost in sees
 
 

@@ -1,6 +1,6 @@
-"""Clients of the cluster for HTTP requests, one for each user and virtual host.
+"""A pool of cluster clients for HTTP handlers, with one per user and virtual host.
 
-A client is created at the first request that needs it.
+Clients are created on first use.
 """
 
 from __future__ import annotations
@@ -21,85 +21,89 @@ from broker.sessions.logins import OWN_KEY
 from broker.wire.access import EVERYWHERE, NODE, Role
 
 CLIENTS_MAX: Final = 32
-"""Most clients. For a further one, the least recently used client is closed."""
+"""Maximum pool size. Beyond it, the least recently used idle client is closed."""
 
 AT_ONCE: Final = 4
-"""Most requests that are handled at the same time. Others wait."""
+"""Maximum number of requests handled in threads concurrently. Further requests wait."""
 
 WAITING_MAX: Final = 60
-"""Most requests that wait. Others are refused."""
+"""Maximum number of waiting requests. Further requests are rejected with 503."""
 
 ANSWER_S: Final = 10.0
 GRACE_S: Final = 5.0
-"""If this node stops, messages that programs have taken return to their queues after this time."""
+"""Session grace period in seconds. If this node fails, messages taken over HTTP are requeued after
+this time.
+"""
 
 
 class Asker(NamedTuple):
-    """The user of an HTTP request."""
+    """The authenticated user of an HTTP request."""
 
     user: str
-    grants: Mapping[str, int]  #: virtual host or `*` -> `Role`
+    grants: Mapping[str, int]  #: `Role` by virtual host, or `*` for all
     reader: str = ""
-    """The user in whose name the session reads, if this user may see only a part of the data."""
+    """The account that the session reads as, if the user may see only a summary of the data."""
 
     def role(self, vhost: str) -> Role:
-        """Return the user's role in a virtual host. `*` means all virtual hosts."""
+        """Return the user's role in `vhost`, or across all virtual hosts if it is `*`."""
         return role_in(self.grants, vhost)
 
     def place_for(self, role: Role) -> str:
-        """Return a virtual host in which the user has this role; `/` if there is none."""
+        """Return a virtual host in which the user has at least `role`, defaulting to `/`."""
         if self.role("/") >= role:
             return "/"
         return next((vhost for vhost, has in self.grants.items() if has >= role), "/")
 
     @property
     def sees(self) -> frozenset[str]:
-        """The virtual hosts whose names and numbers the user may see; `*`: all."""
+        """The virtual hosts whose names and statistics the user may see; `*` means all."""
         return frozenset((EVERYWHERE,) if EVERYWHERE in self.grants else self.grants)
 
 
 EVERYBODY: Final = Asker("", {EVERYWHERE: Role.ADMIN})
-"""The user of all requests while security is off."""
+"""The anonymous admin that all requests run as while security is off."""
 
 
 class PageClient(Client):
-    """A client that acts for the user of an HTTP request."""
+    """A cluster client that acts on behalf of an HTTP user."""
 
     def __init__(self, url: str, asker: Asker, own_key: bytes) -> None:
-        """own_key: with this key, the node accepts its own clients as any user; b"": no key."""
+        """Create the client. A non-empty `own_key` lets it log in without a password."""
         super().__init__(url, name="http", timeout=ANSWER_S, grace=GRACE_S)
         self.asker = asker
-        self.holding = 0  #: requests that use it, and messages and locks that programs hold in it
+        self.holding = 0  #: active requests, plus messages and locks held by HTTP clients
         self.in_clear = self.address.nodes[
             0
-        ]  # no TLS, because the connection stays in this machine
+        ]  # no TLS, because the connection never leaves this machine
         if own_key:
             data = LoginData(asker.reader or asker.user or NODE, {OWN_KEY: own_key})
             self.login = lambda: data
 
 
 class WebClients:
-    """Clients by virtual host and user."""
+    """A pool of cluster clients, keyed by virtual host and user."""
 
     def __init__(self, url_of: Callable[[str], str], own_key: bytes = b"") -> None:
-        """url_of: virtual host -> URL of this node as a client reaches it.
+        """Create an empty pool.
 
-        own_key: with this key, the node accepts its own clients as any user.
+        Args:
+            url_of: Returns this node's client URL for a virtual host.
+            own_key: Key that lets the node's internal clients log in as any user.
         """
         self._url_of, self._own_key = url_of, own_key
         self._clients: dict[tuple[str, str, str], PageClient] = {}
-        """Clients by virtual host, user and reader, the least recently used first."""
+        """Clients by (virtual host, user, reader), least recently used first."""
         self._room = asyncio.Semaphore(AT_ONCE)
         self._under_way = 0
 
     def vhosts(self) -> list[str]:
-        """The virtual hosts that have a client."""
+        """Return the virtual hosts that have a client in the pool."""
         return [vhost for vhost, *_ in self._clients]
 
     async def answer(
         self, vhost: str, look: Callable[[PageClient], object], asker: Asker = EVERYBODY
     ) -> web.Response:
-        """Call `look` in a thread, and return its result as an answer: see `response`."""
+        """Run `look` in a thread and convert its result with `response`."""
         if self._under_way >= AT_ONCE + WAITING_MAX:
             return error(503, f"{self._under_way} requests are waiting already; try again later")
         self._under_way += 1
@@ -113,14 +117,16 @@ class WebClients:
     async def await_answer(
         self, vhost: str, look: Callable[[PageClient], Awaitable[object]], asker: Asker = EVERYBODY
     ) -> web.Response:
-        """Like `answer`, but await `look` in the node's event loop. `look` may wait for long, but
-        must not use much CPU time."""
+        """Await `look` on the node's event loop and convert its result with `response`.
+
+        `look` may wait for a long time, but must not use much CPU.
+        """
         with self._used(vhost, asker) as client:
             return response(await look(client))
 
     @contextmanager
     def _used(self, vhost: str, asker: Asker) -> Iterator[PageClient]:
-        """Lend a client to a request, which keeps it open even if many others are needed."""
+        """Lend a client to a request, protecting it from eviction meanwhile."""
         client = self.client(vhost, asker)
         client.holding += 1
         try:
@@ -129,18 +135,18 @@ class WebClients:
             client.holding -= 1
 
     async def close(self, app: web.Application) -> None:
-        """Drop all clients, because the application ends."""
-        # The node does not handle a goodbye any more, so the sessions end after their grace.
+        """Discard all clients when the application shuts down."""
+        # The node no longer processes close requests, so the sessions expire after their grace
+        # period.
         for client in self._clients.values():
             client.collect()
         self._clients.clear()
 
     def client(self, vhost: str, asker: Asker = EVERYBODY) -> PageClient:
-        """Return the client of a user. Call this only in the node's event loop.
+        """Return the client for a user and virtual host. Event loop only.
 
-        A change of the user's roles does not replace the client, because programs may hold messages
-        and locks in its session. If the user may not use the virtual host any more, the node ends
-        the session.
+        A role change does not replace the client, because its session may hold messages and locks
+        for HTTP clients. If the user loses access to the virtual host, the node closes the session.
         """
         place = vhost, asker.user, asker.reader
         client = self._clients.pop(place, None)

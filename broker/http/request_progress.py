@@ -1,7 +1,7 @@
-"""Reports the progress of a request to the HTTP port, for the port's time limits.
+"""Reports request progress to the HTTP listener so that it can enforce timeouts.
 
-The port closes connections whose client stops in the middle of a request. It does not parse HTTP,
-so it has to be told when a request is complete, and when the server works on the answer.
+The listener closes connections that stall in the middle of a request. It does not parse HTTP, so it
+must be notified when a request is complete and while the response is being prepared.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from aiohttp import web
 
 @runtime_checkable
 class TimedConnection(Protocol):
-    """The protocol between a transport and the server, if the port has time limits."""
+    """The layer between the transport and the HTTP server that enforces timeouts."""
 
     def begin_answer(self) -> None:
-        """The headers of a request have arrived."""
+        """Record that the request headers have been received."""
 
     def end_request(self) -> None:
-        """The whole request has arrived."""
+        """Record that the entire request has been received."""
 
     def end_answer(self) -> None:
-        """The answer is complete."""
+        """Record that the response is complete."""
 
 
 @web.middleware
 async def report_progress(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Report the beginning and the end of a request and of its answer."""
+    """Notify the connection as a request and its response start and finish."""
     transport = request.transport
     connection: object = transport.get_protocol() if transport is not None else None
     if not isinstance(connection, TimedConnection):

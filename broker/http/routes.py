@@ -1,6 +1,7 @@
-"""The table of all HTTP paths.
+"""The HTTP route table.
 
-The application, docs/http.md, the list under `/` and `GET /openapi.json` are made from this table.
+The aiohttp application, the route reference in the manual, the listing at `/` and `GET
+/openapi.json` are all generated from it.
 """
 
 from __future__ import annotations
@@ -128,7 +129,7 @@ USER_CHANGE: Final = Body(users.UserChange, is_secret=True)
 SECURITY: Final = Body(users.SecurityChange, "send on")
 VALUE: Final = Body(cached_values.NewValue, "send value", LARGE_BODY_BYTES_MAX)
 
-# --- the table ----------------------------------------------------------------------------
+# --- Route table --------------------------------------------------------------------------
 
 QUEUE: Final = "/queues/{vhost}/{name}"
 MESSAGES: Final = f"{QUEUE}/messages"
@@ -138,7 +139,7 @@ CACHED: Final = CACHE + "/values/{key}"
 
 
 def routes(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpoint, ...]:
-    """All paths. In the documentation, neighbours with the same description share a line."""
+    """Return all routes. The manual merges adjacent routes that share a summary."""
     return (
         *_of_node(node),
         *_of_cluster(cluster),
@@ -153,7 +154,10 @@ def routes(node: node_pages.NodePages, cluster: ClusterPages) -> tuple[Endpoint,
 def _made(
     cluster: ClusterPages, kind: str, answers: Mapping[str, Callable[..., Any]] = {}
 ) -> Iterator[Endpoint]:
-    """Return the paths of all actions of a kind. answers: by commands, see `endpoint`."""
+    """Return the routes for all actions of one kind.
+
+    `answers` overrides the handlers of individual actions, by command name. See `endpoint`.
+    """
     return (
         endpoint(action, cluster.after, answers.get(action.command)) for action in actions_of(kind)
     )

@@ -1,4 +1,4 @@
-"""Makes an expensive answer once for all who ask the same within a short time."""
+"""Shares an expensive response among identical requests made within a short time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 ANSWERS_MAX: Final = 16
-"""Most answers that are kept. For a further one, the oldest goes."""
+"""Maximum number of cached responses. Beyond it, the least recently used one is evicted."""
 
 
 @dataclass(slots=True)
@@ -20,7 +20,7 @@ class _Answer:
 
 
 class SharedAnswers:
-    """The last answers of one path. Any thread may ask."""
+    """A thread-safe cache of recent responses for one route."""
 
     def __init__(self, kept_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._kept_s, self._clock = kept_s, clock
@@ -28,7 +28,7 @@ class SharedAnswers:
         self._finding = threading.Lock()
 
     def get(self, question: Hashable, make: Callable[[], object]) -> object:
-        """Return the answer that is kept, or wait for the one that is being made, or make one."""
+        """Return the cached response, computing it once for all callers if it is stale."""
         with self._finding:
             answer = self._answers[question] = self._answers.pop(question, _Answer())
             if len(self._answers) > ANSWERS_MAX:

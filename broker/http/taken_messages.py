@@ -1,4 +1,4 @@
-"""Messages that programs take over HTTP, and acknowledge by a receipt."""
+"""HTTP handlers that publish, fetch and acknowledge messages, using receipts."""
 
 from __future__ import annotations
 
@@ -36,43 +36,46 @@ KEEP_S: Final = 60.0
 KEEP_S_MAX: Final = 12 * 3600.0
 WAIT_S_MAX: Final = 20.0
 TAKEN_MAX: Final = 100
-"""Messages that one request takes."""
+"""Maximum number of messages fetched per request."""
 UNSETTLED_MAX: Final = 100_000
 UNSETTLED_BYTES_MAX: Final = 256 << 20
-"""Messages that programs have taken through one node, and their bytes. More are refused."""
+"""Limits on the number and total size of unacknowledged messages fetched through one node.
+
+Further fetches are rejected.
+"""
 LOOK_S: Final = (0.05, 1.0)
-"""How often a request that waits looks whether there is a message: at first, and later."""
+"""Initial and maximum polling interval in seconds while a request waits for a message."""
 SETTLED_S: Final = 0.002
 
 
 class Taking(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How many messages to take, and for how long."""
+    """Options for fetching messages."""
 
     max: Annotated[int, Meta(ge=1, le=TAKEN_MAX)] = 1
     keep: Annotated[float, Meta(gt=0, le=KEEP_S_MAX)] = KEEP_S
-    """Seconds until a message returns to its queue, unless it is acknowledged."""
+    """Visibility timeout: seconds until an unacknowledged message is requeued."""
     wait: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)] = 0.0
     """Seconds to wait for the first message."""
 
 
 class TakenMessage(msgspec.Struct, frozen=True, kw_only=True):
-    """A message that was taken."""
+    """A fetched message that awaits acknowledgement."""
 
-    receipt: str  #: acknowledges the message
+    receipt: str  #: handle used to acknowledge, return or keep the message
     id: int
-    deliveries: int  #: above 1: another consumer had the message, and may have processed it
-    token: int  #: higher than those of all earlier deliveries of the message
+    deliveries: int  #: delivery count; above 1, the message may already have been processed
+    token: int  #: fencing token, higher than that of any earlier delivery of the message
     exchange: str
     routing_key: str
     priority: int
     headers: dict[str, Any]
     properties: dict[str, Any]
     body: str | None
-    base64: str | None  #: instead of `body`, for bytes that are not text
+    base64: str | None  #: replaces `body` for binary data
 
 
 class TakenMessages(msgspec.Struct, frozen=True):
-    """Taken messages; [] if the queue had none."""
+    """The fetched messages. The list is empty if none were available."""
 
     messages: list[TakenMessage]
 
@@ -82,41 +85,41 @@ ONE_RECEIPT: Final = "Send receipt or receipts."
 
 
 class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The receipt of a message."""
+    """The receipt of a fetched message."""
 
     receipt: ReceiptText
 
 
 class ReceiptChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The receipts of one or more messages."""
+    """The receipts of one or more fetched messages."""
 
     receipt: ReceiptText | None = None
     receipts: Annotated[tuple[ReceiptText, ...], Meta(max_length=TAKEN_MAX)] = ()
-    """Instead of `receipt`, for several messages."""
+    """Replaces `receipt` for a batch of messages."""
 
 
 class Returned(ReceiptChoice, frozen=True, forbid_unknown_fields=True):
-    """The receipts of messages that return to their queue."""
+    """The receipts of messages to requeue or dead-letter."""
 
     dead: bool = False
-    """Make them dead letters. Without a dead-letter exchange they are deleted."""
+    """Dead-letter the messages. They are deleted if the queue has no dead-letter exchange."""
 
 
 class KeptReceipt(Receipt, frozen=True, forbid_unknown_fields=True):
-    """The receipt of a message that takes longer."""
+    """A request to extend the visibility timeout of a message."""
 
-    keep: Annotated[float, Meta(gt=0, le=KEEP_S_MAX)] = KEEP_S  #: seconds from now on
+    keep: Annotated[float, Meta(gt=0, le=KEEP_S_MAX)] = KEEP_S  #: new timeout, in seconds from now
 
 
 class SettledView(DoneView, frozen=True):
     """The number of messages that were acknowledged or returned."""
 
     gone: list[str] = msgspec.field(default_factory=list)
-    """Receipts that were no longer valid, because their messages had returned before."""
+    """Receipts that were no longer valid because their messages had already been requeued."""
 
 
 async def fetched(client: PageClient, queue: str) -> Delivery | None:
-    """As `Channel.get`."""
+    """Fetch one message, or None if there is none. The async equivalent of `Channel.get`."""
     io = await AWAITING.io_thread(client, None)
     call = Call()
     fetcher = Consumer(FETCHER, queue, None, "", ChannelWindow())
@@ -133,8 +136,10 @@ async def fetched(client: PageClient, queue: str) -> Delivery | None:
 async def settled(
     client: PageClient, deliveries: Iterable[Delivery], outcome: Outcome
 ) -> list[Delivery]:
-    """Settle messages, and wait until the broker has confirmed it. Return those that had not come
-    back before."""
+    """Settle deliveries and wait for the broker's confirmation.
+
+    Return the deliveries that were settled, excluding any that had already been requeued.
+    """
     io = client.io_thread(0)
     held = [each for each in deliveries if each.checkouts.held.get(each.message.id) is each]
     io.submit(io.part(Consuming).settle, tuple(held), int(outcome))
@@ -155,7 +160,7 @@ def _is_open(delivery: Delivery) -> bool:
 
 @dataclass(slots=True, eq=False)
 class _Taken:
-    """A message that a program has."""
+    """A message in flight to an HTTP client."""
 
     client: PageClient
     delivery: Delivery
@@ -163,16 +168,16 @@ class _Taken:
 
 
 class MessageCalls:
-    """Publishes, and keeps what programs have taken through this node. Lives in the node's loop."""
+    """Publishes messages and tracks those in flight to HTTP clients. Event loop only."""
 
     def __init__(self, node: Callable[[], str]) -> None:
-        """node: returns the name of this node."""
+        """Start with no messages in flight. `node` returns this node's name."""
         self._node = node
         self._taken: dict[str, _Taken] = {}
         self._bytes = 0
 
     async def publish(self, client: PageClient, name: str, body: NewMessage) -> DoneView:
-        """Publish a message."""
+        """Publish a message to a queue."""
         await publish_message(client, body, "", name)
         return DoneView()
 
@@ -182,14 +187,14 @@ class MessageCalls:
         return DoneView()
 
     async def take(self, client: PageClient, name: str, body: Taking) -> TakenMessages:
-        """Take messages from a queue.
+        """Fetch messages from a queue.
 
-        With `wait`, wait for the first one.
+        With `wait`, the request blocks until the first message is available.
         """
         messages: list[TakenMessage] = []
         try:
             await self._take(client, name, body, messages)
-        except asyncio.CancelledError:  # nobody is there to get them
+        except asyncio.CancelledError:  # the client disconnected, so requeue its messages
             for message in messages:
                 self._expire(message.receipt)
             raise
@@ -216,17 +221,17 @@ class MessageCalls:
                 pause = await _filled(client, name, ends, pause)
 
     async def ack(self, client: PageClient, name: str, body: ReceiptChoice) -> SettledView:
-        """Acknowledge messages, which deletes them."""
+        """Acknowledge messages, removing them from the queue."""
         return await self._settle(client, name, body, Outcome.ACK)
 
     async def give_back(self, client: PageClient, name: str, body: Returned) -> SettledView:
-        """Return messages to their queue, or make them dead letters."""
+        """Requeue or dead-letter fetched messages."""
         return await self._settle(
             client, name, body, Outcome.DROP if body.dead else Outcome.REQUEUE
         )
 
     async def keep(self, client: PageClient, name: str, body: KeptReceipt) -> DoneView:
-        """Keep a taken message for longer."""
+        """Extend the visibility timeout of a fetched message."""
         taken = self._find(client, name, body.receipt)
         self._time(body.receipt, taken, body.keep)
         return DoneView()
@@ -287,7 +292,7 @@ class MessageCalls:
         for receipt in receipts:
             try:
                 found[receipt] = self._find(client, name, receipt)
-            except NotFound:  # another node's receipt is refused, and nothing is done
+            except NotFound:  # other errors, such as another node's receipt, abort the batch
                 continue
         by_client: dict[PageClient, list[Delivery]] = {}
         for taken in found.values():
@@ -310,12 +315,12 @@ def _gone(queue: str) -> NotFound:
 
 
 async def _filled(client: PageClient, queue: str, ends: float, pause: float) -> float:
-    """Wait until a queue has messages, or until the time is over. Return the next pause."""
+    """Poll until the queue has messages or the deadline passes. Return the next interval."""
     loop = asyncio.get_running_loop()
     while (left := ends - loop.time()) > 0:
         await asyncio.sleep(min(pause, left))
         pause = min(2 * pause, LOOK_S[1])
-        # This is a read, and needs no entry in a log.
+        # A passive declare is a read, so polling adds no Raft log entries.
         _, ready, _ = await asked(client, lambda seq: DeclareQueue(seq, queue, passive=True))
         if ready:
             return LOOK_S[0]
@@ -325,7 +330,7 @@ async def _filled(client: PageClient, queue: str, ends: float, pause: float) -> 
 def _shown(receipt: str, delivery: Delivery) -> TakenMessage:
     try:
         content = delivery.content
-    except ProtocolError:  # it was not published through Kombu, nor here
+    except ProtocolError:  # published by something other than Kombu or this API
         content = Content({}, {}, delivery.payload)
     body = coded = None
     try:

@@ -1,8 +1,8 @@
-"""Sends Celery tasks by name over HTTP, for programs that are not in Python, and shows their state.
+"""HTTP handlers that send Celery tasks by name and report their state, for any language.
 
-POST /tasks --> its message waits --> a worker runs it --> its result, if the application has
-                                                           the result backend raftmq://
-GET /tasks/{id}  its messages, its result, and its runs from the history
+POST /tasks --> message is queued --> a worker runs it --> result is stored, if the app
+                                                           uses the raftmq:// backend
+GET /tasks/{id}  the task's messages, its result, and its runs from the task history
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from broker.http.new_messages import published
 from broker.http.page_clients import PageClient
 
 LOOKUPS_MAX: Final = 4
-"""Threads that read the messages and results of single tasks. Other requests wait."""
+"""Maximum number of concurrent message and result lookups. Further requests wait."""
 SEARCHES_MAX: Final = 2
-"""Searches for single tasks in the history that run at the same time. Others wait."""
+"""Maximum number of concurrent task history searches. Further requests wait."""
 ONE_TIME: Final = "Send eta, countdown or none of them."
 
 
 class SentTask(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A task that is in its queue."""
+    """A task that has been enqueued."""
 
     task_id: str
-    already: bool = False  #: of a task that runs again: it was sent before, and not once more
+    already: bool = False  #: true if the task had already been retried, so nothing new was sent
 
 
 async def send(client: PageClient, body: NewTask) -> SentTask:
     """Send a Celery task.
 
-    When the answer arrives, a majority of the nodes has the task on disk.
+    By the time the response is received, the task is on disk on a majority of nodes.
     """
     task_id, content, options = message_of(body, "http")
     await published(client, content, "", body.queue, body.priority, options)
@@ -46,26 +46,26 @@ async def send(client: PageClient, body: NewTask) -> SentTask:
 
 
 def run_again(client: PageClient, id: str, body: Again) -> SentTask:
-    """Run a finished task again.
+    """Retry a finished task.
 
-    The new task has another id. A failed run is sent again only once: a second request gets the
-    same id.
+    The new task gets a new ID. Retrying a failed run is idempotent: a repeated request returns the
+    same ID.
     """
     new = send_again(client, id, body, "http")
     return SentTask(new.task_id, new.already)
 
 
 class TaskPages:
-    """Answers about single tasks."""
+    """Handlers that look up individual tasks."""
 
     def __init__(self, report_of: Callable[[int], Report]) -> None:
-        """report_of: returns what a session reports about itself. It runs in a thread."""
+        """Set up the handlers. `report_of` returns a session's status and runs in a thread."""
         self._report_of = report_of
         self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
         self._searches = asyncio.Semaphore(SEARCHES_MAX)
 
     async def show(self, client: PageClient, id: str) -> TaskView:
-        """The state of a Celery task, its messages, its result and its runs."""
+        """Return the state, messages, result and runs of a Celery task."""
         async with self._lookups:
             found = await asyncio.to_thread(look_up, client, id, self._report_of)
         if found.needs_history:

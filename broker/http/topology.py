@@ -1,4 +1,4 @@
-"""Bindings over HTTP."""
+"""HTTP handler for listing bindings."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from broker.wire.status import BindingStatus
 
 
 def bindings(client: PageClient) -> list[BindingStatus]:
-    """All bindings."""
+    """List all bindings."""
     return msgspec.convert(client.inspect("bindings"), list[BindingStatus])

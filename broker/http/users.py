@@ -1,4 +1,4 @@
-"""Users and security over HTTP, for admins. No answer has a password."""
+"""Admin-only HTTP handlers for users and security. Responses never contain passwords."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ RoleName = Literal["monitor", "app", "operator", "admin"]
 
 
 class NewUser(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A new user."""
+    """A user to create."""
 
-    name: Annotated[str, Meta(min_length=1, max_length=255)]  #: the name with which programs log in
+    name: Annotated[str, Meta(min_length=1, max_length=255)]  #: the login name
     password: Password
-    grants: dict[Name, RoleName] = {}  #: virtual host or `*` -> role
+    grants: dict[Name, RoleName] = {}  #: role by virtual host, or `*` for all
 
 
 class UserChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A new password or other roles of a user."""
+    """Changes to a user's password or roles."""
 
     password: Password | None = None
     keep_old: Annotated[float, Meta(ge=0, le=KEEP_S_MAX)] = 0.0
-    """For how many seconds the old password is valid, too."""
+    """Seconds for which the old password remains valid."""
     grants: dict[Name, RoleName | None] = {}
-    """Virtual host or `*` -> new role; null removes the role. Other roles stay."""
+    """New role by virtual host, or `*` for all. Null revokes a role; unlisted roles are kept."""
 
 
 class SecurityChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether clients must log in."""
+    """A request to turn security on or off."""
 
-    on: bool  #: clients must log in
-    force: bool = False  #: switch it on even if clients or nodes lose their connections
+    on: bool  #: whether clients must log in
+    force: bool = False  #: turn security on even if it locks out clients or nodes
 
 
 def add(client: PageClient, body: NewUser) -> DoneView:
@@ -51,7 +51,7 @@ def add(client: PageClient, body: NewUser) -> DoneView:
 
 
 def change(client: PageClient, name: str, body: UserChange) -> DoneView:
-    """Give a user another password or other roles."""
+    """Change a user's password or roles."""
     if body.keep_old and body.password is None:
         raise BadRequest("keep_old can only be used with password")
     client.set_user(name, password=body.password, keep_old=body.keep_old, grants=body.grants)
@@ -59,14 +59,14 @@ def change(client: PageClient, name: str, body: UserChange) -> DoneView:
 
 
 def security(client: PageClient) -> SecurityView:
-    """Whether clients must log in, and which clients and nodes could not do so."""
+    """Return whether security is on, and which clients and nodes it would lock out."""
     return client.security()
 
 
 def set_security(client: PageClient, body: SecurityChange) -> DoneView:
-    """Switch security on or off: whether clients must log in.
+    """Turn security on or off. With security on, clients must log in.
 
-    Without `force`, refuse to switch it on if clients or nodes would lose their connections.
+    Unless `force` is set, turning it on fails if that would lock out a client or node.
     """
     if body.on and not body.force and (faults := not_ready(client.security())):
         text = f"{faults} would be cut off: GET /security lists them, and `force` does it anyway"
@@ -74,7 +74,7 @@ def set_security(client: PageClient, body: SecurityChange) -> DoneView:
     try:
         client.set_security(body.on)
     except AccessRefused:
-        # The caller has not logged in, so this session ends first when security is on.
+        # The caller is anonymous, so turning security on closes this session before it replies.
         if client.asker is not EVERYBODY:
             raise
     return DoneView()

@@ -1,4 +1,4 @@
-"""Serves the files of the web page, with headers that protect it from other sites."""
+"""Serves the dashboard's static files and sets browser security headers."""
 
 from __future__ import annotations
 
@@ -27,17 +27,20 @@ POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src 'self' data:; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
 )
-"""The page may load only files of this node. So a script inside a name, or inside the arguments of
-a task, does not run."""
+"""Content Security Policy that allows only this node's files, so that a script injected through a
+name or task argument cannot run.
+"""
 
 _FOR_READERS: Final = re.compile(
-    rb"^ */[/*][^\n]*(?:\n \*[^\n]*)*\n"  # comments that begin a line
+    rb"^ */[/*][^\n]*(?:\n \*[^\n]*)*\n"  # whole-line comments
     rb"|^\s+"
     rb"|(?<=[;{,]) // [^\n]*",
     re.MULTILINE,
 )
-"""Finds indentation and comments, which are a tenth of the source and are not sent to browsers.
-Line ends stay, so that errors in a browser have the line numbers of the source."""
+"""Matches indentation and comments, about 10% of the source, which are stripped before serving.
+
+Newlines are kept so that line numbers in browser errors match the source.
+"""
 
 _AUTHORITY: Final = re.compile(r"[\w.-]+:\d+", re.ASCII)
 
@@ -50,7 +53,7 @@ HEADERS: Final = {
 
 
 class File:
-    """A file of the page, in memory."""
+    """A dashboard file held in memory."""
 
     def __init__(self, name: str, content: bytes) -> None:
         self.content_type = TYPES[name.rpartition(".")[2]]
@@ -59,12 +62,12 @@ class File:
 
     @cached_property
     def compressed(self) -> bytes:
-        """The content, compressed with gzip."""
+        """The gzip-compressed content."""
         return gzip.compress(self.content, mtime=0)
 
     def answer(self, request: web.Request) -> web.Response:
-        """Return the file, or 304 if the browser has it."""
-        # Browsers must check each time whether their copy is current: an upgrade changes the file.
+        """Return the file, or 304 if the browser's cached copy is current."""
+        # Browsers must revalidate on every load, because an upgrade changes the files.
         headers = {"Cache-Control": "no-cache", "Vary": "Accept, Accept-Encoding"}
         if any(tag.value in (self.etag, "*") for tag in request.if_none_match or ()):
             answer = web.Response(status=304, headers=headers)
@@ -80,7 +83,7 @@ class File:
 
 
 def read_files() -> dict[str, File]:
-    """Return all files of the page, by their paths in `broker/page/`."""
+    """Load all dashboard files, keyed by their path relative to `broker/page/`."""
     page = files("broker") / "page"
     return {
         folder + each.name: File(each.name, _lean(folder + each.name, each.read_bytes()))
@@ -98,7 +101,7 @@ def _lean(name: str, content: bytes) -> bytes:
 
 
 class WebPage(NamedTuple):
-    """The data with which an application serves the page."""
+    """The state that an application needs to serve the dashboard."""
 
     files: dict[str, File]
     members: Callable[[], ClusterStatus]
@@ -108,7 +111,7 @@ PAGE: Final = web.AppKey("page", WebPage)
 
 
 def add_page(app: web.Application, members: Callable[[], ClusterStatus]) -> None:
-    """Let an application serve the page. The application also needs the middleware `serve_page`."""
+    """Add the dashboard to an application, which must also use `serve_page` middleware."""
     app[PAGE] = WebPage(read_files(), members)
     app.on_response_prepare.append(_add_headers)
 
@@ -119,10 +122,10 @@ async def _add_headers(request: web.Request, answer: web.StreamResponse) -> None
 
 
 def _policy(cluster: ClusterStatus) -> str:
-    """Return a policy that also allows connections to the other nodes.
+    """Return a Content Security Policy that also allows connections to the other nodes.
 
-    If its own node does not answer, the page uses them to find a node that does, and opens the page
-    of that node. It cannot read their answers.
+    If its own node stops responding, the dashboard probes the others and redirects to one that is
+    up. It cannot read their responses.
     """
     pages = [node.page for node in cluster.nodes if _AUTHORITY.fullmatch(node.page)]
     return POLICY.replace("connect-src 'self'", " ".join(["connect-src 'self'", *pages]))
@@ -130,7 +133,7 @@ def _policy(cluster: ClusterStatus) -> str:
 
 @web.middleware
 async def serve_page(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Answer with a file of the page, and leave all other requests to the next handler."""
+    """Serve dashboard files and pass all other requests to the next handler."""
     if request.method not in ("GET", "HEAD"):
         return await handler(request)
     if request.path == "/" and "text/html" in request.headers.get("Accept", ""):
