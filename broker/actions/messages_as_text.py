@@ -10,9 +10,15 @@ from broker.tables import Cell, Columns, fields
 from broker.wire.queues import STATE_TEXTS, MessageView, Moment
 from broker.wire.status import age_text, moment_text, printable
 
+
+def state_label(state: str) -> str:
+    """Return the name under which a message state is displayed."""
+    return "in flight" if state == "checked_out" else STATE_TEXTS.get(state, state)
+
+
 MESSAGES: Final[Columns] = {
     "ID": lambda message: message.id,
-    "STATE": lambda message: STATE_TEXTS.get(message.state, message.state),
+    "STATE": lambda message: state_label(message.state),
     "AGE": lambda message: age_text(message.age_ms / 1000),
     "TRIES": lambda message: message.deliveries,
     "TASK": lambda message: message.task or "-",
@@ -35,7 +41,7 @@ def message_text(message: MessageView) -> str:
     known: list[tuple[str, Cell]] = [
         ("message", message.id),
         ("queue", message.queue),
-        ("state", STATE_TEXTS.get(message.state, message.state)),
+        ("state", state_label(message.state)),
         ("task", message.task or None),
         ("task id", message.task_id or None),
         ("priority", message.priority),

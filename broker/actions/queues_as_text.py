@@ -58,7 +58,7 @@ def _hints(seen: QueueStatus) -> list[str]:
     if seen.checked_out:
         hints.append(
             f"Consumers have {messages_text(seen.checked_out)}: "
-            f"{command('browse', state='checked_out')} shows who."
+            f"{command('browse', state='in-flight')} shows who."
         )
     if seen.scheduled and not seen.ready:
         hints.append(

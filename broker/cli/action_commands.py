@@ -62,7 +62,7 @@ def _command(action: type[Action], verb: str) -> click.Command:
             given["settings"] = settings_from(given["settings"])
         wanted = action(**field_names(action, given))
         if isinstance(wanted, ReadAction):
-            _show(wanted, url, as_json)
+            show_action(wanted, url, as_json)
         else:
             run_action(wanted, url, as_json, dry_run=dry_run, yes=yes)
 
@@ -77,7 +77,8 @@ def _command(action: type[Action], verb: str) -> click.Command:
     return click.command(verb, cls=kind, help=action.help())(run)
 
 
-def _show(action: ReadAction, url: str, as_json: bool) -> None:
+def show_action(action: ReadAction, url: str, as_json: bool) -> None:
+    """Run a read-only action and print its result."""
     with connected(url) as client, progress_of_actions():
         answer = action.act_in_command(client)
         fault = f"{action.missing(client)}; {action.hint()}" if answer is None else ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -14,7 +14,7 @@ from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
-from broker.wire.queues import LIMIT_MAX, STATE_TEXTS, STATES
+from broker.wire.queues import LIMIT_MAX, STATES
 from broker.wire.status import printable
 
 if TYPE_CHECKING:
@@ -26,6 +26,13 @@ COUNT_MAX = 10_000
 """The question for confirmation counts up to this number of messages, and then says "at least"."""
 NAMED = 5
 """Most names of tasks in a hint."""
+STATE_ALIASES: Final = {
+    "in-flight": "checked_out",
+    "in_flight": "checked_out",
+    "checked-out": "checked_out",
+    "dead": "parked",
+}
+"""Other spellings that --state accepts, mapped to the state's name in the protocol."""
 
 filter_options = options(
     click.option(
@@ -52,8 +59,7 @@ class _State(click.Choice):  # type: ignore[type-arg]  # click 8.1 knows no type
     """A state of messages, by its name or by its name in tables: `dead` means `parked`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        names = {text.replace(" ", "-"): state for state, text in STATE_TEXTS.items()}
-        return super().convert(names.get(value, value), param, ctx)
+        return super().convert(STATE_ALIASES.get(value, value), param, ctx)
 
 
 def state_option(default: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -62,8 +68,9 @@ def state_option(default: str) -> Callable[[Callable[..., None]], Callable[..., 
         "--state",
         type=_State(STATES),
         default=default,
+        metavar="STATE",
         show_default=True,
-        help="State of the messages; dead is the same as parked.",
+        help="Message state: ready, scheduled, in-flight or dead (also called parked).",
     )
 
 

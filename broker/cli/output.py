@@ -18,6 +18,8 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, redirect_stderr, redirect_stdout, suppress
+from copy import copy
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -120,12 +122,44 @@ def tell_pages(
 
 
 class Group(click.Group):
-    """A group of commands. Its help has the whole first sentence of each command."""
+    """A command group with hidden aliases, input checks and untruncated command summaries."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._replacements: dict[str, str] = {}
+
+    def rename(self, old: str, new: str) -> None:
+        """Offer a command under a new name, and keep its released name as a hidden alias."""
+        command = copy(self.commands[old])
+        command.name = new
+        self.add_command(command)
+        self.hide(old, replacement=new)
+
+    def hide(self, name: str, *, replacement: str) -> None:
+        """Remove a command from help, completion and suggestions. It keeps working for scripts.
+
+        Args:
+            replacement: The command to suggest instead, with any options that it needs.
+        """
+        self.commands[name].hidden = True
+        self._replacements[name] = replacement
+
+    def suggestions(self) -> dict[str, str]:
+        """Map each name that a user may type to the visible command to suggest for it."""
+        visible = {name: name for name, command in self.commands.items() if not command.hidden}
+        return visible | self._replacements
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command, and reject the empty or repeated values that it would drop."""
+        is_unknown = args[0] not in self.commands and not args[0].startswith("-")
+        if is_unknown and not ctx.resilient_parsing:
+            # click's own suggestions would include hidden commands.
+            known = self.suggestions()
+            close = dict.fromkeys(known[name] for name in get_close_matches(args[0], known))
+            hint = f" Did you mean {' or '.join(map(repr, close))}?" if close else ""
+            ctx.fail(f"No such command {args[0]!r}.{hint}")
         name, command, rest = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:
             context = click.Context(command, ctx, name, **command.context_settings)

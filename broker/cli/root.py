@@ -40,7 +40,7 @@ from broker.cli.dev.demo import demo
 from broker.cli.early_options import OPTIONS, move_options
 from broker.cli.environment import ENV_FILE, load_env_file, load_settings
 from broker.cli.node.run import node
-from broker.cli.output import Group
+from broker.cli.output import SENTENCE_MAX, Group
 from broker.cli.terminal import echo
 from broker.errors import ConfigError
 from broker.version import __version__
@@ -51,6 +51,17 @@ _NO_COMMAND: tuple[type[click.UsageError], ...] = tuple(
 """Raised from click 8.2 on for a group without a command. Its message is the group's help, which
 click 8.1 prints with exit code 0."""
 
+
+SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
+    "Get started": (demo, dev, manual, context, completion),
+    "Tasks and workers": (task, worker, schedule, deploy),
+    "Queues and messages": (queue, message, publish, get, exchange, key, policy, definitions),
+    "Monitoring": (status, top, doctor, session, bench),
+    "Cluster operations": (node, cluster, backup, restore),
+    "Security": (user, security),
+    "Locks and cache": (lock, cache),
+}
+"""The top-level commands, by their heading in `raftmq --help`."""
 
 _IN_RABBITMQ: Final = {
     "add_user": "user add",
@@ -105,15 +116,26 @@ class _Root(Group):
         if args and args[0] in _IN_RABBITMQ:
             ctx.fail(f"RabbitMQ's {args[0]} is `raftmq {_IN_RABBITMQ[args[0]]}` here")
         if args and args[0] not in self.commands:
-            groups = [
-                name
-                for name, command in self.commands.items()
-                if isinstance(command, click.Group) and args[0] in command.commands
+            matches = [
+                f"`raftmq {name} {command.suggestions()[args[0]]}`"
+                for name, command in sorted(self.commands.items())
+                if isinstance(command, Group) and args[0] in command.suggestions()
             ]
-            if groups:
-                full = " or ".join(f"`raftmq {name} {args[0]}`" for name in sorted(groups))
+            if matches:
+                full = " or ".join(matches)
                 ctx.fail(f"No such command {args[0]!r}. Did you mean {full}?")
         return super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands under the headings of `SECTIONS`, aligned across all sections."""
+        width = max(map(len, self.commands))
+        for heading, commands in SECTIONS.items():
+            rows = [
+                (f"{command.name:<{width}}", command.get_short_help_str(SENTENCE_MAX))
+                for command in commands
+            ]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
 
 @click.group(cls=_Root, params=[*OPTIONS], context_settings={"help_option_names": ["-h", "--help"]})
@@ -122,64 +144,32 @@ def cli(**_: object) -> None:
     """RaftMQ, a replicated message broker.
 
     \b
-    Questions:
-      What fails since the deploy?       raftmq task failures --since deploy
-      How do I run those again?          raftmq task again --since deploy:NAME
-      What became of order 4711?         raftmq task history 4711
-      Which tasks are slow?              raftmq task numbers --sort slow
-      Why does my chord not finish?      raftmq task story ID
-      What runs next?                    raftmq schedule list
-      Which worker died, and with what?  raftmq worker gone
-      Which workers are connected?       raftmq session list
-      Whose tasks fill the queue?        raftmq queue keys QUEUE
-      Why does nothing arrive?           raftmq queue show QUEUE
-      Who holds this message?            raftmq queue browse QUEUE --state checked_out
+    Common questions:
+      What has failed since the deploy?  raftmq task failures --since deploy
+      How do I retry those tasks?        raftmq task retry --since deploy:NAME
+      What happened to order 4711?       raftmq task list 4711
+      Which tasks are slow?              raftmq task stats --sort slow
+      Why is my chord stuck?             raftmq task show ID
+      What is scheduled to run next?     raftmq schedule list
+      Which workers are connected?       raftmq worker list
+      Which workers have crashed?        raftmq worker list --lost
+      Which tenant is filling a queue?   raftmq queue keys QUEUE
+      Why is a queue not delivering?     raftmq queue show QUEUE
+      Which messages are in flight?      raftmq queue browse QUEUE --state in-flight
       Is it safe to stop this node?      raftmq cluster check-stop NODE
-      How do I move to bigger machines?  raftmq cluster --help
-      What is wrong with the cluster?    raftmq doctor
+      How do I move to larger machines?  raftmq cluster --help
+      Is the cluster healthy?            raftmq doctor
 
     \b
-    Exit codes: 0 done
-                1 refused, or something was found
-                2 wrong usage, or no node answers
+    Exit codes: 0 success
+                1 the request was rejected, or a check found a problem
+                2 invalid usage, or no node responded
     """
 
 
-for _command in (
-    *(
-        node,
-        dev,
-        status,
-        top,
-        doctor,
-        bench,
-        queue,
-        publish,
-        get,
-        message,
-        task,
-        worker,
-        deploy,
-        schedule,
-        session,
-        exchange,
-        lock,
-        cache,
-        key,
-        policy,
-        definitions,
-        user,
-        security,
-        cluster,
-        context,
-        backup,
-        restore,
-        demo,
-        manual,
-        completion,
-    ),
-):
-    cli.add_command(_command)
+for _commands in SECTIONS.values():
+    for _command in _commands:
+        cli.add_command(_command)
 
 
 def main() -> None:

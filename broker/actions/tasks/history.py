@@ -116,7 +116,7 @@ class ListRuns(_Search, kw_only=True):
         lines = [as_text.runs_text(answer.runs)]
         if answer.next is not None:
             after = ",".join(map(str, answer.next))
-            lines += ["", f"Older runs: {self.as_command('task history', after=after)}"]
+            lines += ["", f"Older runs: {self.as_command('task list', after=after)}"]
         return "\n".join(lines)
 
     def note(self, client: Client, answer: RunPage) -> str:
@@ -162,12 +162,12 @@ class ListFailures(_Search, kw_only=True):
         lines.append(f"  see one         {command_line('task show', first.example_id)}")
         if first.folded:  # no filter selects exactly these runs
             return "\n".join(lines)
-        listing = self.as_command("task history", **same, state=self.state or "failed")
+        listing = self.as_command("task list", **same, state=self.state or "failed")
         lines.append(f"  list them       {listing}")
         if first.error == CHORD_ERROR:  # a chord's body cannot be retried, but its parts can
-            lines.append(f"  failed parts    {command_line('task story', first.example_id)}")
+            lines.append(f"  failed parts    {command_line('task show', first.example_id)}")
         elif self.are_failed():
-            lines.append(f"  run them again  {self.as_command('task again', **same)}")
+            lines.append(f"  run them again  {self.as_command('task retry', **same)}")
         return "\n".join(lines)
 
     def note(self, client: Client, answer: list[FailureCause]) -> str:

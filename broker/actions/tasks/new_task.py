@@ -157,7 +157,7 @@ def again_of(id: str, result: TaskResult | None) -> NewTask:
     if result.raftmq_unsent:  # its arguments lack the result of the task before it
         text = (
             f"task '{id}' was never sent, because an earlier task did not succeed. Retry that task "
-            f"instead: `{command_line('task story', id)}` shows it"
+            f"instead: `{command_line('task show', id)}` shows it"
         )
         raise Refused(text, Code.PRECONDITION_FAILED)
     if not result.name or not isinstance(result.args, list) or not isinstance(result.kwargs, dict):

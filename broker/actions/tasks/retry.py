@@ -1,4 +1,4 @@
-"""Runs one task again, by its id, for `raftmq task again ID` and the HTTP API.
+"""Runs one task again, by its id, for `raftmq task retry ID` and the HTTP API.
 
 it failed, and the history has the run --> once, as a selection of this run would
 anything else, or `force`              --> a new task each time, from its result or its message
@@ -65,7 +65,7 @@ def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
             f"task '{id}' is the body of a failed chord, and was never sent. With RaftMQ's "
             "result backend, retrying the failed parts completes the chord, unless it contains "
             "groups or a part was removed or revoked. "
-            f"`{command_line('task story', id)}` shows the cause"
+            f"`{command_line('task show', id)}` shows the cause"
         )
     sent = (run for run in past.runs if not is_failed_body(run.sent_ms, run.error))
     failed = next(filter(has_failed, sent), None)

@@ -125,7 +125,7 @@ class RunAgain(RunFilters, kw_only=True):
         text += f"; left out: {others}" if others else ""
         if answer.sent:
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
-            text += f"\n`{command_line('task history', exact_task=name)}` shows how they end"
+            text += f"\n`{command_line('task list', exact_task=name)}` shows how they end"
         return Report(text, msgspec.structs.asdict(answer))
 
 

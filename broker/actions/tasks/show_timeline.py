@@ -16,6 +16,7 @@ from broker.wire.task_ends import NAME_MAX
 if TYPE_CHECKING:
     from broker.client import Client
 
+LISTED: Final = 20
 LISTED_MAX: Final = 10_000
 
 
@@ -37,7 +38,7 @@ class TellStory(ReadAction):
         int,
         Meta(ge=1, le=LISTED_MAX, description="Most parts and children that are listed."),
         InCommand(metavar="N"),
-    ] = 20
+    ] = LISTED
 
     def __post_init__(self) -> None:
         self.id = self.id.strip()

@@ -98,7 +98,7 @@ def _lines(gone: GoneWorker) -> list[str]:
     below = []
     if gone.tasks:
         below += "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
-        again = command_line("task again", state="lost", worker=gone.worker)
+        again = command_line("task retry", state="lost", worker=gone.worker)
         below.append(f"When another worker has ended them, run them again: {again}")
     if gone.went_back:
         below += "\n".join(

@@ -365,7 +365,7 @@ def _checked(numbers: tuple[str, ...]) -> tuple[str, ...]:
     wrong = next((number for number in numbers if not number.isdecimal()), None)
     if wrong is not None:
         raise click.BadParameter(
-            f"{wrong!r} is not a message number; for a task id use `raftmq task find`, for a "
+            f"{wrong!r} is not a message number; for a task id use `raftmq task show`, for a "
             "target queue use --to",
             param_hint="NUMBER",
         )

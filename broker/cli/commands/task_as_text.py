@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker.actions.messages_as_text import state_label
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.history_as_text import clock_text, seconds_text, traceback_lines, why_text
 from broker.tables import Cell, Columns, fields, table_of
@@ -35,7 +36,10 @@ def task_text(seen: TaskView) -> str:
     elif result is not None and result.raftmq_unsent and state == result.status:
         state += ": it was never sent, because an earlier task did not succeed"
     known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]
-    known += [("message", f"{place.id} of queue {place.queue}") for place in seen.found]
+    known += [
+        ("message", f"{place.id} in queue {place.queue} ({state_label(place.state)})")
+        for place in seen.found
+    ]
     known += [
         ("worker", seen.worker or None),
         ("since", None if seen.since_ms is None else moment_text(seen.since_ms)),
@@ -99,7 +103,7 @@ def _of_again(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
         and run.can_run_again
         and seen.state in ("FAILURE", "REJECTED", "LOST", "DEAD")
     ):
-        return [("run again", command_line("task again", seen.task_id))]
+        return [("run again", command_line("task retry", seen.task_id))]
     return []
 
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 import msgspec
 
-from broker.actions.messages_as_text import note_of
+from broker.actions.messages_as_text import note_of, state_label
 from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks.retry_many import RunAgain
-from broker.actions.tasks.show_timeline import TellStory
+from broker.actions.tasks.show_timeline import LISTED, LISTED_MAX, TellStory
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
 from broker.cli.commands.task_as_text import loss_text, task_text
 from broker.cli.confirmation import dry_run_option, yes_option
@@ -19,14 +19,15 @@ from broker.cli.connection import connected, json_option, options, seconds, tell
 from broker.cli.json_input import decode_json
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
-from broker.errors import AccessRefused, ConfigError, NotFound, Refused
+from broker.errors import AccessRefused, NotFound, RaftMQError
 from broker.tables import table
-from broker.wire.queues import STATE_TEXTS
-from broker.wire.status import moment_text, printable
+from broker.wire.status import moment_text
 from broker.wire.task_ends import RESULT_KEY
 
 if TYPE_CHECKING:
     from broker.actions.tasks.new_task import NewTask
+    from broker.actions.tasks.show import TaskView
+    from broker.actions.tasks.timeline.views import Story
     from broker.client import Client, MessageView
     from broker.client.queues.messages import Found
 
@@ -66,7 +67,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         plain = {id: [place._asdict() for place in places] for id, places in found.items()}
         heads = ("TASK ID", "QUEUE", "MESSAGE", "STATE", "NOTE")
         cells = [
-            (id, place.queue, place.id, STATE_TEXTS.get(place.state, place.state), note)
+            (id, place.queue, place.id, state_label(place.state), note)
             for (id, place), note in zip(seen, chain(notes, repeat("")), strict=False)
         ]
         lines = [{"task_id": id, **place._asdict()} for id, place in seen]
@@ -75,7 +76,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         # On standard error also with --json: there, a task without messages has always been [].
         more = ""
         if status in ("FAILURE", "REJECTED", "LOST"):
-            rerun, details = command_line("task again", id), command_line("task show", id)
+            rerun, details = command_line("task retry", id), command_line("task show", id)
             more = f"; `{rerun}` runs it again, `{details}` says why"
         echo(f"in no queue any more: {id}, {how}{more}", err=True)
     unknown = [id for id in missing if id not in ended]
@@ -134,36 +135,68 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
 
 @task.command("show", cls=RepeatableCommand)
 @click.argument("id", metavar="TASK_ID")
+@click.option(
+    "--timeline/--no-timeline",
+    default=None,
+    help="Include the timeline, which can take a few seconds on long queues. By default it is "
+    "included in text output and omitted from JSON.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, LISTED_MAX),
+    metavar="N",
+    help=f"Maximum number of group members or child tasks in the timeline.  [default: {LISTED}]",
+)
 @options(url_option, json_option)
-def show(id: str, url: str, as_json: bool) -> None:
-    """Show a task: its state, its result, and the traceback if it failed.
+def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: bool) -> None:
+    """Show a task's state, location, result and timeline.
 
-    Exit code 1 if it has no message, run or result. Its name, arguments, runs and traceback come
-    from the history. The result is there if the Celery application has the result backend of
-    RaftMQ.
+    The timeline lists the task's runs, its parents and children, and what it is waiting for.
+    TASK_ID may also identify a group, or a task in a chain or chord that has not been sent yet.
+
+    Arguments and tracebacks come from the task history. The return value is shown if the Celery
+    application uses RaftMQ as its result backend.
+
+    Exits with 1 if the ID has no message, run or result of its own, which includes groups and tasks
+    that have not been sent yet.
     """
     from broker.actions.tasks.show import show_task
 
+    wants_timeline = not as_json if timeline is None else timeline
+    if limit is not None and not wants_timeline:
+        raise click.UsageError("--limit applies to the timeline: add --timeline")
+    story, note = None, ""
     with connected(url) as client, progress_of_actions():
         seen = show_task(client, id)
-        hint = _of_unknown(client, id) if seen.state == "UNKNOWN" and not as_json else ""
-    tell(seen, as_json, lambda: task_text(seen))
-    if hint:
-        echo(hint, err=True)
+        if wants_timeline:
+            try:
+                story = TellStory(id=id, limit=limit or LISTED).act(client)
+            except NotFound:
+                if seen.state == "UNKNOWN" and not as_json:
+                    search = command_line("task list", id)
+                    note = f"no task has this ID; to search for it as a word, run `{search}`"
+            except RaftMQError as error:
+                # Unless it was requested, a missing timeline must not change the exit code.
+                if timeline:
+                    raise
+                note = f"the timeline is not available: {error}"
+    value = {**msgspec.structs.asdict(seen), "timeline": story} if wants_timeline else seen
+    tell(value, as_json, lambda: _task_with_timeline(seen, story))
+    if note:
+        echo(note, err=True)
     if seen.state == "UNKNOWN":
         raise SystemExit(1)
 
 
-def _of_unknown(client: Client, id: str) -> str:
-    """Return what an id without a message, run or result stands for, or how to search for it."""
-    try:
-        story = TellStory(id=id, limit=1).act(client)
-    except NotFound:
-        search = command_line("task history", id)
-        return f"no task has this id; `{search}` searches for it as a word"
-    except (Refused, ConfigError):  # the user may not see stories, or it cannot be an id
-        return ""
-    return f"{printable(story.sentence)}\n`{command_line('task story', id)}` says more"
+def _task_with_timeline(seen: TaskView, story: Story | None) -> str:
+    """Format a task followed by its timeline, or only the timeline of a group or unsent task."""
+    from broker.actions.tasks.timeline.as_text import story_text
+
+    if story is None:
+        return task_text(seen)
+    if seen.state == "UNKNOWN":
+        return story_text(story)
+    return f"{task_text(seen)}\n\nTimeline: {story_text(story, with_details=False)}"
 
 
 @task.command("again", help=RunAgain.help())
@@ -266,3 +299,8 @@ def _literal(option: str, text: str, kind: type[_T]) -> _T:
 
 
 add_actions(task)
+task.rename("history", "list")
+task.rename("again", "retry")
+task.rename("numbers", "stats")
+task.hide("find", replacement="show")
+task.hide("story", replacement="show")

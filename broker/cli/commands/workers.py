@@ -1,16 +1,125 @@
-"""`raftmq worker ...`: shows Celery's workers."""
+"""The `raftmq worker` commands, which list connected and disconnected Celery workers."""
 
 from __future__ import annotations
 
-import click
+from typing import TYPE_CHECKING, Final
 
-from broker.cli.action_commands import add_actions
-from broker.cli.output import Group
+import click
+import msgspec
+
+from broker.actions.shell_words import command_line
+from broker.actions.tasks.workers import ListGoneWorkers
+from broker.cli.action_commands import add_actions, show_action
+from broker.cli.connection import connected, json_option, options, tell, url_option
+from broker.cli.output import Group, RepeatableCommand
+from broker.tables import Columns, table_of
+from broker.wire.status import SessionStatus, printable
+
+if TYPE_CHECKING:
+    from broker.client import Client
+
+
+class ConnectedWorker(msgspec.Struct, frozen=True, kw_only=True):
+    """A Celery worker's most recent report. A count is None if the worker did not report it."""
+
+    worker: str
+    host: str
+    pid: str
+    pool: str
+    concurrency: int | None
+    running: int | None
+    reserved: int | None  #: prefetched tasks that have not started
+    session: int
+    node: str
+    connected: bool  #: false while the session is in its grace period
+
+
+WORKERS: Final[Columns] = {
+    "WORKER": lambda each: each.worker,
+    "RUNNING": lambda each: each.running,
+    "RESERVED": lambda each: each.reserved,
+    "CONCURRENCY": lambda each: each.concurrency,
+    "CONNECTED": lambda each: each.connected,
+    "POOL": lambda each: each.pool,
+    "HOST": lambda each: each.host,
+    "PID": lambda each: each.pid,
+    "SESSION": lambda each: each.session,
+    "NODE": lambda each: each.node,
+}
 
 
 @click.group("worker", cls=Group)
 def worker() -> None:
-    """Show the Celery workers that went away."""
+    """List connected and lost Celery workers."""
+
+
+@worker.command("list", cls=RepeatableCommand)
+@click.option(
+    "--lost",
+    is_flag=True,
+    help="List the workers that stopped or crashed in the last 24 hours, and their tasks.",
+)
+@click.option(
+    "--since",
+    default="",
+    metavar="TIME",
+    help="With --lost: only workers that disconnected since this time, such as 2h or deploy.",
+)
+@click.option(
+    "--died",
+    is_flag=True,
+    help="With --lost: only workers that disconnected unexpectedly or lost tasks.",
+)
+@options(url_option, json_option)
+def list_workers(lost: bool, since: str, died: bool, url: str, as_json: bool) -> None:
+    """List the connected Celery workers, or with --lost those that have disconnected.
+
+    The list covers the virtual host of --url. RESERVED counts prefetched tasks that have not
+    started yet.
+
+    With --lost, each worker is shown with the tasks that it had in flight. Requeued tasks run on
+    another worker; lost tasks had already started and count as failed.
+    """
+    if lost:
+        show_action(ListGoneWorkers(since=since, died=died), url, as_json)
+        return
+    if since or died:
+        raise click.UsageError(f"{'--since' if since else '--died'} requires --lost")
+    with connected(url) as client:
+        workers, vhost = connected_workers(client), client.address.vhost
+    empty = (
+        f"No workers are connected to virtual host '{printable(vhost)}'. "
+        f"`{command_line('worker list --lost')}` lists those that have disconnected."
+    )
+    tell(workers, as_json, lambda: table_of(workers, WORKERS) if workers else empty)
+
+
+def connected_workers(client: Client) -> list[ConnectedWorker]:
+    """Return the workers that have a session in the client's virtual host, sorted by name."""
+    sessions = msgspec.convert(client.inspect("sessions"), list[SessionStatus])
+    workers = [
+        ConnectedWorker(
+            worker=str(each.info["worker"]),
+            host=each.client.get("hostname", ""),
+            pid=each.client.get("pid", ""),
+            pool=str(each.info.get("pool", "")),
+            concurrency=_count(each.info.get("slots")),
+            running=_count(each.info.get("running")),
+            reserved=_count(each.info.get("reserved")),
+            session=each.id,
+            node=each.node,
+            connected=each.connected,
+        )
+        for each in sessions
+        if each.vhost == client.address.vhost and "worker" in each.info
+    ]
+    return sorted(workers, key=lambda each: (each.worker, each.session))
+
+
+def _count(reported: object) -> int | None:
+    # Any client can describe its session, so the values are not validated.
+    return reported if type(reported) is int else None
 
 
 add_actions(worker)
+worker.hide("gone", replacement="list --lost")

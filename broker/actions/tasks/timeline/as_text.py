@@ -12,19 +12,25 @@ from broker.tables import Columns, fields, table_of
 from broker.wire.status import moment_text, printable
 
 
-def story_text(story: Story) -> str:
-    """Return the sentence, and below it what it rests on."""
-    return "\n\n".join(filter(None, _sections(story)))
+def story_text(story: Story, *, with_details: bool = True) -> str:
+    """Format a timeline: the summary, followed by the events and the related tasks.
+
+    Args:
+        with_details: Whether to include the task's ID, arguments and traceback.
+    """
+    return "\n\n".join(filter(None, _sections(story, with_details)))
 
 
-def _sections(story: Story) -> Iterator[str]:
+def _sections(story: Story, with_details: bool) -> Iterator[str]:
     yield printable(story.sentence)
     if (task := story.task) is not None:
-        cells = (("id", task.task_id), ("arguments", task.arguments or None))
-        yield "\n".join(fields(cells))
+        if with_details:
+            yield "\n".join(fields((("id", task.task_id), ("arguments", task.arguments or None))))
         yield "\n".join(map(_event, story.events))
-        traceback = next((run.traceback for run in (task, *story.runs[::-1]) if run.traceback), "")
-        yield indent("\n".join(map(printable, traceback.splitlines())), "  ")
+        if with_details:
+            runs = (task, *story.runs[::-1])
+            traceback = next((run.traceback for run in runs if run.traceback), "")
+            yield indent("\n".join(map(printable, traceback.splitlines())), "  ")
     yield _table("It follows:", story.before, story.now_ms)
     yield _table("Its parents, the root first:", story.parents, story.now_ms)
     yield _list("It has sent:", story.children, story.now_ms)
