@@ -1,8 +1,8 @@
-"""Makes glibc give free memory back to the system, such as that of a password check.
+"""Configures glibc to return freed memory to the system, for example after a password check.
 
-glibc maps a large block by itself, and unmaps it when it is freed. But then it raises its limit for
-"large" to that size, and keeps the next such block for good, in each thread that has had one. A
-limit that a program has set is not raised.
+glibc allocates a large block with `mmap` and unmaps it when it is freed. It then raises its mmap
+threshold to the size of that block, so the next such block stays in the heap permanently, once per
+thread. Setting the threshold explicitly disables this adjustment.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import ctypes
 import functools
 
 LARGE_BYTES = 16 << 20
-"""`hashlib.scrypt` takes a little more than this; see `broker.security.credentials`."""
+"""The mmap threshold. `hashlib.scrypt` needs slightly more; see `broker.security.credentials`."""
 
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
@@ -19,13 +19,13 @@ _M_MMAP_THRESHOLD = -3
 
 @functools.cache
 def return_large_blocks() -> None:
-    """Set the limit, once. With another C library this does nothing."""
+    """Set glibc's mmap and trim thresholds, once. Has no effect with other C libraries."""
     if (set_option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         set_option(_M_MMAP_THRESHOLD, LARGE_BYTES)
-        set_option(_M_TRIM_THRESHOLD, 2 * LARGE_BYTES)  # as glibc does when it raises the limit
+        set_option(_M_TRIM_THRESHOLD, 2 * LARGE_BYTES)  # the ratio that glibc itself uses
 
 
 def release_free_memory() -> None:
-    """Return the free parts of the heap to the system."""
+    """Return unused heap memory to the operating system."""
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)

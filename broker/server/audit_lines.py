@@ -1,12 +1,12 @@
-"""The audit log of a node: lines in its log, and the last records for people who look.
+"""A node's audit log: writes records to the log and keeps the recent ones for operators.
 
-    record --> the first of its kind     --> a line, at once, and shown
-           --> the same again, soon      --> the shown one tells how often; a line now and then
-    start  --> the last records are read from the file `audit.log` in the data directory
+    record --> first of its kind    --> logged immediately and kept for display
+           --> repeated soon after  --> merged into the kept record, which is logged periodically
+    start  --> recent records are loaded from `audit.log` in the data directory
 
-A slow move of 1,000 messages is one record, and so is a program that logs in again and again with
-an old password. Later lines of a record have its time (`at`), and replace the earlier ones.
-Refusals are counted apart, so they do not push out what was done.
+Merging turns a slow move of 1,000 messages, or a client that keeps logging in with an old password,
+into a single record. Later log lines for a record carry its original time (`at`) and supersede the
+earlier lines. Rejected requests are kept separately so that they cannot evict successful ones.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ from raftlog.store.environment import FILE_MODE
 
 FILE: Final = "audit.log"
 FILE_RECORDS_MAX: Final = 4 * DONE_KEPT
-"""Beyond so many lines the file is written anew, with the last records."""
+"""Maximum number of lines in the file. Beyond it, the file is rewritten with the kept records."""
 
 SOON_S: Final = 60.0
-"""The same again within this time belongs to the record before. Its line is written as often."""
+"""Window in which repeated records are merged, and the interval for logging the merged record."""
 NAMES_BYTES_MAX: Final = 1000
-"""Names in one record. More of them begin the next one."""
+"""Maximum size of the names listed in one record. Further names start a new record."""
 
 LINE_MAX: Final = 4000
-"""The node's log cuts longer lines, and what is left would not be JSON."""
+"""Maximum line length. The node's log truncates longer lines, which would break the JSON."""
 WHAT_MAX: Final = 1500
 TEXT_MAX: Final = 150
 TOO_LONG: Final = "(too long to show)"
 
 _ADDED: Final = ("ids", "keys", "task_ids")
-"""Fields that say how many were meant: they add up."""
+"""Fields that hold a number of items and are summed when records are merged."""
 _LISTED: Final = {"delete queue": "name"}
-"""What differs in a record of several: some programs delete a queue every second."""
+"""By action, the field that merged records list. Some clients delete a queue every second."""
 _COUNT: Final = re.compile(r"done: (\d+)")
 _TIMES: Final = " ({} times, the last at {})"
 _REPEATED: Final = re.compile(r" \(\d+ times, the last at [0-9:]*\)$")
@@ -55,17 +55,17 @@ faults = logging.getLogger("raftmq.node")
 
 
 class _RecordKind(NamedTuple):
-    """What records have in common that are told as one."""
+    """The fields that must be equal for records to be merged."""
 
     user: str
     address: str
     did: str
     what: str
-    outcome: str  #: "done", or why not
+    outcome: str  #: "done", or the reason for the failure
 
 
 class _RecordPlace(NamedTuple):
-    """Which record a line is about."""
+    """Identifies the record that a log line belongs to."""
 
     at: str
     node: str
@@ -74,7 +74,7 @@ class _RecordPlace(NamedTuple):
 
 @dataclass(slots=True)
 class _Repeated:
-    """A record, and all that has followed of its kind."""
+    """A record together with the repetitions that have been merged into it."""
 
     place: _RecordPlace
     first: AuditRecord
@@ -84,10 +84,10 @@ class _Repeated:
     done: int = 0
     added: dict[str, int] = field(default_factory=dict)
     names: list[str] = field(default_factory=list)
-    has_news: bool = False  #: since its last line
+    has_news: bool = False  #: changed since it was last logged
 
     def add(self, record: AuditRecord, now_s: float) -> None:
-        """Count another record."""
+        """Merge a repetition into this record."""
         self.times += 1
         self.last_s, self.has_news = now_s, True
         if counted := _COUNT.fullmatch(record.outcome):
@@ -99,7 +99,7 @@ class _Repeated:
             self.names.append(str(record.what.get(listed)))
 
     def total(self, last: str) -> AuditRecord:
-        """Return the record of all. last: when that was."""
+        """Return the merged record. `last` is the timestamp of the latest repetition."""
         first, what = self.first, dict(self.first.what)
         for name, count in self.added.items():
             what[name] = what.get(name, 0) + count
@@ -112,12 +112,12 @@ class _Repeated:
 
 
 class AuditLines:
-    """Writes the records of this node, and keeps the last ones."""
+    """Logs this node's audit records and keeps the most recent ones."""
 
     def __init__(
         self, folder: Path | None = None, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        """folder: the data directory; None: nothing is kept over a restart."""
+        """Load earlier records from `folder`, the data directory. With None, nothing is stored."""
         self._done: OrderedDict[_RecordPlace, AuditRecord] = OrderedDict()
         self._refused: OrderedDict[_RecordPlace, AuditRecord] = OrderedDict()
         self._repeated: dict[_RecordKind, _Repeated] = {}
@@ -127,12 +127,12 @@ class AuditLines:
         self._read()
 
     def records(self) -> list[AuditRecord]:
-        """Return the last records, the oldest first."""
+        """Return the kept records, oldest first."""
         both = (*self._done.values(), *self._refused.values())
         return sorted(both, key=lambda record: record.at)
 
     def write(self, record: AuditRecord) -> None:
-        """Write a record, or count it with the same ones before."""
+        """Log a record, or merge it into a recent record of the same kind."""
         now_s, kind = self._clock(), _kind(record)
         before = self._repeated.get(kind) if _adds_up(record) else None
         if before is not None and now_s - before.last_s < SOON_S and _has_room(before):
@@ -148,7 +148,7 @@ class AuditLines:
         self._say(record)
 
     def look(self) -> None:
-        """Write the lines that are due."""
+        """Log the merged records that are due, and stop tracking those that no longer repeat."""
         now_s = self._clock()
         for kind, repeated in list(self._repeated.items()):
             if now_s - repeated.line_s >= SOON_S:
@@ -158,12 +158,12 @@ class AuditLines:
                 del self._repeated[kind]
 
     def close(self) -> None:
-        """Write all lines that are not written yet."""
+        """Log all merged records that have unlogged changes."""
         for repeated in self._repeated.values():
             self._conclude(repeated)
 
     def _conclude(self, repeated: _Repeated) -> None:
-        """Write the line of a record to which others were added."""
+        """Log a merged record if it has changed since it was last logged."""
         kept = self._ring(repeated.first).get(repeated.place)
         if repeated.has_news and kept is not None:
             repeated.has_news = False
@@ -185,10 +185,10 @@ class AuditLines:
         log.info("%s", line)
         self._write(line)
 
-    # --- the file -------------------------------------------------------------------------
+    # --- persistence ----------------------------------------------------------------------
 
     def _read(self) -> None:
-        """Read the records of earlier starts. A line that was cut short by a kill is left out."""
+        """Load the records stored before the restart, skipping lines truncated by a crash."""
         if self._path is None or not self._path.exists():
             return
         try:
@@ -230,7 +230,7 @@ class AuditLines:
         self._in_file = len(lines)
 
     def _give_up(self, error: OSError) -> None:
-        """A node works without this file: its own log has the lines, too."""
+        """Stop using the file. The node can continue because its main log has the same lines."""
         faults.warning("the audit log is not kept for the next start: %s", error)
         self._path = None
 
@@ -248,8 +248,10 @@ def _kind(record: AuditRecord) -> _RecordKind:
 
 
 def _adds_up(record: AuditRecord) -> bool:
-    """Return whether several such records can be one. Not if the last one counts, as of a queue
-    that was paused and resumed."""
+    """Return whether the record may be merged with others of its kind.
+
+    It may not if the order matters, as when a queue is paused and then resumed.
+    """
     return not record.outcome.startswith("done") or _COUNT.fullmatch(record.outcome) is not None
 
 
@@ -258,7 +260,7 @@ def _has_room(repeated: _Repeated) -> bool:
 
 
 def _json(value: object) -> str:
-    """Return JSON of printable characters, which the node's log leaves as it is."""
+    """Encode a value as JSON with only printable characters, which the log does not escape."""
     text = msgspec.json.encode(value).decode()
     return text if text.isprintable() else "".join(map(_escaped, text))
 
@@ -268,7 +270,7 @@ def _escaped(character: str) -> str:
 
 
 def _short(record: AuditRecord) -> AuditRecord:
-    """Return a record without its long values."""
+    """Return a copy of the record with long values truncated or replaced by a placeholder."""
     what: dict[str, Any] = {}
     left = WHAT_MAX
     for name, value in record.what.items():

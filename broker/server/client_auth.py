@@ -1,4 +1,4 @@
-"""Collects what the engine has to know to let clients in: passwords, origins and the audit log."""
+"""Builds the engine's client authentication settings: passwords, origins and the audit log."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logging.getLogger("raftmq.node")
 
 
 def client_auth(config: Config, clients: Port, audit: AuditLines, *, founds: bool) -> ClientAuth:
-    """Return what the engine has to know about clients before they log in."""
+    """Return the settings and callbacks that the engine needs to authenticate clients."""
     admin = admin_password(config)
     return ClientAuth(
         origin=lambda identity: Origin(*clients.origin(identity)),

@@ -1,11 +1,11 @@
-"""What other nodes have counted in the last hour, kept for the time when they cannot tell it.
+"""Keeps copies of other nodes' last hour of statistics, in case those nodes stop or restart.
 
-    a row ends --some seconds--> all nodes are asked --> copies of their rows
-                                             | the node answers: it tells its own rows
-                                             ' it stopped, or began anew: the copy is told
+    a row ends --a few seconds--> all nodes are queried --> copies of their rows
+                                              | the node responds: it reports its own rows
+                                              ' it stopped or restarted: the copy is reported
 
-A node that restarts has forgotten its rows, and gets them from the others in the same way. If all
-nodes restart at the same time, the hour begins anew.
+A restarted node has lost its rows and recovers them from its peers in the same way. The statistics
+are lost if all nodes restart at the same time.
 """
 
 from __future__ import annotations
@@ -20,41 +20,41 @@ if TYPE_CHECKING:
     from broker.sessions.combined_status import Known
 
 HOURS: Final = "hours"
-"""The question for the rows alone. Nodes of older versions have no answer."""
+"""Name of the query that returns only the rows. Older versions don't respond to it."""
 
 ROW_MS: Final = 10_000
 ROWS: Final = 360
 ASKED_AFTER_MS: Final = 3000
-"""So long after the end of a row even a node whose clock is late has ended it too."""
+"""Delay after the end of a row, so that nodes whose clocks lag have completed it too."""
 KEPT_MAX: Final = 100
-"""Copies that are kept, the newest: a node that dies again and again makes one each time."""
+"""Maximum number of copies; the newest are kept. A node in a crash loop adds one per restart."""
 
 
 class EndedHours:
-    """Copies of the rows of other nodes, and of this node's earlier processes."""
+    """Copies of the statistics of other nodes and of this node's earlier processes."""
 
     def __init__(
         self, cluster: Cluster, ask_nodes: Callable[[str, Callable[[Known], None]], None]
     ) -> None:
         self._cluster, self._ask_nodes = cluster, ask_nodes
-        self._copies: dict[int, Hour] = {}  #: by boot
-        self._asked = 0  #: the row after which the nodes were last asked
+        self._copies: dict[int, Hour] = {}  #: keyed by boot ID
+        self._asked = 0  #: the last row for which the nodes were queried
 
     def look_after(self) -> None:
-        """Ask once for each row. The node calls this once a second."""
+        """Query all nodes once per completed row. Called every second."""
         row = (self._cluster.unix_ms - ASKED_AFTER_MS) // ROW_MS
         if row != self._asked:
             self._asked = row
             self._ask_nodes(HOURS, self._keep)
 
     def told(self) -> dict[int, Hour]:
-        """Return the copies of those who do not tell their rows themselves, by boot."""
+        """Return the copies, keyed by boot ID, of processes that are no longer reachable."""
         cluster = self._cluster
         telling = {peer.boot for peer in cluster.peers.values() if cluster.is_heard(peer)}
         return {boot: hour for boot, hour in self._copies.items() if boot not in telling}
 
     def copies(self) -> dict[int, Hour]:
-        """Return all copies, by boot."""
+        """Return all copies, keyed by boot ID."""
         return dict(self._copies)
 
     def _keep(self, known: Known) -> None:

@@ -1,22 +1,24 @@
-"""All of a node except its sockets, its disk and its clock.
+"""The core of a node: everything except its sockets, disk and clock.
 
-The engine takes frames and ticks, and returns frames to send and data to write:
+The engine receives frames and ticks, and returns frames to send and data to write:
 
-    peer_frame, client_frame, tick          take what has come
+    peer_frame, client_frame, tick          feed input to the engine
       begin()      propose, collect every group's Ready      -> writes
-      peer_frames(), part_frames()                           -> may leave before the write
+      peer_frames(), part_frames()                           -> may be sent before the write
       apply_durable()  when there is something to write
       peer_frames(), client_frames()                         -> need not wait for the write
-      (the shell writes all of it in one transaction; if a thread waits for that:
+      (the shell writes everything in one transaction; if it uses a background thread:
         wait_for_disk()
-        peer_frame, client_frame, tick, meanwhile()          -> frames that need no write leave)
-      promise()    messages that promise durability
-      peer_frames()                                          -> leave at once: others wait for them
+        peer_frame, client_frame, tick, meanwhile()          -> frames that need no write are sent)
+      promise()    messages that acknowledge durability
+      peer_frames()                                          -> sent immediately: peers are waiting
       end()        apply, effects
-      peer_frames(), part_frames(), client_frames()          -> leave after that
+      peer_frames(), part_frames(), client_frames()          -> sent last
 
-If `is_short` is true after `begin`, nothing leaves before `promise`, and nothing after `end`.
-`turns.py` has these steps. `node.py` and the simulation call the engine in the same way.
+If `is_short` is true after `begin`, there is nothing to send before `promise` or after `end`.
+
+The steps are implemented in `turns.py`. `node.py` and the simulation drive the engine in the same
+way.
 """
 
 from __future__ import annotations
@@ -66,18 +68,18 @@ from raftlog.messages import Membership
 from raftlog.storage import GroupStore
 
 IDLE_HEARTBEAT_TICKS = 16
-"""How often, in ticks, leaders send a heartbeat for shards in which nothing happens."""
+"""Heartbeat interval of idle shards, in ticks."""
 TICKS_AT_ONCE = 4
-"""How many ticks an idle node may pass at once."""
+"""Maximum number of ticks that an idle node may process in one call."""
 
 STOPPED_CHARACTERS_MAX = 300
 LARGE_BYTES = 1 << 20
 LARGE_BYTES_PER_MS = 8 << 10
-"""How fast a node handles a large frame at least, even with only a quarter of a core."""
+"""Lower bound on the speed of processing a large frame, even with a quarter of a core."""
 
 
 class Engine:
-    """All shards, peers and clients of one node."""
+    """The shards, peers and clients of one node."""
 
     def __init__(
         self,
@@ -96,29 +98,30 @@ class Engine:
         wake: Callable[[], None] = lambda: None,
         unsent_bytes: Callable[[], dict[bytes | str, int]] = dict,
     ) -> None:
-        """boot: a number that differs at every start of the node.
+        """Open the node's shards and connect its components.
 
-        store: has the groups of this node.
-
-        cluster_id: from the data directory; b"": the id that follows from the founding nodes in
-        `config`.
-
-        first_nodes: from there too; (): those in `config`.
-
-        log, detail: write a line for operators, and one that they seldom want.
-
-        auth: what the process knows about clients before they log in.
-
-        open_to_everybody: see `NodeStatus`. The process knows, because it has the sockets.
-
-        wake: has the process run a turn soon, because something waits to be sent.
-
-        unsent_bytes: see `Cluster.unsent_bytes`.
+        Args:
+            config: The node's settings.
+            boot: Boot ID, a number that is different on every start of the node.
+            now_ms: Current monotonic time.
+            store: Storage for the node's Raft groups.
+            random: Source of randomness.
+            cluster_id: The ID stored in the data directory. If empty, it is derived from the
+                founding nodes in `config`.
+            first_nodes: The founding nodes stored in the data directory. If empty, those in
+                `config` are used.
+            log: Logs a line for operators.
+            detail: Logs a debug line.
+            auth: Settings and callbacks for authenticating clients.
+            open_to_everybody: See `NodeStatus`. Supplied by the process, which owns the sockets.
+            wake: Schedules a loop iteration because there is output to send.
+            unsent_bytes: See `Cluster.unsent_bytes`.
         """
         self._open_to_everybody, self._wake = open_to_everybody, wake
         self._config, self._store, self._random = config, store, random
         if TOPOLOGY not in store.storages:
-            store.add_group(TOPOLOGY, Membership())  # a joining node: the leader sends it the data
+            # a joining node receives the data from the leader
+            store.add_group(TOPOLOGY, Membership())
         self.shards = open_shards(config, MACHINES, store.storages, random)
         homes, memory = LocalSessions(), new_machine(config, MACHINES, MEMORY_SHARD)
         self._cluster = cluster = Cluster(
@@ -138,7 +141,7 @@ class Engine:
         self.counters = cluster.counters
         self.disk = cluster.disk_speed
         self.wrote = self.disk.wrote
-        """Call this after each write, with the microseconds that it has taken."""
+        """Call after each write with its duration in microseconds."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
         self.backups = BackupQuestions(clients.questions, config.shards, wake)
         self._peers = peers = PeerRecords(cluster, clients, self._open_group)
@@ -166,7 +169,7 @@ class Engine:
             metadata=self._metadata,
             short_turns=self._short_turns,
         )
-        # The steps of a turn. Methods that only passed them on would cost a call in every turn.
+        # Bind the steps directly, because wrapper methods would add calls to every loop iteration.
         self.has_work, self.begin = turns.has_work, turns.begin
         self.apply_durable = turns.apply_durable
         self.wait_for_disk, self.meanwhile = turns.wait_for_disk, turns.meanwhile
@@ -175,68 +178,68 @@ class Engine:
 
     @property
     def node(self) -> str:
-        """Return the name of this node."""
+        """The name of this node."""
         return self._cluster.node
 
     @property
     def now_ms(self) -> int:
-        """Return the time of the last tick."""
+        """The monotonic time of the last tick."""
         return self._cluster.now_ms
 
-    # --- what comes in --------------------------------------------------------------------
+    # --- input ----------------------------------------------------------------------------
 
     def client_frame(self, identity: bytes, frame: bytes) -> None:
-        """Take a frame from a client."""
+        """Process a frame from a client."""
         self._cluster.idle = False
         self._clients.take(identity, frame)
 
     def checks(self) -> list[Check]:
-        """Return passwords to check outside of the engine. Report each with `checked`."""
+        """Return the password checks to run outside the engine. Report results with `checked`."""
         return self.logins.checks()
 
     def checked(self, number: int, right: PasswordHash | None) -> None:
-        """Take the result of a check. right: the hash that the password matches, if any."""
+        """Record the result of a password check. `right` is the hash that matched, if any."""
         self._cluster.idle = False
         self.logins.checked(number, right)
 
     @property
     def logins(self) -> Logins:
-        """Return what decides about users and passwords."""
+        """The component that authenticates users."""
         return self._clients.handshake.logins
 
     @property
     def audit(self) -> AuditLog:
-        """Return what notes who has changed what."""
+        """The audit log, which records who changed what."""
         return self._clients.audit
 
     def user(self, name: str) -> UserRecord | None:
-        """Return a user of the cluster, as far as this node knows."""
+        """Return the named user from this node's replica of the metadata, or None."""
         return self._cluster.access.get(name)
 
     @property
     def secured(self) -> bool:
-        """Return whether clients must log in, and nodes must prove that they belong here."""
+        """Whether security is on, so that clients and peers must authenticate."""
         return self._cluster.access.on
 
     def serves(self, identity: bytes) -> bool:
-        """Return whether the client with this identity has a session here."""
+        """Return whether the client with this identity has a session on this node."""
         return self._clients.serves(identity)
 
     def client_lost(self, identity: bytes) -> None:
-        """Forget the link of a client that the transport cannot reach any more."""
+        """Drop the link to a client that the transport can no longer reach."""
         self._clients.lost(identity)
 
     def peer_frame(self, data: bytes) -> None:
-        """Take a frame from another node."""
+        """Process a frame from a peer."""
         self.counters.peer_frames += 1
         self._peers.take(data)
 
     def peer_reset(self, node: str) -> None:
-        """React to the reset of a peer's link: the peer's process may have died."""
+        """Handle a reset of the link to a peer, which may mean that its process has died."""
         self._cluster.idle = False
         peer = self._cluster.peers.get(node)
         if peer is not None:
-            peer.leaving = True  # until the peer says otherwise
+            peer.leaving = True  # until the peer reports otherwise
             peer.reset_ms = self.now_ms
             peer.busy_until_ms = 0
             waits = election_order.waits(self._cluster, node)
@@ -245,10 +248,10 @@ class Engine:
             self._sender.lost(node)
 
     def expect(self, frame_bytes: int) -> bool:
-        """Prepare for a frame of this size. Return whether to send frames to peers first.
+        """Prepare to process a frame of the given size. Return whether to send peer frames first.
 
-        On a busy machine, the work on a large frame may take longer than followers wait for a
-        silent leader. So this node first tells the others that it is alive.
+        On a busy machine, processing a large frame can take longer than the followers' election
+        timeout, so the node first announces that it is alive and busy.
         """
         if frame_bytes < LARGE_BYTES:
             return False
@@ -256,13 +259,12 @@ class Engine:
         return True
 
     def tick(self, now_ms: int, unix_ms: int | None = None, ticks: int = 1) -> None:
-        """Do the work of one tick, which comes every `tick_ms`.
+        """Run the periodic work. Called every `tick_ms`.
 
-        now_ms: never goes back, because this node measures durations by it.
-
-        unix_ms: the time of day. None: the last time of day plus the time since then.
-
-        ticks: how many have passed since the last call; more than one if the node was idle.
+        Args:
+            now_ms: Monotonic time, used to measure durations.
+            unix_ms: Wall-clock time. If None, the previous value plus the elapsed time.
+            ticks: Number of ticks since the last call; more than 1 if the node was idle.
         """
         if unix_ms is None:
             unix_ms = self._cluster.clock_ms + now_ms - self._cluster.now_ms
@@ -293,21 +295,24 @@ class Engine:
             self._receiver.tick()
 
     def due_in_ms(self) -> int | None:
-        """Return after how long to call `pass_time`; None if nothing is due before the next tick.
-        Call this after `tick`."""
+        """Return the delay before `pass_time` should be called, or None if the next tick suffices.
+
+        Call this after `tick`.
+        """
         left_ms = self._upkeep.timekeeper.next_ms - self._cluster.unix_ms
         return left_ms if left_ms < self._config.tick_ms else None
 
     def pass_time(self, unix_ms: int) -> None:
-        """Let the next turn do what has become due in a shard since the last tick."""
+        """Make the next loop iteration run shard timers that expired since the last tick."""
         self._cluster.idle = False
         self._clock.look(unix_ms)
         self._upkeep.timekeeper.tick()
 
     def _pass_ticks(self, ticks: int) -> bool:
-        """Count ticks. Return whether leaders may be idle if nothing happens in their shard.
+        """Advance the tick count. Return whether leaders of idle shards may skip heartbeats.
 
-        `Leads` tells the other nodes that they lead. All of them send heartbeats in the same tick.
+        In between, `Leads` records show peers that the leaders are alive. All idle shards send
+        their heartbeats in the same tick.
         """
         cluster = self._cluster
         cluster.ticks, cluster.passed = cluster.ticks + ticks, ticks
@@ -315,7 +320,7 @@ class Engine:
         return not heartbeat_due and not cluster.lacks(Feature.FEWER_HEARTBEATS)
 
     def idle_ticks(self) -> int:
-        """Return how many ticks the node may pass at once now, if no frame comes."""
+        """Return how many ticks the node may sleep, provided that no frame arrives."""
         cluster = self._cluster
         if cluster.low_priority or cluster.leaving or cluster.isolated:
             return 1
@@ -328,11 +333,11 @@ class Engine:
 
     @property
     def low_priority(self) -> bool:
-        """Return whether low-priority work waits. If so, call `flush` within `batch_delay_ms`."""
+        """Whether low-priority work is pending. If so, call `flush` within `batch_delay_ms`."""
         return self._cluster.low_priority
 
     def flush(self) -> None:
-        """Have the next turn do the low-priority work of all shards, see `Shard.flush`."""
+        """Schedule all shards' low-priority work for the next iteration; see `Shard.flush`."""
         self._short_turns.flush()
         if self._cluster.low_priority:
             self._cluster.low_priority = False
@@ -340,27 +345,27 @@ class Engine:
                 shard.flush()
 
     def leave(self) -> None:
-        """Begin to stop: hand over all shards led here. Continue to tick until `has_left`."""
+        """Start a graceful shutdown by transferring leadership. Keep ticking until `has_left`."""
         self._cluster.idle = False
         self._leaving.begin()
 
     def has_left(self) -> bool:
-        """Return whether other nodes lead all shards, or no other node can take over."""
+        """Return whether all leadership has been transferred, or no peer can take over."""
         return self._leaving.is_done()
 
     def _open_group(self, number: int) -> Shard:
-        """Create a group that this node must keep. The group's leader sends the data."""
+        """Create an empty replica of a shard. The shard's leader will send the data."""
         self._cluster.log(f"node {self._cluster.node} starts a replica of shard {number}")
         storage = self._store.add_group(number, Membership())
         shard = open_shard(self._config, MACHINES, number, storage, self._random, "")
         self.shards[number] = shard
         return shard
 
-    # --- what goes out --------------------------------------------------------------------
+    # --- output ---------------------------------------------------------------------------
 
     @property
     def is_idle(self) -> bool:
-        """Return whether the last turn was short and has left nothing to do."""
+        """Whether the last loop iteration was short and left no work pending."""
         return self._cluster.idle
 
     @property
@@ -369,21 +374,21 @@ class Engine:
         return self._turns.is_short
 
     def peer_frames(self) -> list[tuple[str, bytes]]:
-        """Return one frame for each peer that has records waiting."""
+        """Return one frame for each peer that has pending records."""
         cluster, frames = self._cluster, []
         head, topology = cluster.head, cluster.shard_zero.applied
         if cluster.detours:
             frames += self._peers.detours.frames()
         for node, peer in cluster.peers.items():
-            # The same is asked within `frame`. Here it saves several calls in each turn.
+            # `frame` checks this too, but checking here saves several calls per iteration.
             if peer.records or peer.done or peer.relays or peer.forwards or peer.transfer_answers:
                 frames.append((node, peer.frame(head, topology)))
         return frames
 
     def part_frames(self) -> list[tuple[str, bytes]]:
-        """Return the parts of snapshots.
+        """Return the frames that carry snapshot parts.
 
-        They are sent on links of their own, so that no other frame waits behind them.
+        They are sent over separate links so that they don't delay other frames.
         """
         cluster, frames = self._cluster, []
         for node, peer in cluster.peers.items():
@@ -393,7 +398,7 @@ class Engine:
         return frames
 
     def last_frames(self, why: str) -> list[tuple[str, bytes]]:
-        """Return the frames that tell the other nodes why this node stops for good."""
+        """Return the frames that notify peers why this node is stopping permanently."""
         cluster = self._cluster
         said = Leads([], leaving=True, passes_on=True, stopped=why[:STOPPED_CHARACTERS_MAX])
         topology = cluster.shard_zero.applied
@@ -402,23 +407,23 @@ class Engine:
         ]
 
     def client_frames(self) -> list[tuple[bytes, bytes]]:
-        """Return (identity, frame) for each client that has answers waiting."""
+        """Return (identity, frame) for each client that has pending responses."""
         return self._clients.frames()
 
-    # --- the cluster's nodes --------------------------------------------------------------
+    # --- cluster membership ---------------------------------------------------------------
 
     @property
     def dismissed(self) -> tuple[int, str] | None:
-        """Return (exit code, reason) if this node must stop: the cluster has dismissed it."""
+        """(exit code, reason) if the cluster has dismissed this node, which must then stop."""
         return self._cluster.dismissed
 
     @property
     def changes(self) -> Changes:
-        """Return the changes to the list of nodes that operators have requested."""
+        """The membership changes that operators have requested."""
         return self._peers.changes
 
     def join_answer(self, frame: bytes, charter: ClusterIdentity) -> bytes:
-        """Return the answer to a new node that asks whether it may join."""
+        """Return the response to a new node's join request."""
         try:
             ask = decode_ask(frame)
         except msgspec.DecodeError as error:
@@ -435,40 +440,40 @@ class Engine:
         return self._cluster.decides_alone()
 
     def endpoints(self) -> dict[str, tuple[str, int]]:
-        """Return (host, port) of all nodes to which this node may send frames."""
+        """Return the (host, port) of every node that this node may send frames to."""
         return self._peers.roster.endpoints()
 
-    # --- looking inside -------------------------------------------------------------------
+    # --- status and limits ----------------------------------------------------------------
 
     def serving(self) -> bool:
-        """Return whether this node can serve clients: it must know a leader of shard 0."""
+        """Return whether the node can serve clients, which requires a known leader of shard 0."""
         return self._cluster.serving()
 
     def readiness(self) -> tuple[bool, str]:
-        """Return (ready, reason if not)."""
+        """Return whether the node is ready and, if it is not, the reason."""
         return self._clients.status.readiness()
 
     def limits(self) -> dict[str, int]:
-        """Return the cluster's limits by name, as far as this node knows them."""
+        """Return the cluster's limits by name, from this node's replica of the metadata."""
         return values_of(self._limiter.limits)
 
     def change_limits(self, changes: Mapping[str, int]) -> str:
-        """Ask for other limits. Return the reason if they are refused, or "".
+        """Request a change of limits. Return the reason if it is rejected, otherwise "".
 
-        The new limits are in force when `limits` returns them.
+        The change has taken effect once `limits` returns the new values.
         """
         return self._limiter.change(changes)
 
     def members(self) -> ClusterStatus:
-        """Return the list of nodes."""
+        """Return the status of the cluster's nodes."""
         return self._clients.status.cluster()
 
     def status(self) -> NodeStatus:
-        """Return this node's view of everything."""
+        """Return this node's full status."""
         return self.look()()
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        """Ask all nodes, and call `then` with what they have said, within about a second."""
+        """Query all nodes and call `then` with the combined responses within about a second."""
         open_to = self._open_to_everybody()
 
         def told(gathered: GatheredStatus) -> None:
@@ -480,6 +485,6 @@ class Engine:
         self._wake()
 
     def look(self) -> Callable[[], NodeStatus]:
-        """Return a function that makes the same status as `status`, in any thread."""
+        """Capture the node's state and return a thread-safe function that builds its `status`."""
         make, open_to = self._clients.status.look(), self._open_to_everybody()
         return lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)

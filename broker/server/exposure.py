@@ -1,10 +1,10 @@
-"""Whether others can reach a node without a login, and what is missing then.
+"""Determines whether other machines can use a node without logging in, and how to fix that.
 
-a node listens on                           starts        warns
-127.0.0.1 alone                             yes           no
-a network; nothing missing, or security on  yes           no
-a network; something missing                yes           in the log, /status and the metrics
-... with --require-security                 no: code 2    and its error says what is missing
+node listens on                                   starts        warns
+127.0.0.1 only                                    yes           no
+a network; all security settings, or security on  yes           no
+a network; security settings missing              yes           in the log, /status and metrics
+... with --require-security                       no: code 2    the error names what is missing
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from broker.errors import ConfigError
 from raftlog.store.peek import peek
 
 SECURED: Final = "secured"
-"""The key in the store for whether security was on when this node last knew."""
+"""Store key that records the last known security state, on or off."""
 ON, OFF = b"1", b"0"
 SURE_S: Final = 10.0
-"""Security must have been off for so long, on a node that knows all, until that is stored."""
+"""How long an up-to-date node must see security turned off before it stores that state."""
 
 OPEN: Final = "everybody who reaches this node can read, change and stop everything"
 
 
 OF_FOUNDERS: Final = "--admin-password-file"
-"""It is for the first user, so a cluster that has users does not need it."""
+"""The option that creates the first user. A cluster that already has users doesn't need it."""
 
 
 class MetaRecords(Protocol):
@@ -41,7 +41,7 @@ class MetaRecords(Protocol):
 
 
 def is_local(host: str) -> bool:
-    """Return whether only this machine can connect to an address to listen on."""
+    """Return whether a listen address is reachable only from this machine."""
     if host in WILDCARDS:
         return False
     try:
@@ -51,25 +51,25 @@ def is_local(host: str) -> bool:
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
-        return False  # nor can the node listen there
+        return False  # the node cannot listen there either
     return all(ip_address(str(place[0]).partition("%")[0]).is_loopback for *_, place in found)
 
 
 def listens_to_others(config: Config) -> bool:
-    """Return whether another machine could connect to a port of the node."""
+    """Return whether any of the node's ports is reachable from another machine."""
     return not all(map(is_local, {config.host, config.peer_host, config.http_host}))
 
 
 def open_text(config: Config) -> str:
-    """Return that everybody can use a node without security, and what to do."""
+    """Return the warning for an unsecured node, including how to secure it."""
     missing = ", ".join(config.missing_security)
     return f"{OPEN}: {f'set {missing}' if missing else 'run `raftmq security on`'}"
 
 
 def refuse_open(config: Config) -> str:
-    """Return who can use a node with these settings.
+    """Check the security settings and return a description of who can use the node.
 
-    Raise `ConfigError` if `require_security` forbids a start with them.
+    Raise `ConfigError` if `require_security` is set and a required setting is missing.
     """
     if not listens_to_others(config):
         return "only this machine can reach the node"
@@ -78,7 +78,7 @@ def refuse_open(config: Config) -> str:
     is_on = stored is not None and stored[1] == ON
     missing = config.missing_security
     if config.require_security:
-        # Who joins is told by the cluster whether it has users.
+        # A joining node learns from the cluster whether users exist.
         needs_none = is_on or (is_new and bool(config.join))
         lacks = [name for name in missing if not (needs_none and name == OF_FOUNDERS)]
         if lacks:
@@ -91,7 +91,7 @@ def refuse_open(config: Config) -> str:
 
 
 class Exposure:
-    """What a running node knows of the security of its cluster."""
+    """Tracks whether security is on, and persists that state across restarts."""
 
     def __init__(
         self,
@@ -102,10 +102,17 @@ class Exposure:
         is_secured: Callable[[], bool] = lambda: False,
         is_ready: Callable[[], bool] = lambda: False,
     ) -> None:
-        """secured: whether the cluster of a new directory has security, or is founded with it.
+        """Load the stored security state, or initialize it.
 
-        is_secured: whether it is on now, as far as the node knows. is_ready: whether the node knows
-        all. Nobody calls these before the first `look`, `is_on` or `text`.
+        `is_secured` and `is_ready` are not called before the first `look`, `is_on` or `text`.
+
+        Args:
+            config: The node's settings.
+            kept: The store that persists the state.
+            secured: For a new data directory, whether the cluster has security or is being
+                created with it.
+            is_secured: Returns whether security is on according to the node's replica.
+            is_ready: Returns whether the node is up to date.
         """
         self._config, self._kept = config, kept
         self._secured, self._is_ready = is_secured, is_ready
@@ -119,11 +126,11 @@ class Exposure:
 
     @property
     def is_expected(self) -> bool:
-        """Whether security was on when this node last knew, or is to be on in a new cluster."""
+        """Whether security was last known to be on, or will be on in a new cluster."""
         return self._believed
 
     def look(self) -> None:
-        """Store what the next start must know before it hears anybody."""
+        """Persist the security state, which the next start needs before it reaches any peer."""
         now = self._secured()
         if now == self._believed or not (now or self._is_ready()):
             self._off_since = None
@@ -136,16 +143,16 @@ class Exposure:
         self._kept.write_meta(SECURED, ON if now else OFF)
 
     def is_on(self) -> bool:
-        """Return whether security is on. After a start this is what the node knew before."""
+        """Return whether security is on. Just after a restart, the stored state applies."""
         return self._believed or self._secured()
 
     def asks_proofs(self) -> bool:
-        """Return whether other nodes must prove that they belong here."""
+        """Return whether peers must authenticate with the cluster secret."""
         lacks = not (self._config.tls_cert and self._config.has_secret("cluster_secret"))
         return self.is_on() and not (lacks and self._is_alone)
 
     def text(self) -> str:
-        """Return why everybody can use this node, and what to do; "" if it is not so."""
+        """Return a warning if other machines can use the node without logging in, otherwise ""."""
         if not self._listens or self.is_on():
             return ""
         return open_text(self._config)

@@ -1,7 +1,7 @@
-"""Raises the limit of files and connections that this process may have open.
+"""Raises the process's limit on open file descriptors.
 
-Systems give a process a low limit, for example 1,024. The process may raise it up to a hard
-limit. The low limit is for programs that use select(), and a node does not use select().
+The default soft limit is low, often 1,024, to protect programs that use select(). A node doesn't
+use select(), so it can raise the soft limit to the hard limit.
 """
 
 from __future__ import annotations
@@ -10,23 +10,23 @@ import resource
 from contextlib import suppress
 
 SPARE = 200
-"""Descriptors for the store, the other nodes and HTTP clients."""
+"""File descriptors reserved for the store, peers and HTTP clients."""
 MAC_FILES_MAX = 10_240
-"""A Mac reports that there is no limit, and accepts no more than this."""
+"""Highest limit that macOS accepts, although it reports the hard limit as unlimited."""
 
 
 def raise_limit() -> int:
-    """Raise this process's limit as far as the system allows. Return the new limit."""
+    """Raise the open file limit as far as the system allows, and return the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for limit in (hard, max(soft, MAC_FILES_MAX)):
-        with suppress(OSError, ValueError):  # the system may have a limit that it does not report
+        with suppress(OSError, ValueError):  # the system may enforce a limit that it doesn't report
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
             return limit
     return soft
 
 
 def shortage(limit: int, sessions_max: int) -> str:
-    """Return a warning if the limit is too low for the clients; "" if it is high enough."""
+    """Return a warning if the open file limit is too low for `sessions_max`, otherwise ""."""
     if limit == resource.RLIM_INFINITY or limit >= sessions_max + SPARE:
         return ""
     return (

@@ -1,6 +1,6 @@
-"""Starts a first node of a new cluster: it meets the others before it stores anything.
+"""Bootstraps a new cluster: a founding node contacts the other founders before storing anything.
 
-`FirstNodes` decides what follows from what they say.
+`FirstNodes` decides what to do based on their responses.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ from broker.wire.zmtp import STRANGER_BYTES_MAX
 
 ASK_S = 0.25
 ABSENT_S = 5.0
-"""So long a first node waits for others that do not run. Alone it could do nothing meanwhile."""
+"""How long a founding node waits for absent founders. It could do nothing alone anyway."""
 ANSWERS_MAX = 100
-"""Answers that wait for one connection; with more it is closed."""
+"""Maximum number of unsent responses per connection. Beyond it, the connection is closed."""
 log = logging.getLogger("raftmq.node")
 
 
 async def found(
     config: Config, given: Collection[str] = ()
 ) -> tuple[Config, ClusterIdentity] | None:
-    """Return the settings of a first node, and the charter of its cluster.
+    """Agree on a new cluster with the other founders and return the settings and cluster identity.
 
-    None: the process was told to stop. If the cluster exists already, this node joins it. Raise
-    `ConfigError` if its settings differ from those of the others.
+    If the cluster already exists, join it instead. Return None if the process was signaled to stop.
+    Raise `ConfigError` if this node's settings differ from those of the other founders.
     """
     charter = founding_charter(config)
     others = [peer for peer in config.cluster_nodes if peer.id != config.node_id]
@@ -64,7 +64,7 @@ async def found(
             step = await meeting.hold(stopped)
         finally:
             meeting.close()
-            await asyncio.sleep(0)  # its tasks end
+            await asyncio.sleep(0)  # let the canceled tasks finish
     if step is NextStep.JOIN:
         places = ",".join(join_address(peer.host, peer.peer_port) for peer in others)
         log.info("other nodes of --cluster-nodes have a cluster already, without this node")
@@ -73,10 +73,10 @@ async def found(
 
 
 class _Meeting:
-    """Asks the others, and answers them, over the ports that the nodes will use later."""
+    """Exchanges join requests with the other founders over the regular peer ports."""
 
     def __init__(self, watch: Watch, config: Config, first_nodes: FirstNodes, own: JoinAsk) -> None:
-        """own: what this node says of itself."""
+        """Connect to the other founders. `own` is the request that describes this node."""
         self._first_nodes, self._own = first_nodes, own
         self._ask = encode_join(own)
         self._node, self._came = config.node_id, asyncio.Event()
@@ -99,11 +99,14 @@ class _Meeting:
                 proofs=proofs,
             )
         except OSError:
-            return  # `Node` says what is wrong with the address
+            return  # `Node` reports the error when it binds the same address
         self._port.listen(watch, self._came.set)
 
     async def hold(self, stopped: asyncio.Event) -> NextStep:
-        """Return the next step. `NextStep.WAIT`: the process was told to stop before it."""
+        """Poll the other founders until the next step is decided, and return that step.
+
+        Return `NextStep.WAIT` if the process was signaled to stop first.
+        """
         began, said = time.monotonic(), ""
         while not stopped.is_set():
             self._proofs.look()
@@ -126,19 +129,19 @@ class _Meeting:
         return NextStep.WAIT
 
     def close(self) -> None:
-        """Leave the port to the node."""
+        """Close the links and release the peer port for the node."""
         for link in self._links:
             link.close()
         if self._port is not None:
             self._port.close()
 
     def _serve(self) -> None:
-        """Answer the questions that have come."""
+        """Respond to the join requests that have arrived."""
         if self._port is None:
             return
         for identity, frame in self._port.take():
             if frame[:1] != JOIN_BYTE:
-                continue  # of a node that runs already, and repeats what it says
+                continue  # from a node that is already running and will resend it
             try:
                 ask = decode_ask(frame)
             except msgspec.DecodeError:

@@ -1,10 +1,10 @@
-"""What a node has counted in the last hour, one row every 10 s, for people who look at the cluster.
+"""Records a node's statistics for the last hour, one row every 10 s, for status displays.
 
-    counters since the start --every 10 s, less the row before--> a row --after an hour--> forgotten
+    cumulative counters --every 10 s, minus the previous values--> row --after an hour--> dropped
 
-Each node counts what it does as a leader, so the sum over all nodes is right for the cluster. After
-a restart a node begins anew, and the others tell what it had counted before (`ended_hours.py`).
-Longer times are for Prometheus.
+Each node counts only the work it does as a leader, so the sum over all nodes is the cluster total.
+A restarted node starts empty, and its peers report its earlier rows (`ended_hours.py`). Use
+Prometheus for longer periods.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from broker.wire.status import Hour, Signs
 from raftlog.ready import Status
 
 LATELY: Final = 30
-"""Rows that `Signs` call lately: 5 minutes."""
+"""Number of rows that `Signs` treats as recent (5 minutes)."""
 MINUTE: Final = 60_000 // ROW_MS
 
 SUMS: Final = (
@@ -45,30 +45,30 @@ SUMS: Final = (
     "tasks_lost",
     "throttled_ms",
 )
-"""Columns with what was added during a row."""
+"""Counter columns, which hold the increase during a row."""
 DAY_MS: Final = 24 * 60 * 60 * 1000
 LEVELS: Final = ("ready", "lock_waiters")
-"""Columns with what was there at its end."""
+"""Gauge columns, which hold the value at the end of a row."""
 SHOWN: Final = ("published", "delivered", "acked", "ready")
-"""Columns that people see."""
+"""Columns that are displayed to operators."""
 
 
 @dataclass(slots=True)
 class History:
-    """The rows of the last hour. A pause of the node is shared out among the rows that it took."""
+    """The rows of the last hour. If the node was paused, counts are spread over the missed rows."""
 
-    newest: int = 0  #: Unix time at the end of the newest row, in units of `ROW_MS`; 0: no row
+    newest: int = 0  #: end of the newest row as Unix time in units of `ROW_MS`; 0 if none
     _columns: dict[str, array[int]] = field(
         default_factory=lambda: {name: array("q") for name in (*SUMS, *LEVELS)}
     )
     _before: dict[str, int] = field(default_factory=dict)
 
     def is_due(self, unix_ms: int) -> bool:
-        """Return whether a row has ended, or the clock was set back."""
+        """Return whether a row has ended or the clock was set back."""
         return unix_ms // ROW_MS != self.newest
 
     def note(self, unix_ms: int, totals: dict[str, int]) -> None:
-        """End a row. totals: all columns; those of `SUMS` since the start of the node."""
+        """Complete a row. `totals` has every column; those in `SUMS` are cumulative."""
         now = unix_ms // ROW_MS
         steps = now - self.newest
         if not self._before or not 0 < steps <= ROWS:
@@ -85,22 +85,22 @@ class History:
         self.newest, self._before = now, totals
 
     def hour(self, boot: int = 0) -> Hour:
-        """Return the rows that people see. boot: of this process."""
+        """Return the displayed columns, labeled with this process's boot ID."""
         published, delivered, acked, ready = (self._columns[name].tolist() for name in SHOWN)
         return Hour(self.newest, published, delivered, acked, ready, boot)
 
     def lately(self, name: str, rows: int = LATELY) -> int:
-        """Return the sum of a column over the newest rows."""
+        """Return the sum of a column over the most recent rows."""
         return sum(self._columns[name][-rows:])
 
     def growth(self, name: str) -> int:
-        """Return how much higher a level is than 5 minutes ago; 0 before so much is known."""
+        """Return how much a gauge has grown in 5 minutes, or 0 if there are too few rows."""
         column = self._columns[name]
         return max(0, column[-1] - column[-LATELY]) if len(column) >= LATELY else 0
 
 
 class HistoryService(Service):
-    """Keeps the history of a node, and tells it to those who look at the whole cluster."""
+    """Records a node's recent statistics and contributes them to the cluster status."""
 
     def __init__(self, host: Host) -> None:
         self._cluster = host.cluster
@@ -129,7 +129,7 @@ class HistoryService(Service):
         return known if what == HOURS else {**known, "signs": {node: self.signs()}}
 
     def signs(self) -> Signs:
-        """Return what this node has noticed about itself."""
+        """Return this node's health indicators."""
         history, counters, pressure = self._history, self._cluster.counters, self._cluster.pressure
         (files_open, files_max), disk = self._files, self._cluster.disk_speed
         commits, since_ms = history.lately("commits"), self._cluster.unix_ms - DAY_MS
@@ -166,7 +166,7 @@ class HistoryService(Service):
         )
 
     def _lacks(self, led: Status) -> dict[str, int]:
-        """Return how many entries of a shard the other nodes lack."""
+        """Return how many log entries each lagging follower of a shard is missing."""
         return {
             self._cluster.names.get(id, "?"): led.last_index - follower.match
             for id, follower in led.progress.items()
@@ -198,17 +198,17 @@ def _totals(cluster: Cluster) -> dict[str, int]:
 
 
 def files(folder: str = "/proc/self/fd") -> tuple[int, int]:
-    """Return how many files and connections this process has open, and how many it may have.
+    """Return the number of open file descriptors and the limit for this process.
 
-    0: the system does not tell, or there is no limit. folder: has an entry for each.
+    A value is 0 if it is unknown or unlimited. `folder` has one entry per descriptor.
     """
-    import resource  # late: Windows has none, and checks backups with these services
+    import resource  # imported late: Windows lacks it but loads this module to verify backups
 
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     most = 0 if limit == resource.RLIM_INFINITY else limit
     try:
-        # From Linux 6.2 on, the size of the folder is their number.
+        # Since Linux 6.2, the size of the directory is the number of descriptors.
         return os.stat(folder).st_size or len(os.listdir(folder)), most
     except OSError as error:
-        # The list itself needs one more.
+        # Listing the directory needs a descriptor itself, so EMFILE means that all are in use.
         return most if error.errno == errno.EMFILE else 0, most

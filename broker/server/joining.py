@@ -1,6 +1,6 @@
-"""Joins a new node to a cluster: asks until the cluster has the node in its list.
+"""Joins a new node to a cluster by repeating the join request until the node is a member.
 
-The answer has all that the node needs to start.
+The final response contains everything the node needs to start.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ from raftlog.store.peek import peek
 ASK_S = 1.0
 LOOK_S = 0.05
 SILENT_MAX = 5
-"""A node that shows no sign of life for so many questions is connected to again."""
+"""Number of requests without a sign of life after which the link is reconnected."""
 SAY_EVERY = 15
-"""An answer that does not change is logged again after so many repetitions."""
+"""Number of identical responses after which the response is logged again."""
 log = logging.getLogger("raftmq.node")
 
 
 class Owner(NamedTuple):
-    """The node and the cluster to which a data directory belongs.
+    """The node and cluster that a data directory belongs to.
 
-    There is no charter if an old version, which wrote none, made the directory.
+    `charter` is None if the directory was created by a version that didn't store it.
     """
 
     node: str
@@ -56,7 +56,7 @@ class Owner(NamedTuple):
 def stored_owner(path: Path) -> Owner | None:
     """Return the owner of a data directory.
 
-    None: the directory is new, or `open` will refuse it.
+    Return None if the directory is new or `open` will reject it.
     """
     found = peek(path, NAME)
     if found is None:
@@ -69,10 +69,10 @@ def stored_owner(path: Path) -> Owner | None:
 async def join(
     config: Config, given: Collection[str] = ()
 ) -> tuple[Config, ClusterIdentity] | None:
-    """Return the settings of a node that may join, and the charter of its cluster.
+    """Wait until the cluster admits this node, and return its settings and the cluster identity.
 
-    None: the process was told to stop. Raise `ConfigError` if the cluster says that this node can
-    never join with these settings.
+    Return None if the process was signaled to stop. Raise `ConfigError` if the cluster permanently
+    rejects these settings.
     """
     with watched() as (watch, stopped):
         charter = await _ask_all(watch, config, stopped)
@@ -81,8 +81,9 @@ async def join(
 
 @contextmanager
 def watched() -> Iterator[tuple[Watch, asyncio.Event]]:
-    """Yield what connections of a node need that does not run yet, and what a signal to stop
-    sets."""
+    """Yield a socket watcher and an event set by SIGTERM or SIGINT, for use before the node
+    runs.
+    """
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
     watch = Watch(loop)
@@ -97,9 +98,9 @@ def watched() -> Iterator[tuple[Watch, asyncio.Event]]:
 
 
 def joined(config: Config, charter: ClusterIdentity, given: Collection[str] = ()) -> Config:
-    """Return the settings of a node, completed by its charter.
+    """Return the node's settings, completed with the values from the cluster identity.
 
-    given: names of the settings that the operator has set.
+    `given` names the settings that the operator set explicitly.
     """
     charter.check_given({name: getattr(config, name) for name in given})
     own = next((peer for peer in charter.peers() if peer.id == config.node_id), None)
@@ -121,14 +122,14 @@ def joined(config: Config, charter: ClusterIdentity, given: Collection[str] = ()
 
 
 def proofs_of(config: Config) -> Proofs:
-    """Return what a node that does not run yet says to others, and whom it believes."""
+    """Return the peer authenticator for a node that is not running yet."""
     return Proofs(Secret(config, "cluster_secret"), lambda: config.require_security)
 
 
 def link_to(
     peer: Peer, watch: Watch, config: Config, proofs: Proofs, on_answer: Callable[[bytes], None]
 ) -> Outgoing:
-    """Begin to connect to a node, to ask it something."""
+    """Open a link to a peer for sending join requests."""
     context = peer_context(config) if config.tls_cert else None
     return Outgoing(
         watch,
@@ -172,11 +173,14 @@ async def _ask_all(watch: Watch, config: Config, stopped: asyncio.Event) -> Clus
     finally:
         for link in links:
             link.close()
-        await asyncio.sleep(0)  # their tasks end
+        await asyncio.sleep(0)  # let the canceled tasks finish
 
 
 def _answer(frame: bytes) -> ClusterIdentity | str:
-    """Return what a node has answered; "" if nothing. Raise `ConfigError` if it is final."""
+    """Decode a join response into the cluster identity, or the reason to wait ("" if malformed).
+
+    Raise `ConfigError` if the rejection is final.
+    """
     try:
         answer = decode_answer(frame)
     except msgspec.DecodeError:

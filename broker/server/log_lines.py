@@ -1,12 +1,12 @@
-"""The lines of a node's log: text for people, or JSON for programs.
+"""Formats a node's log as text or as JSON.
 
-    2026-12-21 13:00:00,000 INFO raftmq.node: one record, one line, whatever stands in it
-      Traceback, if there is one, is indented
+    2026-12-21 13:00:00,000 INFO raftmq.node: always one line per record
+      tracebacks are indented
 
     {"time":"2026-12-21T13:00:00.000Z","level":"info","logger":"raftmq.node","node":"n1","message":"..."}
 
-Data from other processes cannot imitate a line. Lines of strangers are limited, so they cannot fill
-the disk.
+Messages are escaped so that remote data cannot forge a log line. Lines caused by unauthenticated
+clients are rate limited so that they cannot fill the disk.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ import msgspec
 from broker.wire.status import excerpt
 
 MESSAGE_MAX: Final = 4000
-"""Largest number of characters in a message. The rest is left out."""
+"""Maximum number of characters in a message. Longer messages are truncated."""
 LINES_PER_SECOND: Final = 20
 TEXT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 SESSIONS: Final = logging.getLogger("raftmq.sessions")
-"""Tells on level debug which clients come, go and are refused."""
+"""Logs client connections, disconnections and rejections at debug level."""
 
 
 class LineFormatter(logging.Formatter):
-    """Escapes all characters that are not printable, including line ends."""
+    """Escapes all unprintable characters, including line breaks."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         record.message = excerpt(record.message, MESSAGE_MAX)
@@ -46,7 +46,7 @@ class LineFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """Writes each record as one JSON object."""
+    """Formats each record as one JSON object."""
 
     def __init__(self, node: str) -> None:
         super().__init__()
@@ -71,18 +71,18 @@ class JsonFormatter(logging.Formatter):
 
 
 def write_log(node: str, level: str, *, as_json: bool) -> None:
-    """Write the log of this process to its standard error."""
+    """Configure logging to standard error."""
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter(node) if as_json else LineFormatter(TEXT))
-    # Details are those of RaftMQ's own loggers. `PUT /log` changes their level.
+    # Debug output is limited to RaftMQ's own loggers, whose level `PUT /log` can change.
     logging.basicConfig(level="INFO" if level == "debug" else level.upper(), handlers=[handler])
     logging.getLogger("raftmq").setLevel(level.upper())
-    # Who wants fewer lines of the node still wants to know who has changed what.
+    # Audit records are logged regardless of the log level.
     logging.getLogger("raftmq.audit").setLevel("INFO")
 
 
 class LimitedLog:
-    """Logs lines of the engine, up to a limit per second."""
+    """Logs the engine's messages, at most `LINES_PER_SECOND` per second."""
 
     def __init__(self, log: logging.Logger, level: int) -> None:
         self._log, self._level = log, level

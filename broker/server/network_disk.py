@@ -1,7 +1,7 @@
-"""Detects data directories on network file systems, because LMDB is not safe there.
+"""Detects data directories on network file systems, where LMDB is unsafe.
 
-LMDB maps its file into memory. On a network file system, syncs, locks and changed pages need not
-work as the system reports.
+LMDB memory-maps its file, and network file systems don't reliably support fsync, locks or coherent
+shared mappings.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _REMOTE: Final = frozenset(
 
 
 def remote_file_system(directory: Path, mounts: Path | None = None) -> str:
-    """Return the kind of network file system for a directory; "" if there is none.
+    """Return the type of the network file system that holds a directory, or "" if it is local.
 
-    The directory need not exist yet. The result is also "" if the kind is unknown: only Linux
-    reports it.
+    The directory need not exist yet. The result is also "" if the type is unknown, as it is on
+    systems other than Linux.
     """
     there = next(place for place in (directory, *directory.absolute().parents) if place.exists())
     try:

@@ -1,9 +1,10 @@
-"""A node's process: runs the engine in a loop, with the real sockets, disk and clock.
+"""The node process: drives the engine with real sockets, disk and clock.
 
     readable -> drain -> begin -> send -> write (one transaction) -> promise -> send -> end -> send
 
-During a quick write, new frames wait in the kernel, and the next turn handles them as a larger
-batch. For a slow one a thread waits, and the loop goes on:
+While the disk is fast, writes block the event loop. New frames wait in the kernel, and the next
+loop iteration handles them as a larger batch. When the disk is slow, writes move to a background
+thread and the loop continues:
 
     ... send -> hand over -> (readable -> drain -> meanwhile -> send)* -> written -> promise ...
 """
@@ -74,40 +75,41 @@ from broker.server.file_limit import raise_limit, shortage
 
 FRAMES_PER_TURN = 2000
 CLIENTS_PER_TURN_S = 0.01
-"""How long a turn takes frames from clients. However much the clients send, peers and ticks get
-their turn."""
+"""Time budget for client frames per loop iteration, so that clients can't starve peers or ticks."""
 
 ROUNDS_PER_TURN = 8
 TURN_S = 0.01
-"""A turn starts no further round after this time, so that waiting frames are read."""
+"""Time after which a loop iteration starts no further round, so that new frames are read."""
 ABSORB_TICKS = 20
-"""After so many ticks without a write, the store absorbs its journal: the node has time."""
+"""Number of ticks without a write after which the store merges its journal into LMDB."""
 RESIDENCE_TICKS = 2
-"""How often, in ticks, the mapped pages of the store are counted."""
+"""Interval, in ticks, between checks of the store's resident mapped pages."""
 LAST_WRITE_S = 5.0
-"""How long a node that stops waits for the write under way. With `leave_ms`, that is less than the
-10 s after which Docker kills."""
+"""How long a stopping node waits for a write in progress.
+
+Together with `leave_ms`, this stays below the 10 s after which Docker kills a container.
+"""
 DIFFERED = "differed"
-"""The key in the store for the reason why this node must not be started again."""
+"""Store key for the reason why this node must not be restarted."""
 RESTORED = "restored"
-"""The key in the store for the audit record of the backup from which this node was made."""
+"""Store key for the audit record of the restore that created this data directory."""
 
 log = logging.getLogger("raftmq.node")
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class Node:
-    """One broker process. `run()` returns its exit code."""
+    """A broker process. `run()` returns its exit code."""
 
     def __init__(self, config: Config, charter: ClusterIdentity) -> None:
-        """Open the sockets and the data directory. Raise `ConfigError` or a `StoreError`.
+        """Bind the ports and open the data directory. Raise `ConfigError` or `StoreError`.
 
-        The sockets come first, so that a node that cannot listen touches no data.
+        The ports are bound first so that a node that cannot listen leaves its data untouched.
         """
         self.config = config
         self._certificates = Certificates(config) if config.tls_cert else None
         secret = Secret(config, "cluster_secret")
-        # The store is not open yet, and no peer is heard before it is.
+        # `_exposure` needs the store, but no peer is served until the store is open.
         proofs = Proofs(secret, lambda: self._exposure.asks_proofs())
         self._transport = Transport(config, self._certificates, proofs)
         try:
@@ -117,7 +119,8 @@ class Node:
             self._exposure = Exposure(
                 config,
                 self._store,
-                secured=charter.secured and self._is_new,  # a directory of an old version says less
+                # not reliable in directories of older versions
+                secured=charter.secured and self._is_new,
                 is_secured=lambda: self.engine.secured,
                 is_ready=lambda: self.engine.readiness()[0],
             )
@@ -166,19 +169,19 @@ class Node:
         data_file = Path(config.data_dir) / DATA_FILE
         self._resident_memory = ResidentMemory(data_file, config.mapped_bytes_max)
         self._resources = ResourceMonitor(config, self.engine, self._store)
-        self._is_of_turn = False  #: the write in the thread is the engine's, not the store's own
+        self._is_of_turn = False  #: the background write belongs to the engine, not the store
         self._scheduled = False
-        self._flush_waits = False  #: `_flush` will be called soon
+        self._flush_waits = False  #: `_flush` is scheduled
         self._ticks = self._commits = self._quiet_ticks = 0
-        self._idle_ticks = 1  #: ticks that pass until the next call of `_tick`, if no frame comes
-        self._leave_by: float | None = None  #: if the node was told to stop: its deadline
+        self._idle_ticks = 1  #: ticks until the next `_tick`, unless a frame arrives first
+        self._leave_by: float | None = None  #: shutdown deadline, once signaled to stop
         self._endpoints: dict[str, tuple[str, int]] = {}
         self._exit: asyncio.Future[int] | None = None
         self._http_port: HttpPort | None = None
         self._guard = _Guard(self._end_on)
 
     async def run(self) -> int:
-        """Serve until SIGTERM or SIGINT (0), or until the disk or an assertion fails (1)."""
+        """Serve until SIGTERM or SIGINT (exit code 0), or a disk or internal error (1)."""
         self._loop = loop = asyncio.get_running_loop()
         self._exit = loop.create_future()
         self._thread = WriteThread(loop, self._end_wait, self._end_on)
@@ -219,7 +222,7 @@ class Node:
             self._audit.close()
 
     def _end_without_disk(self) -> NoReturn:
-        """End the process. The store cannot be closed, because a write still uses it."""
+        """Exit without closing the store, which an unfinished write is still using."""
         log.error(
             "node %s ends although its disk has not finished a write; nothing in that write was "
             "confirmed by this node. Repair the disk, and start the node on the same directory",
@@ -238,17 +241,17 @@ class Node:
             log.warning("%s", other.text)
 
     async def _check_http_port(self) -> None:
-        """Raise `OSError` if the HTTP port is taken, before this node takes part in anything."""
+        """Raise `OSError` if the HTTP port is in use, before the node joins any Raft group."""
         host, port = self.config.http_host, self.config.http_port
         server = await self._loop.create_server(asyncio.Protocol, host, port)
         server.close()
         await server.wait_closed()
 
     async def _start_web(self) -> AppRunner:
-        """Start the HTTP server, after everything else.
+        """Start the HTTP server.
 
-        The import of the HTTP modules takes nearly as long as all other imports. Meanwhile the
-        other nodes may wait for this node's vote.
+        This comes last because importing the HTTP modules takes almost as long as all other
+        imports, and peers may be waiting for this node's vote.
         """
         config = self.config
         host = "127.0.0.1" if config.host in WILDCARDS else config.host
@@ -278,7 +281,7 @@ class Node:
 
     def _hear_hangup(self) -> None:
         if TERMINAL.has_closed():
-            if self._leave_by is None:  # the shell may send the signal too
+            if self._leave_by is None:  # the shell may send a second SIGHUP
                 self._leave()
         elif self._certificates is None:
             log.info("SIGHUP has no effect: this node has no certificate to read again")
@@ -300,7 +303,7 @@ class Node:
             log.warning("%s", text)
 
     def _leave(self) -> None:
-        """Hand over the shards that this node leads, and stop. At a second signal stop at once."""
+        """Transfer leadership of all shards and stop. On a second signal, stop immediately."""
         if self._leave_by is not None:
             self._stop(0)
             return
@@ -344,7 +347,7 @@ class Node:
             self._audit.look()
             if self._quiet_ticks > ABSORB_TICKS:
                 self._idle_ticks = self.engine.idle_ticks()
-        due = min(self._next_tick, now)  # a frame may have ended the idle time early
+        due = min(self._next_tick, now)  # a frame may have ended the idle period early
         self._next_tick = max(due + self._idle_ticks * tick_s, self._loop.time())
         self._timer = self._loop.call_at(self._next_tick, self._tick)
 
@@ -355,8 +358,11 @@ class Node:
             self._wake()
 
     def _keep_store(self) -> None:
-        """Collect the store's garbage, or absorb its journal, if there was no write since the last
-        tick. Each write also collects garbage."""
+        """Collect the store's garbage or merge its journal if nothing was written since the last
+        tick.
+
+        A busy store doesn't need this, because every write also collects garbage.
+        """
         if self._exit is None or self._exit.done():
             return
         if self.engine.disk.is_writing:
@@ -375,7 +381,7 @@ class Node:
             write.run()
 
     def _scrub(self) -> None:
-        """Look for damage in records that are not needed now. Log it, and do not stop the node."""
+        """Verify stored records in the background. Log corruption without stopping the node."""
         if self._scrubber is None or self._exit is None or self._exit.done():
             return
         counters = self.engine.counters
@@ -391,7 +397,7 @@ class Node:
         counters.scrub_passes = self._scrubber.passes
 
     def _follow(self) -> None:
-        """Connect to the nodes that the cluster's list has now, and to no others."""
+        """Update the peer links to match the current cluster membership."""
         endpoints = self.engine.endpoints()
         if endpoints != self._endpoints:
             self._endpoints = endpoints
@@ -407,16 +413,16 @@ class Node:
             self._loop.call_soon(self._run_scheduled)
 
     def _run_scheduled(self) -> None:
-        # Only this clears the flag. If a tick did, each one would add a callback to a busy loop.
+        # Clear the flag only here. If ticks cleared it, each would add a callback to a busy loop.
         self._scheduled = False
         self._turn()
 
     def _turn(self) -> None:
-        """Do one turn. Frames that arrive meanwhile are for the next turn."""
+        """Run one loop iteration. Frames that arrive during it are handled by the next one."""
         if self._exit is None or self._exit.done():
             return
         if self._idle_ticks > 1 and self._loop.time() - self._ticked >= self.config.tick_ms / 1000:
-            self._timer.cancel()  # a frame ends the idle time: first the engine must know the time
+            self._timer.cancel()  # a frame ends the idle period; update the engine's time first
             self._tick()
             return
         with self._guard:
@@ -452,10 +458,9 @@ class Node:
                 self._thread.close()
                 self._store.write_meta(DIFFERED, str(error).encode())
         elif isinstance(error, StoreError | FormatTooNew):
-            self._say_last(error)  # the disk failed, or a record is damaged or too new
+            self._say_last(error)  # disk failure, or a corrupt or too new record
         else:
-            # This is a bug in the broker. A replica that continues with a wrong state is worse than
-            # none.
+            # This is a bug in the broker. Stopping is safer than continuing with incorrect state.
             log.error(
                 "node %s stops because of an internal error; the other nodes continue",
                 self.config.node_id,
@@ -472,7 +477,7 @@ class Node:
         self._stop(1)
 
     def _end_dismissed(self, code: int, why: str) -> None:
-        """Stop this node, because it does not belong to the cluster (any more)."""
+        """Stop this node because it is not, or is no longer, a member of the cluster."""
         log.log(
             logging.ERROR if code else logging.WARNING,
             "node %s stops: %s",
@@ -499,7 +504,7 @@ class Node:
                 self._expect(frame)
                 engine.client_frame(identity, frame)
                 if time.monotonic() > end:
-                    break  # more frames may be waiting
+                    break  # the remaining frames are handled in the next iteration
             self._passwords.run(self._loop)
 
     def _expect(self, frame: bytes) -> None:
@@ -507,7 +512,9 @@ class Node:
             self._send()
 
     def _round(self) -> bool:
-        """Do a turn of the engine, or begin it. Return whether another one is needed."""
+        """Run one round of the engine, or start its background write. Return whether work
+        remains.
+        """
         engine = self.engine
         writes = engine.begin(_unix_ms())
         self._send()
@@ -558,7 +565,7 @@ class Node:
             if self._is_of_turn:
                 self.engine.counters.thread_commits += 1
                 self._count_write(taken_s)
-            self._exposure.look()  # under load, each tick may find the disk busy
+            self._exposure.look()  # under load, every tick may find a write in progress
         self._turn()
 
     def _answer(self) -> None:
@@ -585,8 +592,8 @@ class Node:
 def _open_store(config: Config, charter: ClusterIdentity) -> LmdbStore:
     """Open the data directory.
 
-    Only the new directory of a founding node gets groups here. Other directories have theirs
-    already, or get them from leaders.
+    Raft groups are created only in the new directory of a founding node. Any other node already has
+    its groups or receives them from their leaders.
     """
     path = Path(config.data_dir)
     founds = charter.cluster == config.cluster_id and stored_owner(path) is None
@@ -611,9 +618,9 @@ def _open_store(config: Config, charter: ClusterIdentity) -> LmdbStore:
 
 
 def _refuse_what_differed(store: LmdbStore) -> None:
-    """Refuse to start a node whose state was once found to be wrong.
+    """Raise `StateDiffered` if a consistency audit has found that this node's state diverged.
 
-    Its state remains wrong, whoever starts the node again.
+    Restarting does not repair the state.
     """
     differed = store.read_meta(DIFFERED)
     if differed is not None:
@@ -632,14 +639,14 @@ def _unix_ms() -> int:
 
 
 def _boot_ms() -> int:
-    """Return a time that continues while the machine sleeps, and that nobody can set."""
+    """Return a monotonic time in milliseconds that includes periods of system suspend."""
     return time.clock_gettime_ns(_CLOCK) // 1_000_000
 
 
 class _Guard:
-    """Passes exceptions of its block to a function, and ends them there.
+    """Context manager that passes exceptions to a callback and suppresses them.
 
-    Every turn uses this, so it is a class: a context manager made from a generator is slower.
+    It is a class because it runs in every loop iteration, and `contextmanager` is slower.
     """
 
     __slots__ = ("_on_error",)
@@ -662,9 +669,10 @@ class _Guard:
 
 
 def _calm_garbage_collector() -> None:
-    """Make Python's garbage collector run less often.
+    """Freeze all existing objects and make garbage collections less frequent.
 
-    The present objects live long, and cycles are rare here. A full collection would delay a turn.
+    The existing objects are long-lived and cycles are rare, while a full collection would stall the
+    event loop.
     """
     gc.collect()
     gc.freeze()
@@ -672,10 +680,10 @@ def _calm_garbage_collector() -> None:
 
 
 def run_node(config: Config, given: Collection[str] = ()) -> int:
-    """Run a node in this process until it ends. Return its exit code.
+    """Run a node in this process until it stops, and return its exit code.
 
-    given: names of the settings that the operator has set. Raise `ConfigError` or a `StoreError` if
-    the node cannot start.
+    `given` names the settings that the operator set explicitly. Raise `ConfigError` or `StoreError`
+    if the node cannot start.
     """
     import uvloop
 
@@ -686,7 +694,7 @@ def run_node(config: Config, given: Collection[str] = ()) -> int:
 
 
 def _faults_of_system(config: Config) -> Iterator[str]:
-    """Raise the limit of open files, and return warnings about this machine."""
+    """Raise the open file limit and yield warnings about the environment."""
     if warning := aiohttp_warning():
         yield warning
     too_few = shortage(raise_limit(), config.sessions_max)

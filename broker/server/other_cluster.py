@@ -1,13 +1,13 @@
-"""Finds out whether nodes of `--cluster-nodes` have founded another cluster while this one was off.
+"""Detects that nodes in `--cluster-nodes` created a second cluster while this node was down.
 
-That happens if an operator writes new names into the list of a node that is stopped, and starts the
-new nodes first. Both clusters would serve programs, each with a part of the data.
+This happens when an operator adds names to a stopped node's list and starts the new nodes first.
+Both clusters would then serve clients, each with part of the data.
 
-    another cluster answers, and              this node
-    has another name                          goes on
-    has no node of this name                  goes on
-    has a node of this name elsewhere         goes on, and warns: an address in its list is old
-    has this very node                        warns; stops if it serves alone
+    the other cluster                           this node
+    has a different name                        continues
+    has no node with this node's name           continues
+    has that name at another address            continues and warns about an outdated address
+    lists this node at this address             warns, and stops if it is the only voter
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ from broker.server.net.watch import Watch
 
 ASK_S = 0.5
 ASKS = 20
-"""So often the others are asked after a start, unless all have a cluster before."""
+"""Maximum number of queries after startup. Querying ends early once all nodes have a cluster."""
 
 
 class OtherCluster(NamedTuple):
-    """Another cluster of the same name, with a node of this node's name."""
+    """A second cluster that has the same name and lists a node with this node's name."""
 
-    text: str  #: which nodes have it, and what to do
-    has_this_node: bool  #: at its address; otherwise it is a different node
+    text: str  #: names the cluster's nodes and explains the remedy
+    has_this_node: bool  #: listed at this node's address; otherwise it is a different node
 
 
 async def other_cluster(
     config: Config, own: ClusterIdentity, *, exists: bool
 ) -> OtherCluster | None:
-    """Return the other cluster that nodes of `--cluster-nodes` have; None if they have none.
+    """Return the second cluster that nodes in `--cluster-nodes` belong to, or None.
 
-    own: what the data directory of this node has. Only nodes are asked that it does not name.
-    exists: see `Cluster.exists`.
+    `own` is the cluster identity in this node's data directory; only nodes that it doesn't list are
+    queried. For `exists`, see `Cluster.exists`.
     """
     known = {name for name, _, _ in own.nodes}
     unknown = [peer for peer in config.cluster_nodes if peer.id not in known]
@@ -83,7 +83,7 @@ def _take(answers: dict[str, JoinAnswer], node: str, frame: bytes) -> None:
 
 
 def _is_decided(answer: JoinAnswer) -> bool:
-    """Return whether a node has a cluster. Earlier versions do not say, and count as decided."""
+    """Return whether the responding node has a cluster, which is assumed for older versions."""
     return answer.founds is None or answer.exists
 
 
@@ -91,7 +91,7 @@ def _found(
     answers: dict[str, JoinAnswer], config: Config, own: ClusterIdentity
 ) -> OtherCluster | None:
     here = config.peer(config.node_id)
-    by_place: dict[Peer, list[str]] = {}  #: where a node of this node's name is: who says so
+    by_place: dict[Peer, list[str]] = {}  #: entry with this node's name -> nodes that list it
     for node, answer in sorted(answers.items()):
         founds = answer.founds
         if founds is None or not answer.exists or founds.cluster == own.cluster:

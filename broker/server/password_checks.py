@@ -1,4 +1,4 @@
-"""Checks passwords in threads, because one check takes a tenth of a second."""
+"""Verifies passwords in background threads, because each check takes about 100 ms."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from broker.wire.access import PasswordHash
 
 
 class PasswordChecks:
-    """Runs the checks for which the engine asks."""
+    """Runs the password checks that the engine requests."""
 
     def __init__(self, engine: Engine, wake: Callable[[], None]) -> None:
-        """wake: called when the engine has something to do."""
+        """`wake` schedules a loop iteration after a check has finished."""
         self._engine, self._wake = engine, wake
 
     def run(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Begin the checks that are due."""
+        """Start the pending password checks."""
         for check in self._engine.checks():
             loop.create_task(self._check(check))
 

@@ -1,4 +1,4 @@
-"""Receives frames from other nodes, and passes each record to the part that handles it."""
+"""Receives frames from peers and dispatches each record to its handler."""
 
 from __future__ import annotations
 
@@ -46,25 +46,25 @@ TOPOLOGY_ONLY: Final = frozenset(
     + get_args(ClusterCommand)
     + get_args(AccessCommand)
 )
-"""Commands that only the machine of shard 0 can apply."""
+"""Commands that only the metadata shard can apply."""
 
 
 LEADS: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest)
 """Messages that only a leader sends."""
 ASKS: Final = (*LEADS, PreVoteRequest, VoteRequest)
-"""Messages that promise nothing. Any node may send them: only the answers make promises."""
+"""Raft requests. Untrusted peers may send these, because only responses promise durability."""
 
 
 class PeerRecords:
-    """Takes the frames of peers, and builds the parts that talk with peers.
+    """Dispatches peer frames and owns the components that communicate with peers.
 
-    The numbers of the frames show which frames were lost.
+    Gaps in the frames' sequence numbers reveal lost frames.
     """
 
     def __init__(
         self, cluster: Cluster, clients: Clients, open_group: Callable[[int], Shard]
     ) -> None:
-        """open_group: creates a group that this node must keep."""
+        """`open_group` creates a replica of a shard that has been assigned to this node."""
         self._cluster, self._open_group = cluster, open_group
         self._sessions, self._operations = clients.sessions, clients.operations
         self._answers, self._inspector = clients.answers, clients.inspector
@@ -92,10 +92,10 @@ class PeerRecords:
             wire.EntryPull: RepairSource(cluster).lend,
             wire.Question: self._questions.asked,
         }
-        """Records that one part handles as they are."""
+        """Handlers for the record types that need no preprocessing."""
 
     def take(self, data: bytes, *, detoured: bool = False) -> None:
-        """Take a frame from another node. detoured: a third node has passed the frame on."""
+        """Decode and process a peer's frame. `detoured` is true if a third node relayed it."""
         try:
             frame = wire.decode_peer_frame(data)
         except wire.PeerProtocolError as error:
@@ -109,13 +109,13 @@ class PeerRecords:
         if record.target != self._cluster.node:
             self.detours.pass_on(frame, record)
         elif not self._unpacking:
-            # A detour has one stage, so frames within this one are not unpacked.
+            # A frame is relayed at most once, so nested detours are ignored.
             self._unpacking = True
             self.take(record.frame, detoured=True)
             self._unpacking = False
 
     def _take(self, peer: RemoteNode, frame: wire.PeerFrame, *, detoured: bool) -> None:
-        """Handle a frame, unless a later one has overtaken it: then it counts as lost already."""
+        """Process a frame, unless it is out of order and was therefore already treated as lost."""
         if not detoured:
             peer.linked_ms = self._cluster.now_ms
         if not self._number(peer, frame):
@@ -127,17 +127,17 @@ class PeerRecords:
             self._record(peer, frame, record)
 
     def _number(self, peer: RemoteNode, frame: wire.PeerFrame) -> bool:
-        """Notice lost frames by their numbers. Return False for a frame that comes too late.
+        """Track sequence numbers to detect lost frames. Return False if the frame is out of order.
 
-        After a reconnection, the rest of the old connection may be read after the first frame of
-        the new one. A delivery in such a late frame may have been settled meanwhile. Frames of
-        another boot are never refused: this node cannot tell which boot is older, and deliveries of
-        the older boot have an older term.
+        After a reconnect, the remainder of the old connection may be read after the first frame of
+        the new one, and a delivery in such a late frame may already have been settled. Frames with
+        a different boot ID are always accepted: boot IDs have no order, and deliveries from the
+        older process carry an older term anyway.
         """
         peer.heard_ms, peer.features = self._cluster.now_ms, frame.features
         peer.holds_upgrade = frame.holds_upgrade
         if frame.number == 0:
-            return True  # a part of a snapshot, by another link
+            return True  # a snapshot part, sent over a separate link
         peer.address, peer.page, peer.zone = frame.address, frame.page, frame.zone
         expected = peer.number_in + 1 if frame.boot == peer.boot else 1
         known = peer.boot != 0
@@ -161,8 +161,8 @@ class PeerRecords:
                 self._forwarded(peer, number, commands, frame.topology)
             case wire.Relay(session=session, answers=answers, epoch=epoch):
                 local = self._sessions.by_session.get(session)
-                # If answers are dropped here, the shard sends them again: a client that is back
-                # says what it holds.
+                # Dropping responses is safe: a client that reconnects reports the deliveries it
+                # holds, and the shard resends the rest.
                 if local is not None and local.link is not None and not 0 < epoch < local.since:
                     local.pass_on(answers)
             case wire.ConfirmRecord():
@@ -209,7 +209,7 @@ class PeerRecords:
             case wire.Detour():
                 self._detour(frame, record)
             case wire.EntryPart():
-                pass  # only for a node that repairs its directory, not for one that runs
+                pass  # only used by a stopped node that is repairing its data directory
             case _:
                 self._parts[type(record)](peer, record)
 
@@ -218,7 +218,7 @@ class PeerRecords:
     ) -> None:
         cluster = self._cluster
         if cluster.disk_speed.is_stalled:
-            return  # leaders must take this node for lost: they keep their logs for who answers
+            return  # appear dead, because leaders retain their logs for followers that respond
         try:
             opened = decode_message(message)
         except MessageInvalid as error:
@@ -276,10 +276,10 @@ class PeerRecords:
                 self._operations.take(shard, session, data, topology)
 
     def _opened(self, number: int, data: bytes) -> AnyCommand | None:
-        """Decode a peer's command. None: the machines of this shard cannot apply it.
+        """Decode a forwarded command. Return None if this shard cannot apply it.
 
-        If such a command came into the log, every replica would stop, and would stop again at each
-        start. A node of another version may send such a command in good faith.
+        If such a command reached the log, every replica would crash, and crash again on each
+        restart. A node that runs a different version may legitimately send one.
         """
         try:
             command = decode(data)

@@ -1,4 +1,4 @@
-"""Turns measurements of a node's resources into its pressure level, and acts on that."""
+"""Derives a node's pressure level from resource measurements and reacts to it."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from broker.shard.maintenance import Maintenance, Urgency
 from broker.wire.pressure import MEMORY, Gauge, Level
 
 LOGS_SHARE: Final = 0.75
-"""With this share of a small disk or data file free, checkpoints are written as usual."""
+"""Free share of a small disk or data file above which checkpoints follow the normal schedule."""
 URGENT_RESERVES: Final = 2
-"""With less than this many reserves free, freeing space is urgent."""
+"""Multiple of the reserve below which freeing space is urgent."""
 EXPEDITE_RESERVES: Final = 0.75
 NEWS_SHARE: Final = 8
-"""Peers get a report immediately if the free space has changed by this part of the reserve."""
+"""Peers are notified immediately if free space changes by 1/`NEWS_SHARE` of the reserve."""
 
 
 class PressureUpdates:
@@ -28,7 +28,7 @@ class PressureUpdates:
         self._announced: tuple[Gauge, ...] = ()
 
     def update(self, measured: Sequence[Gauge]) -> None:
-        """Take the measurements of one tick. Their levels are not set."""
+        """Process one tick's measurements. The gauges in `measured` have no levels yet."""
         cluster, pressure = self._cluster, self._cluster.pressure
         nodes = cluster.live_nodes()
         reports = (pressure.known.get(node) for node in nodes if node != cluster.node)

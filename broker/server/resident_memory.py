@@ -1,10 +1,9 @@
-"""Keeps the mapped pages of the store from filling this process's resident memory.
+"""Keeps the store's mapped pages from inflating the process's resident memory.
 
-The process reads the store through a memory mapping of the store's file. Every page that was ever
-read stays in the resident set until the kernel needs the memory, or until the process releases
-the page. Releasing a page costs nothing: the page stays in the kernel's file cache, and is mapped
-again when it is next read. The resident set then shows the memory that the process really needs.
-Memory limits and monitoring should see that number.
+The store is read through a memory map, and every page that has been read stays in the resident set
+until the kernel reclaims it or the process releases it. Releasing a page is cheap, because it stays
+in the page cache and is mapped again on the next read. The resident set then reflects the memory
+that the process really needs, which is what memory limits and monitoring should see.
 """
 
 from __future__ import annotations
@@ -15,16 +14,16 @@ from pathlib import Path
 
 _STATM = "/proc/self/statm"
 _DONT_NEED = 4
-"""MADV_DONTNEED: in a shared mapping of a file this changes no byte of the file."""
+"""MADV_DONTNEED, which never modifies the file behind a shared mapping."""
 
 
 class ResidentMemory:
-    """The pages of one mapped file in this process. Does nothing without /proc (not Linux)."""
+    """Limits the resident pages of a mapped file. Has no effect on systems without /proc."""
 
     def __init__(self, file: Path, bytes_max: int) -> None:
-        """bytes_max: limit for the pages of all files in the resident set.
+        """Set `bytes_max` as the limit on file-backed pages in the resident set.
 
-        Above this limit the pages of `file` are released.
+        The limit covers all mapped files, but only the pages of `file` are released.
         """
         self._file = os.path.realpath(file)
         self._bytes_max = bytes_max
@@ -35,8 +34,8 @@ class ResidentMemory:
         self.here = os.path.exists(_STATM)
 
     def resident_bytes(self) -> int:
-        """Return the size of the pages of files in this process's resident set."""
-        # Without a file object, which would take a twentieth of an idle node's CPU time.
+        """Return the size of the file-backed pages in this process's resident set."""
+        # Avoid a file object, which would account for 5% of an idle node's CPU time.
         statm = os.open(_STATM, os.O_RDONLY)
         try:
             return int(os.read(statm, 256).split()[2]) * self._page_bytes
@@ -44,9 +43,9 @@ class ResidentMemory:
             os.close(statm)
 
     def limit(self) -> bool:
-        """Release the file's pages if there are too many. Return whether there were.
+        """Release the file's pages if the limit is exceeded. Return whether they were released.
 
-        Return False too if that is unknown: /proc cannot be read when no file descriptor is left.
+        Also return False if /proc cannot be read, which happens when file descriptors run out.
         """
         try:
             if not self.here or self.resident_bytes() <= self._bytes_max:

@@ -1,4 +1,4 @@
-"""Measures a node's disk, data file and memory, and how much a CPU limit throttles it.
+"""Measures a node's disk, data file and memory usage, and its CPU throttling.
 
 Two emergency reserves let a node start and delete data even after it has run out of space: a
 ballast file on the disk, and LMDB's map, which is larger than `store_bytes_max`.
@@ -28,18 +28,18 @@ from raftlog.store.room import FileUsage
 from raftlog.store.store import LmdbStore
 
 DISK_SHARE: Final = 10
-"""The reserve is at most this part of the disk and of the data file."""
+"""The reserve is at most 1/`DISK_SHARE` of the disk or the data file."""
 MEMORY_SHARE: Final = 4
-"""The reserve of memory is this part of the limit."""
+"""The memory reserve is 1/`MEMORY_SHARE` of the memory limit."""
 SLOW_CHECK_S: Final = 1.0
 LIMIT_CHECK_S: Final = 30.0
-"""How often the memory limit is read, because a container can be resized."""
+"""Interval for rereading the memory limit, because a container can be resized."""
 THROTTLED_S_MIN: Final = 0.005
 REUSE_COMMITS: Final = 3
-"""LMDB reuses a page only this many commits after it was freed."""
+"""Number of commits after which LMDB can reuse a freed page."""
 BALLAST_FILE: Final = "ballast"
 BALLAST_SHARE: Final = 8
-"""The ballast is this part of the reserve."""
+"""The ballast file is 1/`BALLAST_SHARE` of the reserve."""
 
 log = logging.getLogger("raftmq.node")
 
@@ -69,19 +69,19 @@ def _reserve(config: Config, capacity: int) -> int:
 
 
 class FreePages:
-    """Estimates how much of the free space in the data file can be used.
+    """Estimates how much of the free space in the data file is usable.
 
-    The file never shrinks, so after a backlog it has space however full the disk is. But a large
-    value needs adjacent pages. If the file grows although it has had free pages for some commits,
-    those are too fragmented, and only what is freed later counts.
+    The file never shrinks, so after a backlog drains it has free pages even if the disk is full.
+    However, a large value needs contiguous pages. If the file grows although it has had free pages
+    for several commits, those pages are too fragmented, and only pages freed later are counted.
     """
 
     def __init__(self) -> None:
-        self._recent: deque[FileUsage] = deque(maxlen=REUSE_COMMITS + 1)  #: of different commits
+        self._recent: deque[FileUsage] = deque(maxlen=REUSE_COMMITS + 1)  #: one per commit
         self._fragmented = 0
 
     def usable(self, file: FileUsage, *, is_at_end: bool) -> int:
-        """is_at_end: the file can hardly grow any more."""
+        """Return the usable free bytes. `is_at_end` means that the file can barely grow."""
         recent = self._recent
         if not recent or file.commits != recent[-1].commits:
             if is_at_end and len(recent) == recent.maxlen and file.size > recent[-1].size:
@@ -92,7 +92,7 @@ class FreePages:
 
 
 class ResourceMonitor:
-    """Reports the free resources to the engine, and logs changes of the pressure level."""
+    """Reports free resources to the engine and logs changes of the pressure level."""
 
     def __init__(self, config: Config, engine: Engine, store: LmdbStore) -> None:
         self._config, self._engine, self._store = config, engine, store
@@ -100,12 +100,12 @@ class ResourceMonitor:
         self._slow_check_s = self._limit_check_s = -math.inf
         self._logged = Level.NORMAL
         self._throttling_files: list[Path] = []
-        self._throttled_s: float | None = None  #: the kernel's total at the last check
+        self._throttled_s: float | None = None  #: the kernel's cumulative total at the last check
         self._forecast = Forecast()
         self._free_pages = FreePages()
 
     def check(self, now_s: float) -> None:
-        """Call this at each tick. now_s: of a monotonic clock."""
+        """Measure the resources. Call on every tick with the monotonic time in seconds."""
         is_slow_check = now_s >= self._slow_check_s
         if is_slow_check:
             self._slow_check_s = now_s + SLOW_CHECK_S
@@ -124,20 +124,22 @@ class ResourceMonitor:
             self._log_level()
 
     def without_throttling(self, write_s: float) -> float:
-        """Return how long the disk took for a write, during which the CPU limit may have struck."""
+        """Return the duration of a write minus the time lost to CPU throttling."""
         if write_s < THROTTLED_S_MIN or not self._throttling_files:
             return write_s
         return max(0.0, write_s - self._count_throttling())
 
     def _count_throttling(self) -> float:
-        """Return the seconds for which the node was suspended since the last call."""
+        """Return the seconds for which the node was throttled since the last call."""
         before, self._throttled_s = self._throttled_s, throttled_seconds(self._throttling_files)
         seconds = 0.0 if before is None else max(0.0, self._throttled_s - before)
         self._engine.counters.cpu_throttled_seconds += seconds
         return seconds
 
     def _measure_storage(self) -> list[Gauge]:
-        """Return [] if the system does not tell. The open files may work all the same."""
+        """Return the disk and data file gauges, or [] if `statvfs` fails; open files may still
+        work.
+        """
         config, counters = self._config, self._engine.counters
         try:
             disk = os.statvfs(config.data_dir)
@@ -153,7 +155,7 @@ class ResourceMonitor:
         reserves = {resource: _reserve(config, whole) for resource, (whole, _) in growth.items()}
         is_at_end = any(growth[resource][1] < reserves[resource] / 2 for resource in growth)
         usable = self._free_pages.usable(file, is_at_end=is_at_end)
-        # Small writes fit into any gap, and they are enough to drain most backlogs.
+        # Small writes fit into any gap and are enough to drain most backlogs.
         usable = max(usable, min(file.free, max(reserves.values()) // 4))
         return [
             Gauge(resource=name, capacity=whole, free=max(0, free + usable), reserve=reserves[name])

@@ -1,6 +1,6 @@
-"""The services of a node.
+"""The registry of a node's services.
 
-A new service needs a folder, an entry in this list, and a field of `MachineState`.
+A new service needs a package, an entry in `SERVICES` and a field in `MachineState`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from broker.shard.contract import Machine
 from broker.tasks.service import TaskService
 
 SERVICES: Final = (ResultService, CacheService, LockService, QueueService, TaskService)
-"""In this order, each entry makes time pass in the machines, and a session ends in them. Never
-change the order: replicas of different versions must do the same."""
+"""The services, in the order in which their state machines advance time and close sessions.
+
+Never change the order, because replicas that run different versions must behave identically.
+"""
 
 OBSERVERS: Final = (HistoryService, SpaceService)
-"""They keep no state in the shards."""
+"""Services that keep no replicated state."""
 
 MACHINES: Final[tuple[type[Machine], ...]] = (
     *(service.machine for service in SERVICES),
     MetadataMachine,
 )
-"""The state machines in each shard."""
+"""The state machines of each shard."""

@@ -1,13 +1,12 @@
-"""Short turns, in which this node only adds entries to logs that other nodes lead.
+"""A fast path for loop iterations in which the node only appends entries as a follower.
 
-a general turn leaves nothing to do --> entries come: short turn --> entries come: short turn
-                                        --> anything else comes, or a tick: general turn
+a full iteration leaves no work --> entries arrive: short iteration --> entries arrive: short again
+                                --> any other input, or a tick: full iteration
 
-Most turns of a follower are like this, and the other parts of a turn would find nothing to do.
-Committed entries have low priority, see `Shard.flush`: the next general turn applies them.
+Most of a follower's iterations qualify, because the other steps would have nothing to do. Committed
+entries have low priority (see `Shard.flush`) and are applied by the next full iteration.
 
-Leaders have no short turns. What these would leave out takes 6 of the 500 µs for which a leader
-works on one publish.
+Leaders have no fast path. It would save only 6 of the 500 µs that a leader spends on a publish.
 """
 
 from __future__ import annotations
@@ -18,26 +17,26 @@ from broker.wire.plans import TOPOLOGY
 from raftlog.ready import Ready
 
 APPLY_LATER_BYTES = 32 << 10
-"""After so many bytes of entries comes a general turn, so that applying them never takes long."""
+"""Size of appended entries that forces a full iteration, so that applying them stays fast."""
 ENTRY_BYTES = 200
-"""What an entry without data counts for."""
+"""Size charged for each entry in addition to its data."""
 
 
 class ShortTurns:
-    """Decides which turns are short, and takes their work from Raft."""
+    """Decides whether a loop iteration can take the fast path, and collects its work from Raft."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._behind: dict[int, Shard] = {}  #: committed entries of these shards wait
-        self._bytes = 0  #: of the entries since the last general turn
+        self._behind: dict[int, Shard] = {}  #: shards with committed entries to apply
+        self._bytes = 0  #: size of the entries appended since the last full iteration
 
     @staticmethod
     def takes(shard: Shard) -> bool:
-        """Return whether a turn with entries for this shard, and nothing else, may be short."""
+        """Return whether appending entries to this shard qualifies for the fast path."""
         return shard.number != TOPOLOGY and not shard.serving_term and not shard.receiving
 
     def begin(self) -> list[tuple[Shard, Ready]]:
-        """Begin a turn. Return the work of a short one; [] for a general turn."""
+        """Start an iteration. Return the work for the fast path, or [] if a full one is needed."""
         cluster = self._cluster
         appended, cluster.appended = cluster.appended, {}
         if not (cluster.idle and appended) or self._bytes >= APPLY_LATER_BYTES:
@@ -51,14 +50,14 @@ class ShortTurns:
         return readies
 
     def end(self, readies: list[tuple[Shard, Ready]]) -> None:
-        """End a short turn. Its data is on disk."""
+        """Finish a short iteration after its data has been written to disk."""
         for shard, ready in readies:
             shard.raft.advance(ready)
             if shard.raft.has_ready():
                 self._cluster.idle = False
 
     def flush(self) -> None:
-        """Let the next turn be a general one, which applies what has waited."""
+        """Force the next iteration to be a full one, which applies the deferred entries."""
         self._cluster.idle, self._bytes = False, 0
         if self._behind:
             for shard in self._behind.values():

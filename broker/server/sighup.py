@@ -1,10 +1,10 @@
-"""What SIGHUP means: somebody has replaced files, or the terminal of this process has closed.
+"""Interprets SIGHUP as either a request to reload files or the closing of the terminal.
 
-    a service, or `nohup`             files were replaced
-    a terminal that is still there    files were replaced
-    a terminal that has closed        stop, as at Ctrl+C
+    service, or started with `nohup`    reload files
+    terminal still open                 reload files
+    terminal closed                     stop, as on Ctrl+C
 
-A process that does not handle the signal ends at once, without handing over its shards.
+Without a handler, the signal would terminate the process before it transfers its leadership.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from types import FrameType
 
 
 class Terminal:
-    """The terminal from which this process was started, if there was one."""
+    """The controlling terminal that this process was started from, if any."""
 
     def __init__(self) -> None:
-        # With `nohup` the signal is ignored, because the process should outlive the terminal.
+        # `nohup` ignores the signal, which means that the process should outlive the terminal.
         self._was_there = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN and _is_there()
 
     def has_closed(self) -> bool:
-        """Return whether there was a terminal, and is none now."""
+        """Return whether the process had a terminal that has since closed."""
         return self._was_there and not _is_there()
 
 
@@ -38,7 +38,7 @@ TERMINAL = Terminal()
 
 
 def take_hangups() -> None:
-    """Handle the signal while the node does not run yet and has no files to read again."""
+    """Install a SIGHUP handler for startup, when there are no files to reload yet."""
 
     def hear(_: int, __: FrameType | None) -> None:
         if TERMINAL.has_closed():

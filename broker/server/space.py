@@ -1,10 +1,11 @@
-"""Tracks what uses a node's space, and deletes expendable data before the space runs out.
+"""Tracks what is using a node's space and sheds expendable data before the space runs out.
 
-    estimate the usage, in small steps --> is a resource near its reserve? --> shed data --> pause
+    estimate usage incrementally --> is a resource near its reserve? --> shed data --> pause
 
-Old results and old history are expendable, and as a last resort so are removed tasks that still
-wait to be finalized. Messages and cached values never are. Nothing is shed for a backlog that is
-much larger, unless the level is critical, because that would gain only minutes.
+Old results and old task history are expendable. As a last resort, so are removed tasks that are
+pending finalization. Messages and cached values are never shed. Unless the pressure level is
+critical, nothing is shed if the queue backlog is much larger than the expendable data, because that
+would gain only minutes.
 """
 
 from __future__ import annotations
@@ -27,28 +28,32 @@ from broker.wire.features import Feature
 from broker.wire.pressure import HISTORY, MEMORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
 
 COST_PER_TICK: Final = 1000
-"""See `estimate_usage`. A tick spends about a millisecond."""
+"""Work budget per tick, about one millisecond; see `estimate_usage`."""
 PAUSE_MS: Final = 30_000
 SHORT_PAUSE_MS: Final = 2000
-"""Time between two estimates; the short one under pressure. It lets the sweeper free shed data."""
+"""Interval between estimates under pressure, which gives the sweeper time to free shed data."""
 QUEUES_MAX: Final = 10
-"""Most queues that are listed by name."""
+"""Maximum number of queues that are listed by name."""
 SHED_UNTIL: Final = 1.75
-"""Shedding starts at `HYSTERESIS` times the reserve, before publishes are rejected, and ends with
-this many times the reserve free."""
+"""Free space at which shedding stops, as a multiple of the reserve.
+
+Shedding starts at `HYSTERESIS` times the reserve, before publishes are rejected.
+"""
 KEPT_SHARE: Final = 1 / 16
-"""Each owner keeps its newest data up to this share of the reserve."""
+"""Share of the reserve up to which the newest data of each kind is kept."""
 BACKLOG_RATIO: Final = 3
-"""An owner is spared if the queues hold more than this many times its size."""
+"""A kind of data is not shed if the queues hold more than this multiple of its size."""
 RESULTS_MEMORY_SHARE: Final = 0.25
 MEMORY_STEP: Final = 0.02
-"""While memory is full and results use more than that share of it, each round evicts this share."""
+"""Share of results evicted per round while memory is full and they exceed
+`RESULTS_MEMORY_SHARE`.
+"""
 HISTORY_SHARE: Final = 0.1
-"""From the level `LOW`, the history may use this share of the capacity."""
+"""Maximum share of the capacity that task history may use at pressure level `LOW` or higher."""
 
 
 def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
-    """Return which share of its data each kind of owner must delete."""
+    """Return the fraction to delete for each kind of data."""
     if gauge.resource == MEMORY:
         return _shares_for_memory(gauge, usage)
     sizes = dict.fromkeys((QUEUE, RESULTS, HISTORY, REMOVED), 0)
@@ -76,23 +81,25 @@ def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
 
 
 def _shares_for_memory(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
-    """A result takes so little memory that evicting helps only if there are very many."""
+    """Return the fraction of results to evict. Each is small, so this helps only if there are
+    many.
+    """
     size = sum(each.memory for each in usage if each.kind == RESULTS)
     is_large = size > RESULTS_MEMORY_SHARE * gauge.capacity
     return {RESULTS: MEMORY_STEP} if is_large and gauge.level >= Level.FULL else {}
 
 
 class SpaceService(Service):
-    """Estimates the usage of this node's replicas, and sheds data in the shards that it leads."""
+    """Estimates the space used by this node's replicas and sheds data in the shards it leads."""
 
     def __init__(self, host: Host) -> None:
         self._cluster = host.cluster
         self._steps: Generator[int, None, None] | None = None
         self._finished_ms = self._cluster.now_ms
-        self._spared_ms = -math.inf  #: when removed tasks were last spared
-        self._free = 0  #: of the scarcest resource, at the start of the last estimate
-        self._estimates: dict[int, tuple[int, list[Usage]]] = {}  #: by shard, with its index
-        self._evictions: dict[int, int] = {}  #: by shard: results that are left to evict
+        self._spared_ms = -math.inf  #: when shedding removed tasks was last postponed
+        self._free = 0  #: free amount of the scarcest resource when the last estimate started
+        self._estimates: dict[int, tuple[int, list[Usage]]] = {}  #: shard -> (applied index, usage)
+        self._evictions: dict[int, int] = {}  #: shard -> number of results still to evict
 
     def tick(self) -> None:
         if self._evictions:
@@ -186,7 +193,7 @@ class SpaceService(Service):
 
 
 def _apportioned(share: float, counts: dict[int, int]) -> Iterator[tuple[int, int]]:
-    """Yield (shard, its share of results). Only the total is rounded up, in the largest shard."""
+    """Yield (shard, results to evict). Only the total is rounded up, in the largest shard."""
     owed = 0.0
     for number in sorted(counts, key=counts.__getitem__, reverse=True):
         owed += share * counts[number]
@@ -203,7 +210,7 @@ def _forget_removed(shard: Shard) -> None:
 
 
 def _merged(parts: list[Usage]) -> list[Usage]:
-    """Add up the parts that an owner has in several shards. The largest owner comes first."""
+    """Sum each owner's usage across shards, and return the owners sorted by size, largest first."""
     owners: dict[tuple[str, str, str], Usage] = {}
     for part in parts:
         key = part.kind, part.vhost, part.name

@@ -1,6 +1,6 @@
-"""The steps of a node's turn: propose, collect the writes, promise, apply.
+"""The steps of a node's loop iteration: propose, collect writes, acknowledge and apply.
 
-`engine.py` shows the order in which they are called.
+See `engine.py` for the order in which they are called.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from raftlog.storage import GroupStore
 from raftlog.write import GroupWrite, Mark
 
 AHEAD_ENTRIES = 32
-"""During a write, a leader proposes nothing more while its own disk lacks so many entries."""
+"""Number of unwritten entries at which a leader stops proposing during a background write."""
 
 
 class Turns:
-    """Takes all shards of a node through one turn after the other."""
+    """Runs the steps of each loop iteration for all of a node's shards."""
 
     def __init__(
         self,
@@ -49,12 +49,12 @@ class Turns:
         self._services, self._questions = clients.services, clients.questions
         self._sender, self._receiver = peers.sender, peers.receiver
         self._readies: list[tuple[Shard, Ready]] = []
-        self._promised = False  #: the data of `_readies` is on disk; entries are applied only then
-        self.is_short = False  #: the present turn has nothing to send before its write, or to apply
-        self.keeps_house_later = False  #: a tick came during the write
+        self._promised = False  #: `_readies` is on disk, so its entries may be applied
+        self.is_short = False  #: this iteration has nothing to apply or to send before its write
+        self.keeps_house_later = False  #: a tick occurred during the write
 
     def has_work(self) -> bool:
-        """Return whether a turn would do anything. Do not ask during a write."""
+        """Return whether another iteration has work to do. Must not be called during a write."""
         if self._housekeeping.due or self._receiver.has_work() or self._questions.has_work():
             return True
         cluster = self._cluster
@@ -73,9 +73,9 @@ class Turns:
         return False
 
     def begin(self, unix_ms: int) -> list[GroupWrite]:
-        """Begin a turn: propose the waiting commands, and return what must be written.
+        """Start an iteration: propose the pending commands and return the data to write.
 
-        unix_ms: the time of day for the new entries.
+        `unix_ms` is the wall-clock time for the new entries.
         """
         if self.keeps_house_later or self._cluster.after_write:
             self._catch_up()
@@ -92,7 +92,7 @@ class Turns:
                 self._propose(shard, unix_ms)
             news = not raft.quiet and raft.has_ready()
             if not (news or shard.receiving or number in due):
-                continue  # true for nearly every shard in nearly every turn
+                continue  # the common case
             write, needed, ready = GroupWrite(number), False, None
             if news:
                 ready = raft.ready()
@@ -119,7 +119,7 @@ class Turns:
         return writes + lazy if writes else writes
 
     def _prepare(self, unix_ms: int) -> int:
-        """Do what comes before the proposals of a turn. Return the time for its entries."""
+        """Run the work that precedes proposing, and return the timestamp for new entries."""
         unix_ms, memory = self._clock.look(unix_ms), self._cluster.memory
         self._questions.begin()
         if memory.waiting:
@@ -136,25 +136,25 @@ class Turns:
         return unix_ms
 
     def _post_first(self, shard: Shard, ready: Ready) -> None:
-        """Send the messages that promise nothing."""
+        """Queue the Raft messages that may be sent before the write."""
         for message in ready.messages:
             if type(message) is SnapshotRequest:
                 self._sender.offered(shard, message)
             self._post(shard.number, message.target, encode_message(message))
 
     def _appends(self, shard: Shard, ready: Ready) -> GroupWrite | None:
-        """Return what a short turn writes for a shard."""
+        """Return a shard's write for a short iteration, or None if no fsync is needed."""
         self._post_first(shard, ready)
         if not ready.must_sync:
             return None
         return GroupWrite(shard.number, ready.hard_state, ready.entries)
 
     def apply_durable(self) -> bool:
-        """Apply committed entries that are on this disk already, for shards that this node leads.
+        """In shards that this node leads, apply committed entries that are already on its disk.
 
-        Return whether there were any. This comes before the write, so that answers to earlier
-        commands need not wait for later ones. In the other shards no client waits for this node's
-        answer. Their leaders wait only for the acknowledgement after the write.
+        Return whether any were applied. This runs before the write, so that responses to earlier
+        commands don't wait for later ones. Follower shards are skipped because no client is waiting
+        for them, while their leaders are waiting for the write to be acknowledged.
         """
         applied = False
         for shard, ready in self._readies:
@@ -169,9 +169,9 @@ class Turns:
         return applied
 
     def wait_for_disk(self) -> None:
-        """Note that a thread waits for a write. Until `promise`, call `meanwhile` for each turn.
+        """Record that a background write has started. Call `meanwhile` until `promise`.
 
-        It may be a write of the store itself, without `begin`.
+        The write may also be one that the store started itself, without `begin`.
         """
         assert not self._disk.is_writing, "two writes at once"
         self._disk.is_writing = True
@@ -180,14 +180,14 @@ class Turns:
             ready.read_states.clear()
 
     def meanwhile(self, unix_ms: int) -> bool:
-        """Do a turn during a write: all that promises nothing, and needs no entry that this disk
-        lacks. Return whether another such turn should follow at once.
+        """Run an iteration during a background write. Return whether more work is pending.
 
-        Leaders propose and send the entries of the next write.
+        Only work that promises no durability and needs no unwritten entry is done. Leaders propose
+        and replicate the entries for the next write.
         """
         cluster = self._cluster
         if cluster.idle and cluster.appended:
-            return False  # only entries have come, and they wait for the next write
+            return False  # only entries have arrived, and they must wait for the next write
         cluster.appended.clear()
         self._short_turns.flush()
         unix_ms, applied = self._prepare(unix_ms), False
@@ -221,10 +221,10 @@ class Turns:
         )
 
     def promise(self) -> bool:
-        """Acknowledge the writes of `begin()`, which are on disk now.
+        """Acknowledge the writes from `begin()` now that they are on disk.
 
-        Return whether there is anything to send. This is a step of its own, because a leader waits
-        for the acknowledgement. No node waits until a follower has applied the entries.
+        Return whether there is anything to send. This is separate from `end` because leaders wait
+        for the acknowledgement, but not for a follower to apply the entries.
         """
         assert not self._promised
         self._promised, promised = True, False
@@ -239,7 +239,7 @@ class Turns:
         return promised
 
     def end(self) -> None:
-        """End a turn: apply the committed entries, and carry out their effects."""
+        """Finish an iteration: apply the committed entries and execute their effects."""
         assert self._promised
         self._promised = False
         readies, self._readies = self._readies, []
@@ -272,7 +272,7 @@ class Turns:
                 self._clients.reads.grant(read.context, read.index)
 
     def _answer(self) -> None:
-        """Do what has waited for entries to be applied."""
+        """Run the work that was waiting for entries to be applied."""
         cluster = self._cluster
         self._clients.answers.release()
         if cluster.memory.waiting:
@@ -284,7 +284,9 @@ class Turns:
             self._clients.operations.read_topology()
 
     def _catch_up(self) -> None:
-        """Do what could not be done during the last write: it builds on the data on disk."""
+        """Run the work that was deferred during the last write because it depends on stored
+        data.
+        """
         cluster = self._cluster
         cluster.idle = False
         waited, cluster.after_write = cluster.after_write, []
@@ -297,9 +299,9 @@ class Turns:
             self._receiver.tick()
 
     def drop_groups(self) -> None:
-        """Drop the groups that other nodes keep now.
+        """Remove the replicas that have moved to other nodes.
 
-        This happens between two turns, because then no work on these groups is under way.
+        This must run between iterations, when no work on those replicas is in progress.
         """
         assert not self._readies
         for number in sorted(self._peers.mover.given_up):
@@ -332,21 +334,21 @@ class Turns:
         if applied.in_service:
             self._clients.effects.carry_out(applied)
         elif not entry.data and entry.term == raft.term and raft.role is Role.LEADER:
-            self._leadership.enter_service(shard)  # the entry is this node's own no-op
+            self._leadership.enter_service(shard)  # this is the new leader's own no-op entry
         if shard.machine.audited == entry.index:
             self._peers.auditor.applied(shard)
 
     def _apply_in_memory(self) -> None:
-        """Apply the commands for the memory queues, and carry out their effects."""
+        """Apply the pending commands of the in-memory queues and execute their effects."""
         cluster, memory = self._cluster, self._cluster.memory
         while memory.waiting:
             self._clients.effects.carry_out(memory.apply_next(cluster.unix_ms, cluster.boot))
 
     def _install(self, shard: Shard, snapshot: Snapshot, write: GroupWrite) -> GroupWrite:
-        """Return a write that replaces all data of a group by a leader's snapshot.
+        """Return a write that replaces a group's data with a snapshot from its leader.
 
-        The chunks and bodies of the snapshot are on disk already. A snapshot with index 0 only says
-        who founded the group, and has nothing to restore.
+        The snapshot's chunks and bodies are already on disk. A snapshot at index 0 carries only the
+        initial membership and has no state to restore.
         """
         index, chunks = snapshot.index, shard.storage.chunks_of(snapshot.index)
         assert chunks or not index, f"a snapshot of shard {shard.number} without its chunks"
@@ -355,7 +357,7 @@ class Turns:
         return write._replace(install=mark)
 
     def _restore(self, shard: Shard, snapshot: Snapshot) -> None:
-        """Load the state of an installed snapshot, which is on disk now."""
+        """Load a shard's state from a snapshot that has been installed on disk."""
         if not snapshot.index:
             return
         shard.restore(snapshot.index)

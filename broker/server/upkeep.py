@@ -1,4 +1,4 @@
-"""The periodic work of a node: signs of life, repeated questions and regular checks."""
+"""A node's periodic work: heartbeats, request retries and regular checks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.sessions.clients import Clients
 from broker.wire.features import NEWEST
 
 LEADS_MS = 400
-"""How often a node tells its peers which shards it leads. This is also its sign of life."""
+"""Interval at which a node announces the shards it leads. This doubles as its heartbeat."""
 
 AGAIN_MS = 300
 MOVE_MS = 200
@@ -20,7 +20,7 @@ UPKEEP_MS = 1000
 
 
 class Upkeep:
-    """Calls each part that has periodic work when that work is due."""
+    """Runs each component's periodic work when it is due."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Upkeep:
         self._due: dict[str, int] = {}
 
     def tick(self) -> None:
-        """Do the work that is due."""
+        """Run the work that is due."""
         self._peers.auditor.propose()
         self.timekeeper.tick()
         self._clients.tick()
@@ -52,7 +52,7 @@ class Upkeep:
             self._silence.tell()
             self._limiter.run()
             if self._cluster.is_founding and self._cluster.config.hold_upgrades:
-                self._cluster.uses(NEWEST)  # otherwise a restart would hold all features back
+                self._cluster.uses(NEWEST)  # otherwise a restart would disable all features
             self._clients.look_after()
             self._leadership.balance()
 

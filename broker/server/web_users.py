@@ -1,4 +1,4 @@
-"""The node's own client connections for users of HTTP."""
+"""Gives the HTTP server access to the node's users, password checks and audit log."""
 
 from __future__ import annotations
 
@@ -17,15 +17,18 @@ from broker.sessions.logins import Origin
 from broker.wire.access import AuditRecord
 
 ANSWER_S: Final = 45.0
-"""How long an HTTP request may wait for its login, if the cluster does not answer."""
+"""Maximum time that an HTTP request waits for authentication if the cluster doesn't respond."""
 
 _Refusal = tuple[type[Exception], str]
-"""The class and the text of an error. An error in a future would make a cycle with its traceback,
-and the password in that would stay until a garbage collection."""
+"""An exception class and message.
+
+An exception stored in a future would form a cycle with its traceback, which would keep the password
+in memory until the next garbage collection.
+"""
 
 
 class WebUsers:
-    """What the HTTP server has to know of the users; see `broker.http.access.Users`."""
+    """The node's implementation of `broker.http.access.Users`."""
 
     def __init__(
         self,
@@ -35,23 +38,25 @@ class WebUsers:
         own_key: bytes,
         wake: Callable[[], None],
     ) -> None:
-        """own_key: see `ClientAuth`. wake: called when the engine has something to do."""
+        """For `own_key`, see `ClientAuth`. `wake` schedules a loop iteration."""
         self.get, self.note = engine.user, engine.audit.decided
         self._engine, self._exposure, self._secret = engine, exposure, secret
         self.own_key, self._wake = own_key, wake
 
     def security(self) -> bool | None:
-        """Return whether users must log in. None: this node has not read enough to know."""
+        """Return whether users must log in, or None if the node has not caught up enough to
+        know.
+        """
         if self._engine.secured:
             return True
         return None if self._exposure.is_on() and not self._engine.readiness()[0] else False
 
     def secrets(self) -> Sequence[bytes]:
-        """Return those of the cluster. Without one, logins end with this process."""
+        """Return the cluster secrets, or a per-process key whose logins don't survive a restart."""
         return self._secret.lines or (self.own_key,)
 
     async def records(self) -> list[AuditRecord]:
-        """Return the last records of all nodes that answer, the newest first."""
+        """Return the recent audit records of all responding nodes, newest first."""
         told: asyncio.Future[GatheredStatus] = asyncio.get_running_loop().create_future()
 
         def tell(gathered: GatheredStatus) -> None:
@@ -63,15 +68,18 @@ class WebUsers:
         return newest((await told).known.records)
 
     async def refresh(self) -> None:
-        """Wait until this node knows all changes of users that there have been."""
+        """Wait until this node has applied all committed changes to users."""
         known: asyncio.Future[_Refusal | None] = asyncio.get_running_loop().create_future()
         self._engine.logins.refresh(partial(_settle, known))
         await self._answer(known)
 
     async def check(self, user: str, password: bytes, origin: Origin) -> None:
-        """Raise `AccessRefused` if a password is wrong, `Unavailable` if it cannot be checked.
+        """Verify a user's password.
 
-        `ResourceExhausted` says that it is not checked now, because too many were wrong.
+        Raises:
+            AccessRefused: The password is incorrect.
+            ResourceExhausted: The login is throttled after too many failed attempts.
+            Unavailable: The password could not be checked in time.
         """
         told: asyncio.Future[_Refusal | None] = asyncio.get_running_loop().create_future()
 
@@ -95,6 +103,6 @@ class WebUsers:
 
 
 def _settle(told: asyncio.Future[_Refusal | None], refusal: _Refusal | None = None) -> None:
-    """Give a request its answer, unless it has gone."""
+    """Resolve a request's future, unless it is already done or canceled."""
     if not told.done():
         told.set_result(refusal)

@@ -1,10 +1,10 @@
-"""The thread that waits for a slow disk, so that the node's loop need not.
+"""A background thread for writes, so that a slow disk doesn't block the event loop.
 
     loop      hand_over ..waits..| frames, ticks, HTTP                     done(seconds)
-    thread              fill LMDB| write and sync ------------------------^
+    thread              fill LMDB| write and fsync -----------------------^
 
-The loop waits while the thread fills a transaction. So the store needs no lock, and the thread need
-not compete for Python's lock at every record.
+The loop waits while the thread fills the transaction, so the store needs no lock and the thread
+doesn't contend for the GIL on every record.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftlog.store.pending_write import PendingWrite
 
 
 class WriteThread:
-    """Syncs one write at a time."""
+    """Performs one write at a time in a background thread."""
 
     def __init__(
         self,
@@ -27,7 +27,7 @@ class WriteThread:
         done: Callable[[float], None],
         failed: Callable[[Exception], None],
     ) -> None:
-        """The loop calls one of these for each write. done: gets the seconds that it took."""
+        """After each write, `loop` calls `done` with its duration in seconds, or `failed`."""
         self._loop, self._done, self._failed = loop, done, failed
         self._writes: SimpleQueue[PendingWrite | None] = SimpleQueue()
         self._filled: SimpleQueue[None] = SimpleQueue()
@@ -36,7 +36,7 @@ class WriteThread:
         self._thread: threading.Thread | None = None
 
     def hand_over(self, write: PendingWrite) -> None:
-        """Let the thread sync a write. Until `done`, the store may be read, and not written."""
+        """Start a background write. Until `done` is called, the store is read-only."""
         assert self._pending is None, "two writes at once"
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="raftmq-write", daemon=True)
@@ -47,9 +47,9 @@ class WriteThread:
             self._filled.get()
 
     def close(self, timeout_s: float | None = None) -> bool:
-        """Wait for the write under way and end it, without a call of `done`.
+        """Wait for the current write and complete it without calling `done`.
 
-        Return whether it has ended in time. Only then may the store be written or closed.
+        Return whether it finished in time. Only then may the store be written to or closed.
         """
         thread, self._thread = self._thread, None
         if thread is not None:
@@ -86,7 +86,7 @@ class WriteThread:
     def _end(self, taken_s: float) -> None:
         write, self._pending = self._pending, None
         if write is None:
-            return  # closed meanwhile
+            return  # the thread has been closed
         try:
             if self._error is not None:
                 raise self._error

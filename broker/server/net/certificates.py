@@ -1,11 +1,12 @@
-"""How a node shows who it is: its certificate and its proof, and what is logged about both.
+"""Loads and reloads a node's TLS certificate, and logs TLS and peer authentication failures.
 
-    files --at start--> checked --> contexts for all new connections
-      ^                   \\--fault--> `ConfigError`: the node does not start
-      \\--every 10 s, SIGHUP: changed? --> checked --> new contexts
-                                            \\--fault--> an error in the log; the old ones stay
+    files --at start--> validated --> contexts for all new connections
+      ^                   \\--invalid--> `ConfigError`: the node does not start
+      \\--every 10 s, SIGHUP: changed? --> validated --> new contexts
+                                            \\--invalid--> error logged; the old contexts stay
 
-To check it, the node shakes hands with itself in memory: as a client, and as another node.
+The node validates the certificate with in-memory handshakes against itself, once as a client and
+once as a peer.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from broker.security.tls import (
 
 LOOK_S: Final = 10.0
 WARN_S: Final = 21 * 86_400.0
-"""So long before the certificate expires the node begins to warn, once a day."""
+"""How long before the certificate expires the node starts logging a daily warning."""
 DAY_S: Final = 86_400.0
 _NAMES: Final = Trust("--tls-ca", "--tls-cert", "--tls-key")
 
@@ -41,15 +42,15 @@ log = logging.getLogger("raftmq.tls")
 
 
 def peer_context(config: Config) -> ssl.SSLContext:
-    """What connections to other nodes are made with. Raise `ConfigError`."""
+    """Return the TLS context for connecting to peers. Raise `ConfigError` if a file is invalid."""
     return client_context(Trust(config.tls_ca, config.tls_cert, config.tls_key), _NAMES)
 
 
 class Certificates:
-    """The certificate of this node, and the contexts for both directions."""
+    """This node's certificate and its TLS contexts for incoming and outgoing connections."""
 
     def __init__(self, config: Config) -> None:
-        """Raise `ConfigError`, with what to do, if nobody could connect with this certificate."""
+        """Load the certificate. Raise `ConfigError` if clients or peers would reject it."""
         self._trust = Trust(config.tls_ca, config.tls_cert, config.tls_key)
         self._asked = (
             (split_address(config.client_address)[0], "as clients are told (--advertise-host)"),
@@ -60,11 +61,11 @@ class Certificates:
         self._load()
 
     def server(self) -> ssl.SSLContext:
-        """What new connections are accepted with."""
+        """Return the current context for accepting connections."""
         return self._server
 
     def peer(self) -> ssl.SSLContext:
-        """What new connections to other nodes are made with."""
+        """Return the current context for connecting to peers."""
         return self._peer
 
     @property
@@ -73,9 +74,9 @@ class Certificates:
         return self._ends - time.time()
 
     def look(self, *, at_once: bool = False) -> None:
-        """Use the files if they were replaced. Warn if the certificate expires soon.
+        """Reload the files if they have changed, and warn if the certificate expires soon.
 
-        at_once: complain of a fault now; see `WatchedFiles`.
+        With `at_once`, invalid files are reported immediately; see `WatchedFiles`.
         """
         kept = "the certificate that was used until now stays in use: %s"
         if self._files.look(self._load, lambda error: log.error(kept, error), at_once=at_once):
@@ -128,7 +129,7 @@ def _own_fault(trust: Trust, fault: TlsFault, host: str, how: str) -> str:
 
 
 def shaken(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> dict[str, object]:
-    """Shake hands in memory. Return the certificate, or raise `TlsFault`."""
+    """Perform an in-memory TLS handshake. Return the server's certificate or raise `TlsFault`."""
     accepts, connects = Tls(server), Tls(client, host)
     while not accepts.ready:
         accepts.open(connects.take())
@@ -137,21 +138,21 @@ def shaken(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> dict[st
     return connects.peer_certificate()
 
 
-# --- What is logged about others with whom there is no TLS ---
+# --- Logging of failed connections ---------------------------
 
 
 OnFault: TypeAlias = "Callable[[str, TlsFault], None]"
 
 SAY_AGAIN_S: Final = 60.0
-"""For so long after a line the same is not logged again."""
+"""Minimum interval between identical log messages."""
 SAID_MAX: Final = 100
 STRANGERS_S: Final = 1.0
-"""Others who connect cause one line in this time, however many they are."""
+"""Minimum interval between log messages caused by incoming connections."""
 _said: dict[str, float] = {}
 
 
 def _say(text: str) -> bool:
-    """Return whether the text was logged."""
+    """Log a warning unless it was logged recently. Return whether it was logged."""
     now = time.monotonic()
     if now < _said.get(text, 0.0):
         return False
@@ -163,19 +164,19 @@ def _say(text: str) -> bool:
 
 
 def _say_of_others(text: str) -> None:
-    """The same of somebody who connects."""
+    """Log a warning about an incoming connection, at most once per `STRANGERS_S`."""
     now = time.monotonic()
     if now >= _said.get("", 0.0) and _say(text):
         _said[""] = now + STRANGERS_S
 
 
 def report_refused(address: str, why: str) -> None:
-    """Log that this node does not listen to somebody who speaks as a node of the cluster."""
+    """Log that a connection to the peer port failed authentication."""
     _say_of_others(f"closed a link from {address} to the port for nodes: {why}")
 
 
 def report_refusal(text: str) -> None:
-    """Log that another node does not listen to this one."""
+    """Log that a peer rejected this node's connection."""
     _say(text)
 
 
@@ -194,12 +195,12 @@ _OF_CLIENTS: Final = {
 
 
 def report_client(address: str, fault: TlsFault) -> None:
-    """Log why a client at this address cannot use TLS, and what to do."""
+    """Log why a client's TLS handshake failed and how to fix it."""
     _say_of_others(sentence(_OF_CLIENTS, fault, told=True, address=address))
 
 
 def report_node(address: str, fault: TlsFault) -> None:
-    """The same of another node that connects. It says itself what is wrong on its side."""
+    """Log a failed TLS handshake of a connecting peer. The peer logs the remedy itself."""
     if fault.fault is not Fault.CLEAR_TEXT:
         _say_of_others(f"the node at {address} asks for TLS, and the handshake fails: {fault}")
 
@@ -216,7 +217,7 @@ _OF_LINKS: Final = {
 
 
 def report_link(place: str, fault: TlsFault) -> None:
-    """The same of another node to which this one connects."""
+    """Log why TLS failed on an outgoing connection to a peer."""
     if fault.fault is Fault.CLEAR_TEXT:
         _say(
             f"the node at {place} has no certificate: what this node sends there is not encrypted "

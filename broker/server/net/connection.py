@@ -1,16 +1,16 @@
-"""One TCP connection that uses ZeroMQ's protocol, within the node's own event loop.
+"""A TCP connection that speaks ZeroMQ's wire protocol (ZMTP) in the node's event loop.
 
-    open --READY--> in use --end, silence, rubbish, `close`--> closed (told once)
-                      \\--cannot be sent to--> deaf ----^
+    open --READY--> in use --EOF, timeout, invalid data, `close`--> closed (reported once)
+                      \\--send fails--> receive only (`deaf`) ----------^
 
-`send` gives the data to the kernel at once, within the call, because a frame must be on its way
-before the turn begins its write. Data that the kernel does not take waits here. If the connection
-can no longer send, it may still have much to read. So the node still reads what the other side has
-sent.
+`send` passes data to the kernel synchronously, because a frame must be on its way before the loop
+iteration starts its disk write. Data that the kernel doesn't accept is buffered here. After a send
+error the connection is still read, because it may hold data that the other side has already sent.
 
-Who accepts a connection says nothing before the first byte has come: it tells TLS from clear text.
+The accepting side sends nothing until the first byte arrives, which distinguishes TLS from
+plaintext:
 
-    accepted --0xFF--> clear text
+    accepted --0xFF--> plaintext
              --0x16--> `on_hello`, which calls `shake` when there is time for a handshake
 """
 
@@ -40,36 +40,43 @@ WRITE = selectors.EVENT_WRITE
 
 RECEIVE_BYTES = 256 << 10
 STRANGER_RECEIVE_BYTES = 16 << 10
-"""The same for a connection whose sender is not known yet."""
+"""Maximum size of one read from a connection that is not trusted yet."""
 LARGE_BYTES = 2 << 20
-"""A larger message needs admission. Clients batch small operations into smaller ones."""
+"""Size above which a message needs admission. Batches of small operations stay below it."""
 RECEIVES_AT_ONCE = 16
-"""How often one connection is read before the others get their turn."""
+"""Maximum number of consecutive reads from one connection before others are served."""
 SENT_AT_ONCE = 64
-"""Largest number of buffers in one system call."""
+"""Maximum number of buffers passed to one system call."""
 JOINED_BYTES_MAX = 64 << 10
-"""A longer message is not copied only to join it with its short header."""
+"""Size above which a message is sent separately from its header, to avoid a copy."""
 ANSWERS_BEHIND = 100
-"""If the kernel has not taken so many frames, PINGs are not answered. Either the other side does
-not read, or the waiting frames are signs of life enough."""
+"""Number of unsent frames at which PINGs are no longer answered.
+
+Either the other side isn't reading, or the pending frames already show that this side is alive.
+"""
 
 STALLED_BEATS = 30
-"""For so long a client with TLS may say nothing while its machine still acknowledges what is sent.
-The thread that would answer waits while the program holds Python's lock for a long calculation. In
-clear text, libzmq has a thread of its own for that."""
+"""Heartbeats that a TLS client may miss as long as its machine still sends TCP ACKs.
+
+The client thread that answers heartbeats is blocked while the application holds the GIL for a long
+computation. Plaintext clients are not affected because libzmq answers from a native thread.
+"""
 HANDSHAKE_BEATS = 10
-"""For so long the other side may take for a handshake with TLS. After a node's death thousands of
-clients begin one at once, and hundreds of them may be in one process."""
+"""TLS handshake timeout, in heartbeats.
+
+After a node fails, thousands of clients reconnect at once, and one process may own hundreds of
+them.
+"""
 ACKNOWLEDGED_MS = 2000
 _LAST_ACK = struct.Struct("56xI")
-"""tcpi_last_ack_recv in the kernel's `struct tcp_info`: ms since the last acknowledgement."""
+"""`tcpi_last_ack_recv` in the kernel's `struct tcp_info`: milliseconds since the last ACK."""
 
 _buffer = memoryview(bytearray(RECEIVE_BYTES))
-"""All connections share this buffer: it is emptied before the next one reads."""
+"""Receive buffer shared by all connections. Its contents are copied out after each read."""
 
 
 class Connection:
-    """Reads from the moment of its creation.
+    """A ZMTP connection, which starts reading as soon as it is created.
 
     The event loop calls `on_messages` and `on_end`.
     """
@@ -115,35 +122,36 @@ class Connection:
         tls: Tls | None = None,
         on_hello: Callable[[Connection], None] | None = None,
     ) -> None:
-        """on_messages: called when the connection gets ready, and when `messages` has grown.
+        """Take ownership of a connected socket.
 
-        on_end: called when the connection is closed. tls: of the side that connects. on_hello: of
-        the side that accepts; called when the other side begins with TLS.
+        `on_messages` is called when the connection becomes ready and whenever `messages` grows;
+        `on_end` is called after it closes. The connecting side passes `tls`. The accepting side
+        passes `on_hello`, which is called when the other side starts a TLS handshake.
         """
         self.wire = wire
         self.identity = b""
-        self.number = sock.fileno()  #: no other open connection has it
-        self.messages: deque[bytes] = deque()  #: received and not taken yet
-        self.waiting_bytes = 0  #: size of `messages`
-        self.queued = False  #: waits for its turn; set by the part that takes the messages
+        self.number = sock.fileno()  #: unique among open connections
+        self.messages: deque[bytes] = deque()  #: received but not yet consumed
+        self.waiting_bytes = 0  #: total size of `messages`
+        self.queued = False  #: waiting to be served; set by the consumer of `messages`
         self.closed = False
-        self.deaf = False  #: nothing can be sent to the other side any more
-        self.heard = True  #: something has come since the last beat
-        self.silent = 0  #: number of beats without a sign of life
-        self.address = ""  #: of the other side, if it has connected to this one
-        self.receive_bytes = RECEIVE_BYTES  #: limit for the bytes that are read at once
-        self.fault: TlsFault | None = None  #: why there is no TLS, if that ended the connection
+        self.deaf = False  #: sending has failed, so the connection can only receive
+        self.heard = True  #: data has arrived since the last heartbeat
+        self.silent = 0  #: number of consecutive missed heartbeats
+        self.address = ""  #: remote address of an accepted connection
+        self.receive_bytes = RECEIVE_BYTES  #: maximum size of one read
+        self.fault: TlsFault | None = None  #: the TLS error that closed the connection, if any
         self._tls, self._on_hello = tls, on_hello
-        self._opening = opening if on_hello is not None else b""  #: not sent yet
-        self._early_bytes = 0  #: that came before the other side was ready
-        self._first = b""  #: the beginning of a handshake for which there is no time yet
+        self._opening = opening if on_hello is not None else b""  #: unsent greeting
+        self._early_bytes = 0  #: received before the ZMTP handshake completed
+        self._first = b""  #: start of a TLS handshake that is waiting to be processed
         self._watch, self._socket = watch, sock
         self._on_messages, self._on_end = on_messages, on_end
         self._unsent: deque[memoryview] = deque()
         self._reading = True
         self._is_held = False
         self.on_large: Callable[[Connection, int], None] | None = None
-        """Called with the size of a large message while it arrives."""
+        """Called with the size of a large message while it is being received."""
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._look_for()
@@ -152,18 +160,19 @@ class Connection:
             self._send_handshake()
 
     def origin(self) -> tuple[str, bool]:
-        """Return the address of the other side, and whether the connection uses TLS."""
+        """Return the remote address and whether the connection uses TLS."""
         if not self.address:
             try:
                 self.address = str(self._socket.getpeername()[0])
-            except OSError:  # it has gone
+            except OSError:  # already disconnected
                 self.address = "?"
         return self.address.removeprefix("::ffff:"), self._tls is not None
 
     def shake(self, tls: Tls | None) -> bool:
-        """Begin the handshake for which the other side has asked. Return False if it has gone.
+        """Start the requested TLS handshake. Return False if the other side has disconnected.
 
-        None: there is no certificate. The other side then finds clear text, and sees why.
+        If `tls` is None, the node has no certificate. It then replies in plaintext and closes the
+        connection, so that the other side can report the cause.
         """
         if self._has_gone():
             self.close()
@@ -181,7 +190,7 @@ class Connection:
         return True
 
     def _has_gone(self) -> bool:
-        """Return whether the other side has not waited for its handshake."""
+        """Return whether the other side disconnected while waiting for its handshake."""
         try:
             return not self._socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -191,21 +200,21 @@ class Connection:
 
     @property
     def sealed(self) -> bool:
-        """Return whether the connection uses TLS, and the handshake has ended."""
+        """Whether a TLS handshake has completed on this connection."""
         return self._tls is not None and self._tls.ready
 
     @property
     def proof(self) -> bytes:
-        """Return by what the other side says that it is a node of this cluster."""
+        """The proof of cluster membership that the other side has sent."""
         return self.wire.proof
 
     def prove(self, proof: bytes) -> None:
-        """Say another proof than at the beginning. It is never said in clear text."""
+        """Send an updated proof of cluster membership. Proofs are only sent over TLS."""
         if self.sealed and not self.closed:
             self._say(proving(proof))
 
     def refuse(self, why: str) -> None:
-        """Close the connection, and tell the other side why."""
+        """Send a rejection reason to the other side and close the connection."""
         if not self.closed:
             self._say(refusing(why))
             self.messages.clear()
@@ -213,12 +222,12 @@ class Connection:
 
     @property
     def has_more(self) -> bool:
-        """Return whether messages wait to be taken, or may wait in the kernel."""
+        """Whether messages are waiting to be consumed or may still arrive."""
         return bool(self.messages) or not self.closed
 
     @property
     def backlog(self) -> int:
-        """Return the number of frames that the kernel has not taken."""
+        """The number of frames that the kernel has not accepted yet."""
         return len(self._unsent)
 
     @property
@@ -226,9 +235,9 @@ class Connection:
         return sum(map(len, self._unsent))
 
     def send(self, message: bytes) -> bool:
-        """Send a message. Return False if the connection is closed.
+        """Send a message. Return False if the connection cannot send.
 
-        True does not mean that the message arrives.
+        A result of True does not guarantee delivery.
         """
         if self.closed or self.deaf or not self.wire.ready:
             return False
@@ -240,13 +249,15 @@ class Connection:
         return not self.deaf
 
     def beat(self, silent_max: int, stalled_max: int = 0) -> None:
-        """Ask for a sign of life, or count that there was none. Call this at each beat.
+        """Handle one heartbeat interval: send a PING if idle, and close the connection on timeout.
 
-        Silence is counted in beats, not by a clock: if this node was delayed, it has not listened
-        either. A connection that is not ready after so many beats uses another protocol, or sends
-        nothing.
+        Timeouts are counted in heartbeats rather than by the clock, because a node that was
+        suspended could not read either. A connection that isn't ready in time is silent or speaks
+        another protocol.
 
-        stalled_max: the limit with TLS, while the other machine still acknowledges what is sent.
+        Args:
+            silent_max: Number of missed heartbeats after which the connection is closed.
+            stalled_max: Higher limit for TLS connections whose machine still sends TCP ACKs.
         """
         if (self.heard and self.wire.ready) or not self._reading:
             self.heard, self.silent = False, 0
@@ -260,7 +271,7 @@ class Connection:
             self._say(PING)
 
     def _stalls(self) -> bool:
-        """Return whether this is a link with TLS to a machine that is there."""
+        """Return whether this is a TLS connection whose machine recently sent a TCP ACK."""
         if self._tls is None or not self.wire.ready or not hasattr(socket, "TCP_INFO"):
             return False
         try:
@@ -270,23 +281,23 @@ class Connection:
             return False
 
     def pause(self) -> None:
-        """Stop reading for now, so that TCP makes the other side wait."""
+        """Stop reading, so that TCP applies backpressure to the other side."""
         if self._reading:
             self._reading = False
             self._look_for()
 
     def resume(self) -> None:
-        """Read again."""
+        """Resume reading, unless the connection is on hold."""
         if not self._reading and not self._is_held:
             self._reading = True
             self._look_for()
 
     def hold(self, is_held: bool) -> None:
-        """Stop reading in spite of `resume`, or read again."""
+        """Put reading on hold, which overrides `resume`, or release the hold."""
         self._is_held = is_held
         if is_held:
             self.pause()
-        elif not self.messages:  # otherwise the port resumes when it has taken them
+        elif not self.messages:  # otherwise the port resumes after consuming the messages
             self.resume()
 
     def request_large(self) -> None:
@@ -294,9 +305,9 @@ class Connection:
             self.on_large(self, self.wire.incomplete_bytes)
 
     def close(self) -> None:
-        """Close the connection at once. The loop calls `on_end` in its next round.
+        """Close the connection immediately. `on_end` is called in the next event loop iteration.
 
-        Messages that have come can still be taken: the last one may be a goodbye.
+        Received messages can still be consumed, because the last one may close the session cleanly.
         """
         if self.closed:
             return
@@ -318,14 +329,14 @@ class Connection:
             self._writable()
 
     def _readable(self) -> None:
-        """Read what has come, within a limit: one turn writes all that was read before it."""
+        """Read a bounded amount of data, because one loop iteration writes all of it to disk."""
         for _ in range(RECEIVES_AT_ONCE):
             wanted = self.receive_bytes
             if not self._reading or self.closed or self._receive() < wanted:
                 return
 
     def _receive(self) -> int:
-        """Read once. Return the number of bytes that came."""
+        """Read from the socket once and return the number of bytes received."""
         try:
             count = self._socket.recv_into(_buffer, self.receive_bytes)
         except BlockingIOError:
@@ -339,7 +350,7 @@ class Connection:
         return self._take(bytes(_buffer[:count]))
 
     def _take(self, data: bytes) -> int:
-        """Handle bytes that have come. Return their number, or 0 if the connection is closed."""
+        """Process received bytes. Return their count, or 0 if reading must stop."""
         count = len(data)
         if self._opening:
             if data[0] == HANDSHAKE:
@@ -367,7 +378,7 @@ class Connection:
             return 0
         except TlsFault as fault:
             self.fault = fault
-            self._send_handshake()  # it tells the other side what is wrong
+            self._send_handshake()  # send the TLS alert that explains the failure
             self.close()
             return 0
         if wire.answers:
@@ -398,7 +409,7 @@ class Connection:
         if self._tls is not None:
             data = self._tls.seal(data)
             if not data:
-                return  # it will be sent after the handshake
+                return  # buffered until the handshake completes
         self._send(data)
 
     def _send(self, data: bytes) -> None:
@@ -417,7 +428,7 @@ class Connection:
             self._look_for()
 
     def _send_long(self, message: bytes) -> None:
-        """Send a long message without a copy, if no other data is waiting."""
+        """Send a long message without copying it. The send buffer must be empty."""
         head = heading(len(message))
         if self._tls is not None:
             self._send(self._tls.seal(head, message))

@@ -1,13 +1,13 @@
-r"""A link to one peer, as a DEALER socket: it only sends, and reconnects whenever it ends.
+r"""An outgoing link to one peer that acts as a ZeroMQ DEALER socket and reconnects automatically.
 
-look up, connect --READY--> up --reset, silence--> wait 50 ms, 100 ms, ... 500 ms --> again
-           \\--refused, too slow--------------------------^
+resolve, connect --READY--> up --reset, timeout--> wait 50 ms, 100 ms, ... 500 ms --> retry
+           \--refused, too slow--------------------------^
 
-Frames for a peer that is not connected are dropped. If `keeps` is set, the link keeps the last
-few frames until the peer is connected.
+Frames are dropped while the peer is disconnected, unless `keeps` is set, in which case the last few
+are buffered.
 
-With TLS, a peer that speaks none is connected to again at once, in clear text, unless proofs are
-asked for.
+If the peer doesn't support TLS, the link immediately falls back to plaintext, unless peer
+authentication is required.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ANSWER_BYTES_MAX = 1 << 20
 
 
 class Outgoing:
-    """Begins to connect at its creation, which must happen in a running loop."""
+    """A link to a peer. It starts connecting when created, which requires a running event loop."""
 
     def __init__(
         self,
@@ -54,23 +54,25 @@ class Outgoing:
         proofs: Proofs | None = None,
         on_answer: Callable[[bytes], None] = lambda _: None,
     ) -> None:
-        """on_reset: called when an established link has ended, but not after `close`.
+        """Start connecting to `host` and `port`.
 
-        tls: returns what the next connection is made with; None: clear text. proofs: what this node
-        says of itself within TLS. on_answer: called with what comes; peers answer new nodes alone.
+        `on_reset` is called when an established link ends, except after `close`. `tls` returns the
+        context for the next connection; None means plaintext. `proofs` supplies the proof of
+        membership that is sent over TLS. `on_answer` is called with each received frame; peers only
+        respond to join requests.
         """
         self._watch, self._host, self._port = watch, host, port
         self._tls, self._proofs, self._on_answer = tls, proofs, on_answer
         self._on_reset, self._names = on_reset, names
         self._kept: deque[bytes] = deque(maxlen=keeps)
         self._connection: Connection | None = None
-        self.fault = ""  #: why the host has no known address, or why the peer closes the link
+        self.fault = ""  #: why the host cannot be resolved, or why the peer rejects the link
         self._closed = False
         self._task = watch.loop.create_task(self._keep_connected())
 
     @property
     def backlog(self) -> int:
-        """Return the number of frames that have not been sent."""
+        """The number of unsent frames."""
         connection = self._connection
         return len(self._kept) + (connection.backlog if connection is not None else 0)
 
@@ -79,13 +81,13 @@ class Outgoing:
         return 0 if self._connection is None else self._connection.unsent_bytes
 
     def send(self, frame: bytes) -> None:
-        """Send a frame. Drop it, or keep it (`keeps`), if the peer is not connected."""
+        """Send a frame. While the peer is disconnected, only the last `keeps` frames are kept."""
         connection = self._connection
         if connection is None or not connection.send(frame):
             self._kept.append(frame)
 
     def prove(self, proof: bytes) -> None:
-        """Say another proof, if the peer is connected."""
+        """Send an updated proof of cluster membership if the peer is connected."""
         if self._connection is not None:
             self._connection.prove(proof)
 
@@ -95,7 +97,7 @@ class Outgoing:
             self._connection.beat(silent_max)
 
     def close(self) -> None:
-        """Close the link at once, and do not reconnect."""
+        """Close the link immediately and stop reconnecting."""
         self._closed = True
         self._task.cancel()
         connection, self._connection = self._connection, None
@@ -107,8 +109,7 @@ class Outgoing:
         while True:
             await self._look_up()
             for address in self._names.addresses(self._host, self._port):
-                # The peer listens on one of these addresses. An attempt that fails now may succeed
-                # the next time.
+                # Try the next address on failure. This one is retried in the next round.
                 with contextlib.suppress(OSError, OverflowError, asyncio.TimeoutError):
                     if await self._try(address):
                         wait_s = WAIT_MIN_S
@@ -121,13 +122,13 @@ class Outgoing:
             wait_s = min(2 * wait_s, WAIT_MAX_S)
 
     async def _try(self, address: str) -> bool:
-        """Connect, and use the connection until it ends. Return whether it was ever ready."""
+        """Connect and use the connection until it ends. Return whether it ever became ready."""
         contexts = [None] if self._tls is None else [self._tls(), None]
         for context in contexts:
             if context is None and self._tls is not None and self._needs_tls():
                 return False
             connected = await asyncio.wait_for(self._connect(address), CONNECT_S)
-            if self._closed:  # before 3.12 `wait_for` may forget that it was cancelled
+            if self._closed:  # before Python 3.12, `wait_for` can swallow a cancellation
                 connected.close()
                 return False
             tls = None if context is None else Tls(context, expected_name(self._host))
@@ -150,7 +151,7 @@ class Outgoing:
         return self._proofs is not None and self._proofs.asked()
 
     async def _look_up(self) -> None:
-        """Ask for the host's addresses, and wait a short time for them."""
+        """Start resolving the host name and wait briefly for the result."""
         loop = self._watch.loop
         ended: asyncio.Future[None] = loop.create_future()
 
@@ -159,7 +160,7 @@ class Outgoing:
                 ended.set_result(None)
 
         def tell() -> None:
-            with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
+            with contextlib.suppress(RuntimeError):  # the loop has been closed
                 loop.call_soon_threadsafe(end)
 
         lookup = self._names.look_up(self._host, tell)
@@ -183,7 +184,7 @@ class Outgoing:
         return connecting
 
     async def _use(self, connected: socket.socket, tls: Tls | None) -> Connection:
-        """Use a connection until it ends."""
+        """Run ZMTP on a connected socket and return the connection once it has ended."""
         ended: asyncio.Future[None] = self._watch.loop.create_future()
 
         def on_end(_: Connection) -> None:
@@ -191,7 +192,7 @@ class Outgoing:
                 ended.set_result(None)
 
         wire = Wire(_TYPES, _ANSWER_BYTES_MAX)
-        # With TLS this leaves after the other side's certificate was checked.
+        # The proof is sent only after the peer's certificate has been verified.
         proof = self._proofs.own if tls is not None and self._proofs is not None else b""
         first = opening(b"DEALER", proof=proof)
         connection = Connection(self._watch, connected, wire, first, self._said, on_end, tls=tls)
@@ -202,7 +203,7 @@ class Outgoing:
         return connection
 
     def _said(self, connection: Connection) -> None:
-        """Send the kept frames, because the link is ready. Hand on what has come."""
+        """Pass received frames to `on_answer`, and send buffered frames now that the link is up."""
         while connection.messages:
             self._on_answer(connection.messages.popleft())
         while self._kept:

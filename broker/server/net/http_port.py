@@ -1,24 +1,24 @@
-"""The port for HTTP: accepts connections, and closes those that only take up room.
+"""The HTTP listener: accepts connections and enforces timeouts and a connection limit.
 
-    accepted --first byte, not read yet--> 0x16: waits for its turn, shakes hands --> idle
-                                           another: clear text -----------------------^
-    idle --first byte of a request--> coming --whole--> answered --> idle
+    accepted --peek at the first byte--> 0x16: queued, then TLS handshake --> idle
+                                         other: plaintext ---------------------^
+    idle --first byte of a request--> receiving --complete--> responding --> idle
 
-It does not read HTTP: the server tells each `Visit` how far a request is.
+This module doesn't parse HTTP. The HTTP server reports the progress of each request to its `Visit`.
 
-| waits for                   | at most                                         | else            |
-|-----------------------------|-------------------------------------------------|-----------------|
-| the first byte              | `FIRST_BYTE_S`                                  | closed          |
-| the end of the handshake    | `HANDSHAKE_S`                                   | closed          |
-| the first request, with TLS | `FIRST_BYTE_S`                                  | closed          |
-| the rest of a request       | `REQUEST_S`, and 1 s more for `BYTES_PER_S_MIN` | 408, closed     |
-| an answer to be read        | `UNREAD_S` without a byte taken                 | closed          |
-| the next request            | as long as the server likes                     | closed          |
-| room for another connection | not at all                                      | one is closed   |
+| waiting for                 | timeout                                     | on timeout     |
+|-----------------------------|---------------------------------------------|----------------|
+| the first byte              | `FIRST_BYTE_S`                              | closed         |
+| the end of the handshake    | `HANDSHAKE_S`                               | closed         |
+| the first request, with TLS | `FIRST_BYTE_S`                              | closed         |
+| the rest of a request       | `REQUEST_S`, plus 1 s per `BYTES_PER_S_MIN` | 408, closed    |
+| a response to be read       | `UNREAD_S` without progress                 | closed         |
+| the next request            | set by the HTTP server                      | closed         |
+| a free connection slot      | none                                        | one is evicted |
 
-Everybody who reaches the port is a stranger, so there is a limit for all connections together. See
-`UnknownConnections` for whose connection is closed above it: of those, one that is not being
-answered.
+No connection is trusted, so one limit applies to all of them. At the limit, `UnknownConnections`
+chooses the address to evict from, and a connection that is not waiting for a response is closed
+first.
 """
 
 from __future__ import annotations
@@ -39,27 +39,27 @@ from broker.server.net.unknown_connections import UnknownConnections, share_of_f
 from broker.server.net.watch import Watch
 
 FIRST_BYTE_S: Final = 60.0
-"""Browsers open connections ahead of their requests, and may keep them silent for a while."""
+"""Generous because browsers open connections in advance and may leave them unused for a while."""
 HANDSHAKE_S: Final = 10.0
 SHUTDOWN_S: Final = 2.0
-"""How long the other side may take to end TLS, or to read that it is too slow."""
+"""Time allowed for the other side to shut down TLS or to read a 408 response."""
 REQUEST_S: Final = 20.0
 BYTES_PER_S_MIN: Final = 10_000
-"""A large body may take longer, but not at any speed."""
+"""Minimum transfer rate of a request. A large body extends the timeout at this rate."""
 UNREAD_S: Final = 60.0
 LOOK_S: Final = 2.0
-"""How often the port looks for connections that are too slow."""
+"""Interval between checks for connections that have timed out."""
 HANDSHAKES_AT_ONCE: Final = 2
-"""After so many handshakes the node has its turn."""
+"""Maximum number of TLS handshakes started before yielding to the event loop."""
 CONNECTIONS_MAX: Final = 500
 FULL_S: Final = 60.0
-"""How often the log says that there is no room."""
+"""Minimum interval between warnings that the connection limit has been reached."""
 
 log = logging.getLogger("raftmq.port")
 
 
 class Visit(asyncio.Protocol):
-    """One connection, between its transport and the HTTP server's protocol for it.
+    """An HTTP connection: tracks timeouts between the transport and the server's protocol.
 
     The server calls `begin_answer`, `end_request` and `end_answer`.
     """
@@ -88,27 +88,28 @@ class Visit(asyncio.Protocol):
         serve: Callable[[], asyncio.BaseProtocol],
         ended: Callable[[Visit], None],
     ) -> None:
-        """ended: called when the connection is closed, by whomever."""
+        """Wrap an accepted socket. `ended` is called when either side closes the connection."""
         self.socket, self.address = accepted, address
         self._serve, self._ended = serve, ended
         self._loop = asyncio.get_running_loop()
         self._since: float | None = self._loop.time()
-        """When the wait for the next byte, or for the rest of a request, has begun. None: the
-        server decides how long the connection may stay."""
-        self._bytes = 0  #: of the request that comes
+        """When the wait for the first byte or for the rest of a request started. None while the
+        HTTP server controls the timeout.
+        """
+        self._bytes = 0  #: size of the current request so far
         self._unread: tuple[float, int] | None = None
-        """(since when, how much) was not taken by the other side, if it does not read."""
-        self.is_coming = False  #: a request has begun, and is not whole
-        self.is_answered = False  #: the server works on a request
-        self.is_refused = False  #: the other side is told that it is too slow
-        self.task: asyncio.Task[None] | None = None  #: the connection is handed to the server
-        self.transport: asyncio.Transport | None = None  #: the server has it
+        """(time of the last progress, buffered bytes) while the other side is not reading."""
+        self.is_coming = False  #: a request is partly received
+        self.is_answered = False  #: the server is handling a request
+        self.is_refused = False  #: a 408 response has been sent
+        self.task: asyncio.Task[None] | None = None  #: hands the connection to the server
+        self.transport: asyncio.Transport | None = None  #: set once the server owns it
         self._server: asyncio.Protocol
 
     def close(self) -> None:
-        """Close the connection at once, however far it is."""
+        """Close the connection immediately, whatever its state."""
         if self.transport is not None:
-            # No class is asked for: the transports of uvloop are none of asyncio's.
+            # No isinstance check, because uvloop's transports don't subclass asyncio's.
             self.transport.abort()
         elif self.task is not None:
             self.task.cancel()
@@ -116,19 +117,19 @@ class Visit(asyncio.Protocol):
             self.socket.close()
 
     def refuse(self) -> None:
-        """Answer that the request takes too long, and read no more of it.
+        """Respond with 408 Request Timeout and discard the rest of the request.
 
-        The connection is closed `SHUTDOWN_S` later, or at once if no request has begun.
+        The connection is closed after `SHUTDOWN_S`, or immediately if no request has started.
         """
         if self.is_refused or not self.is_coming or self.transport is None:
             self.close()
             return
-        # Who still sends would lose the answer if the connection were closed now.
+        # Closing now would make a client that is still sending lose the response.
         self.is_refused, self._since = True, self._loop.time()
         self.transport.write(_TOO_SLOW)
 
     def is_late(self, now: float) -> bool:
-        """Return whether this connection has used up its time."""
+        """Return whether the connection has timed out."""
         transport = self.transport
         if self._unread is not None and transport is not None:
             since, size = self._unread
@@ -143,27 +144,27 @@ class Visit(asyncio.Protocol):
         if not self.is_coming:
             return now - self._since > FIRST_BYTE_S
         if transport is not None and not transport.is_reading():
-            self._since = now  # the server takes no more of it for now
+            self._since = now  # the server has paused reading, so the client is not at fault
         return now - self._since > REQUEST_S + self._bytes / BYTES_PER_S_MIN
 
     # --- called by the HTTP server --------------------------------------------------------
 
     def begin_answer(self) -> None:
-        """The head of a request has come."""
+        """Record that the request headers have arrived and the server is handling the request."""
         self.is_answered = True
 
     def end_request(self) -> None:
-        """The request has come whole."""
+        """Record that the request has been received completely."""
         self.is_coming, self._since = False, None
 
     def end_answer(self) -> None:
-        """The answer is made."""
+        """Record that the response is complete."""
         self.is_answered = False
 
     # --- called by the transport ----------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.Protocol`, as for all that follow."""
+        """Create the server's protocol. This and the next methods implement `asyncio.Protocol`."""
         self.transport, self._since = cast("asyncio.Transport", transport), self._loop.time()
         self._server = cast("asyncio.Protocol", self._serve())
         self._server.connection_made(transport)
@@ -201,7 +202,7 @@ _TOO_SLOW: Final = (
 
 
 class HttpPort:
-    """Listens from its creation, in the running loop."""
+    """The HTTP listener. It starts accepting when created, which requires a running event loop."""
 
     def __init__(
         self,
@@ -210,24 +211,25 @@ class HttpPort:
         serve: Callable[[], asyncio.BaseProtocol],
         tls: Callable[[], ssl.SSLContext] | None,
     ) -> None:
-        """serve: makes the protocol of a new connection. tls: None: clear text alone.
+        """Listen on `host` and `port`. Raise `OSError` if the port is in use.
 
-        Raise `OSError` if the port is taken.
+        `serve` creates the protocol for a new connection. If `tls` is None, only plaintext is
+        accepted.
         """
         self._serve, self._tls = serve, tls
         self._loop = asyncio.get_running_loop()
         self._watch = Watch(self._loop)
         self._visits: UnknownConnections[Visit] = UnknownConnections()
-        self._silent: set[Visit] = set()  #: their sockets are watched for the first byte
+        self._silent: set[Visit] = set()  #: still waiting for their first byte
         self._hellos: Turns[Visit] = Turns()
         self._connections_max = share_of_files(CONNECTIONS_MAX)
         self._looks = False
-        self._full_at = -FULL_S  #: when the log has said so
+        self._full_at = -FULL_S  #: when the connection limit was last logged
         self._listener = ListeningSockets(host, port)
         self._listener.listen(self._watch, self._accept, self._make_room)
 
     def close(self) -> None:
-        """Accept no more connections. Those that the HTTP server has stay open."""
+        """Stop accepting. Connections already handed to the HTTP server stay open."""
         self._listener.close()
         for visit in list(self._visits):
             if visit.transport is None:
@@ -247,7 +249,7 @@ class HttpPort:
             self._loop.call_later(LOOK_S, self._look)
 
     def _look(self) -> None:
-        """Close the connections that are too slow."""
+        """Close the connections that have timed out."""
         now = self._loop.time()
         for visit in [visit for visit in self._visits if visit.is_late(now)]:
             if visit.transport is None:
@@ -259,7 +261,7 @@ class HttpPort:
             self._loop.call_later(LOOK_S, self._look)
 
     def _make_room(self) -> bool:
-        """Close a connection. Return False if there is none."""
+        """Evict one connection. Return False if there are no connections."""
         if not self._visits:
             return False
         same = self._visits.of_most()
@@ -283,14 +285,14 @@ class HttpPort:
         visit.close()
 
     def _forget(self, visit: Visit) -> None:
-        """Stop waiting for the first byte."""
+        """Stop waiting for a connection's first byte."""
         if visit in self._silent:
             self._silent.discard(visit)
             self._watch.forget(visit.socket)
 
     def _begin(self, visit: Visit, _: int) -> None:
         if visit not in self._visits:
-            return  # it was closed a moment ago, for a new one
+            return  # it has just been evicted
         try:
             first = visit.socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -330,7 +332,7 @@ class HttpPort:
         except ssl.SSLError as error:
             report_client(visit.address, fault_of(error))
         except OSError:
-            pass  # the other side has gone, or was too slow
+            pass  # the other side disconnected or timed out
         finally:
             if visit.transport is None:
                 self._visits.discard(visit)

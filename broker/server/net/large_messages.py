@@ -1,10 +1,10 @@
-"""Limits how many large messages a port receives concurrently, and paces them beside small ones.
+"""Admission control for large messages: limits their concurrency and their rate.
 
-    a large message begins --> its connection is not read --> admitted --> complete --> taken
+    a large message starts --> its connection is paused --> admitted --> complete --> consumed
 
-Without the limit, the partial messages of many clients could use all memory. A node also needs a
-long time for a large message, in which it serves no other client. So while other clients are
-active, large messages are admitted at a limited rate.
+Without a limit, partly received messages from many clients could exhaust memory. A large message
+also blocks the node's event loop for a long time, so large messages are admitted at a limited rate
+while other clients are active.
 """
 
 from __future__ import annotations
@@ -16,25 +16,27 @@ from typing import Final
 from broker.server.net.connection import Connection
 
 ACTIVE_MESSAGES: Final = 10
-"""With this many small messages or log entries in a second, other clients count as active. Entries
-reveal the clients of other nodes, which wait for the same replicas."""
+"""Rate of small messages or log entries per second at which other clients count as active.
+
+Log entries reveal the clients of other nodes, which depend on the same replicas.
+"""
 OWN_MESSAGES: Final = 3
-"""Each large message causes about this many itself: its publish, delivery and acknowledgement."""
+"""Approximate number of messages that a large one causes: publish, delivery, acknowledgement."""
 PACED_S_MAX: Final = 1.0
-"""The rate holds a message back for no longer, because clients send it again after two seconds."""
+"""Maximum delay imposed by the rate limit, because clients resend after two seconds."""
 SLOW_S: Final = 2.0
-"""A message that takes longer to arrive stops counting, so a slow link blocks no others."""
+"""Time after which an incomplete message stops counting, so that a slow link can't block others."""
 
 
 class LargeMessages:
     def __init__(self, loop: AbstractEventLoop, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s
-        self.bytes_max: float = math.inf  #: of the admitted messages; one always fits
-        self.small = 0  #: messages that the port has taken
-        self.entries = 0  #: that the node has applied
+        self.bytes_max: float = math.inf  #: limit on admitted bytes; one message always fits
+        self.small = 0  #: number of small messages that the port has consumed
+        self.entries = 0  #: number of log entries that the node has applied
         self._loop = loop
         self._waiting: dict[Connection, tuple[int, float]] = {}
-        self._admitted: dict[Connection, tuple[int, float]] = {}  #: size, and since when
+        self._admitted: dict[Connection, tuple[int, float]] = {}  #: (size, admission time)
         self._next_s = self._counted_s = -math.inf
         self._counted = 0, 0  #: `small` and `entries` at `_counted_s`
         self._own, self._is_shared = 0, False
@@ -47,7 +49,7 @@ class LargeMessages:
             self._admit()
 
     def release(self, connection: Connection) -> None:
-        """Call this when a large message was taken, or its connection has ended."""
+        """Release a connection's slot after its large message was consumed or it has closed."""
         self._waiting.pop(connection, None)
         if self._admitted.pop(connection, None) is not None:
             self._admit()

@@ -1,12 +1,13 @@
-r"""How the nodes of a cluster know one another.
+r"""Peer authentication with a shared cluster secret.
 
-a node's link --TLS, the certificate is checked--> READY with its proof --> in use
-                                                         \--none, a wrong one--> ERROR, closed
+peer link --TLS, certificate verified--> READY with a proof --> in use
+                                                   \--missing or invalid--> ERROR, closed
 
-The proof is an HMAC of the secret, so the secret itself is never sent. When the secret changes, a
-node says its new proof on the links that it has. So no link ends when a secret is replaced.
+The proof is an HMAC keyed with the secret, so the secret itself is never sent. When the secret
+changes, a node sends its new proof over its existing links, so rotating the secret causes no
+disconnects.
 
-Proofs are asked for while security is on. Without it all nodes are believed, as they always were.
+Proofs are required only while security is on. Otherwise every peer is trusted.
 """
 
 from __future__ import annotations
@@ -20,45 +21,45 @@ from broker.security.credentials import Secret
 
 _TEXT: Final = b"raftmq peer 1"
 BELIEVED_S: Final = 30.0
-"""How long a secret that was removed is still believed: other nodes may read their file later."""
+"""How long a removed secret stays valid, because peers may reload their file later."""
 UNKNOWN_S: Final = 1.0
-"""An unknown proof has the file read again, but not more often than this."""
+"""Minimum interval between reloads of the secret file that are triggered by unknown proofs."""
 
 
 def proof_of(secret: bytes) -> bytes:
-    """Return what a node that knows this secret says."""
+    """Return the proof that a node sends to show that it has this secret."""
     return hmac.digest(secret, _TEXT, "sha256")
 
 
 class Prover(Protocol):
-    """What is asked of a connection."""
+    """The attributes of a connection that peer authentication needs."""
 
     @property
     def sealed(self) -> bool:
-        """Whether it uses TLS."""
+        """Whether the connection uses TLS."""
 
     @property
     def proof(self) -> bytes:
-        """What the other side has said last; b"": nothing."""
+        """The most recent proof from the other side, or b"" if there is none."""
 
 
 class Proofs:
-    """What this node says to others, and whom it believes."""
+    """Provides this node's proof of membership and verifies the proofs of peers."""
 
     def __init__(self, secret: Secret, asked: Callable[[], bool] = lambda: False) -> None:
-        """asked: returns whether other nodes need a proof now."""
+        """Derive the proofs from `secret`. `asked` returns whether peers must authenticate."""
         self._secret, self.asked = secret, asked
         self._looked_at = time.monotonic()
-        self._removed: dict[bytes, float] = {}  #: proof -> until when it is still believed
+        self._removed: dict[bytes, float] = {}  #: proof -> time until which it stays valid
         self._learn()
 
     @property
     def own(self) -> bytes:
-        """What this node says; b"": it has no secret."""
+        """The proof that this node sends, or b"" if it has no secret."""
         return self._said
 
     def look(self) -> None:
-        """Read the secret again if its file was replaced."""
+        """Reload the secret if its file has changed."""
         self._looked_at = time.monotonic()
         before = self._believed
         if self._secret.look():
@@ -67,7 +68,7 @@ class Proofs:
             self._removed.update(dict.fromkeys(before - self._believed, until))
 
     def is_right(self, link: Prover) -> bool:
-        """Return whether a node of this cluster speaks there."""
+        """Return whether the link uses TLS and has presented a valid proof."""
         if not (link.sealed and link.proof):
             return False
         if self._believes(link.proof):
@@ -78,9 +79,9 @@ class Proofs:
         return self._believes(link.proof)
 
     def fault(self, link: Prover) -> str:
-        """Return why the link must be closed, and what to do; "" if it may stay.
+        """Return why the link must be rejected and how to fix that, or "" if it is accepted.
 
-        The text is in the logs of both nodes.
+        Both nodes log this text.
         """
         if not self.asked() or self.is_right(link):
             return ""

@@ -1,15 +1,15 @@
-"""A listening port, as a ROUTER socket: takes messages of many connections, in turns.
+"""A listening port that acts as a ZeroMQ ROUTER socket and serves its connections fairly.
 
-A connection that sends very much does not delay the others. Each connection that has messages gets
-its turn, one message at a time. If too many messages of a connection are waiting, the port stops
-reading from that connection.
+Messages are consumed round-robin, one per connection, so a busy connection cannot delay the others.
+The port stops reading from a connection that has too many messages waiting.
 
-Clear text and TLS share the port. A handshake takes a millisecond, and after a node's death a third
-of all clients may ask for one: the port does a few of them, and then lets the node have its turn.
-Addresses take turns too, so a flood from one of them does not hold up the others.
+Plaintext and TLS share the port. A handshake takes about a millisecond, and a third of all clients
+may reconnect when a node fails, so the port performs a few handshakes at a time and then yields to
+the event loop. Handshakes are also scheduled round-robin by address, so a flood from one address
+cannot delay the others.
 
-    accepted --> a stranger: small messages, a place that it may lose --> known: by its session, its
-                                                                          cluster, or its proof
+    accepted --> untrusted: small messages only, may be evicted --> trusted: identified by its
+                                                                    session, cluster ID or proof
 """
 
 from __future__ import annotations
@@ -43,31 +43,35 @@ from broker.server.net.watch import Watch
 from broker.wire.zmtp import BEGINNING_BYTES, STRANGER_BYTES_MAX, Wire, opening
 
 BACKLOG = 8192
-"""Connections that the kernel keeps until they are accepted, if `net.core.somaxconn` allows so
-many. A client that finds no room is not refused: it gets no answer."""
+"""Length of the kernel's accept queue, capped by `net.core.somaxconn`.
+
+When the queue is full, new clients get no response rather than a refusal.
+"""
 ACCEPTS_AT_ONCE = 64
 ACCEPT_AGAIN_S = 1.0
-"""Wait so long if there are no file descriptors left."""
+"""How long to pause accepting when the process has run out of file descriptors."""
 RECEIVE_BUFFER_BYTES = 4 << 20
-"""Size of the kernel's buffer for each connection. The buffer takes the data that comes while a
-turn writes and does not read."""
+"""Kernel receive buffer per connection, which absorbs data while the node is writing to disk."""
 WAITING_BYTES_MAX = 4 << 20
-"""Limit for data of one connection that was read and not taken yet. Above it the port stops reading
-for a while."""
+"""Maximum unconsumed data per connection. Beyond it, the port pauses reading."""
 
 SILENT_MAX = 5000
-"""Limit for connections of unknown senders; see `UnknownConnections`.
+"""Maximum number of untrusted connections; see `UnknownConnections`.
 
-After a node's death a third of all clients may connect at once."""
+When a node fails, a third of all clients may reconnect at once.
+"""
 
 HANDSHAKES_AT_ONCE = 8
-"""After so many handshakes the node has its turn, if its turns are short."""
+"""Number of handshakes before yielding to the event loop, if loop iterations are fast."""
 HANDSHAKES_S_MAX = 0.02
-"""Handshakes go on for as long as the node's last turn took, but no longer than this. Otherwise
-clients would come in the more slowly, the more of them are in and keep the node busy."""
+"""Maximum duration of a batch of handshakes.
+
+Up to this limit, a batch runs for as long as the last loop iteration took. Otherwise new clients
+would be admitted more slowly as the connected ones make the node busier.
+"""
 
 BEATS_AT_ONCE = 200
-"""So many connections are asked for a sign of life at once; more in `BEAT_GROUPS` groups."""
+"""Number of connections above which heartbeats are spread over `BEAT_GROUPS` groups."""
 BEAT_GROUPS = 10
 BEAT_SPREAD_S = 0.8
 
@@ -78,18 +82,18 @@ _OPENING = opening(b"ROUTER")
 log = logging.getLogger("raftmq.port")
 
 Knows: TypeAlias = Callable[[bytes, bytes], bool]
-"""Returns whether the sender, by (identity, beginning of a message), may send large messages."""
+"""Takes (identity, message prefix) and returns whether the sender may send large messages."""
 
 
 Find: TypeAlias = "Callable[..., list[tuple[Any, ...]]]"
-"""`socket.getaddrinfo`, or a replacement for it."""
+"""The type of `socket.getaddrinfo`."""
 
 OF_ONE_SOURCE = 2
-"""So many handshakes of one source are done before the node has its turn."""
+"""Maximum number of handshakes per source address in one batch."""
 
 
 class Turns(Generic[T]):
-    """Connections that wait for something. Sources take turns."""
+    """A queue of connections that is served round-robin by source address."""
 
     def __init__(self) -> None:
         self._by_source: dict[str, deque[T]] = {}
@@ -99,12 +103,12 @@ class Turns(Generic[T]):
         return self._count
 
     def add(self, each: T, address: str) -> None:
-        """Add a connection from this address, behind its others."""
+        """Append a connection to the queue of its source address."""
         self._by_source.setdefault(source_of(address), deque()).append(each)
         self._count += 1
 
     def take(self, most: int) -> list[T]:
-        """Remove and return the next connections, at most `OF_ONE_SOURCE` of each source."""
+        """Remove and return up to `most` connections, at most `OF_ONE_SOURCE` per source."""
         taken: list[T] = []
         for source in [*islice(self._by_source, most)]:
             if len(taken) == most:
@@ -113,16 +117,16 @@ class Turns(Generic[T]):
             count = min(OF_ONE_SOURCE, len(same), most - len(taken))
             taken += [same.popleft() for _ in range(count)]
             if same:
-                self._by_source[source] = same  # behind all other sources
+                self._by_source[source] = same  # move the source to the back
         self._count -= len(taken)
         return taken
 
 
-# --- the port ---
+# --- The port ---
 
 
 class ListeningSockets:
-    """The listening sockets of a port. They are bound at its creation; see `bound_at`."""
+    """The listening sockets of a port, bound on creation by `bound_at`."""
 
     def __init__(self, host: str, port: int, find: Find = socket.getaddrinfo) -> None:
         self._sockets = bound_at(host, port, find)
@@ -134,17 +138,17 @@ class ListeningSockets:
         on_accept: Callable[[socket.socket, str], None],
         make_room: Callable[[], bool],
     ) -> None:
-        """Accept connections. on_accept: called with each, and with the address of its other side.
+        """Start accepting connections and pass each socket and remote address to `on_accept`.
 
-        make_room: closes a connection because no file descriptors are left. Returns False if there
-        is none to close; then the port rests for `ACCEPT_AGAIN_S`.
+        `make_room` is called to evict a connection when file descriptors run out. If it returns
+        False, accepting pauses for `ACCEPT_AGAIN_S`.
         """
         self._watch, self._on_accept, self._make_room = watch, on_accept, make_room
         for listening in self._sockets:
             self._begin(watch, listening)
 
     def close(self) -> None:
-        """Accept no more connections."""
+        """Close the listening sockets."""
         for listening in self._sockets:
             if self._watch is not None:
                 self._watch.forget(listening)
@@ -162,18 +166,18 @@ class ListeningSockets:
                 return
             except OSError as error:
                 if error.errno not in _NO_ROOM:
-                    continue  # the connection was gone before it was accepted
+                    continue  # the connection was aborted before it was accepted
                 if not self._make_room():
                     log.error("cannot accept connections: %s", error)
                     watch.forget(listening)
                     watch.loop.call_later(ACCEPT_AGAIN_S, self._begin, watch, listening)
-                return  # what was closed is free in the loop's next round
+                return  # the evicted descriptor is available in the next loop iteration
             else:
                 self._on_accept(accepted, str(place[0]))
 
 
 class Port:
-    """Binds at its creation. `listen` begins to accept connections."""
+    """A ZMTP port. It binds on creation and accepts connections after `listen`."""
 
     def __init__(
         self,
@@ -189,28 +193,36 @@ class Port:
         proofs: Proofs | None = None,
         large_bytes_per_s: int = 0,
     ) -> None:
-        """Raise `OSError` if the address is not available; for a name, if none of its addresses is.
+        """Bind the port.
 
-        frames_max: limit for one connection's messages that wait to be taken; 0: no limit. tls:
-        returns what connections with TLS are to be accepted with now; None: not at all.
-        on_fault: called with the address of somebody with whom there is no TLS, and the reason.
-        strangers_max: limit for connections of unknown senders; None: `SILENT_MAX`. proofs: of the
-        port for nodes: who has no right one is not listened to while proofs are asked for.
-        large_bytes_per_s: see `large_messages.py`; 0: they are not limited.
+        Args:
+            host: Address or host name to listen on.
+            port: TCP port number.
+            frames_max: Maximum number of unconsumed messages per connection; 0 for no limit.
+            message_bytes_max: Maximum size of a message.
+            find: Resolves `host`.
+            tls: Returns the current context for TLS connections, or None to reject them.
+            on_fault: Called with the remote address and the error when TLS fails.
+            strangers_max: Maximum number of untrusted connections; `SILENT_MAX` by default.
+            proofs: Authenticates connections to the peer port.
+            large_bytes_per_s: See `large_messages.py`; 0 for no limit.
+
+        Raises:
+            OSError: The port is in use, or none of the host's addresses is available.
         """
         self._listener = ListeningSockets(host, port, find)
         self._frames_max, self._message_bytes_max = frames_max, message_bytes_max
         self._connections: set[Connection] = set()
         self._silent: UnknownConnections[Connection] = UnknownConnections()
-        """Connections whose senders were not known when they were last looked at."""
+        """Connections that were untrusted when they were last checked."""
         self._strangers_max = share_of_files(strangers_max or SILENT_MAX)
         self._proofs = proofs
         self._by_identity: dict[bytes, Connection] = {}
-        self._turns: deque[Connection] = deque()  #: connections that have messages, each once
+        self._turns: deque[Connection] = deque()  #: connections with messages, no duplicates
         self._numbers = itertools.count(1)
         self._tls, self._on_fault = tls, on_fault
-        self._hellos: Turns[Connection] = Turns()  #: wait for their handshake
-        self._hellos_since = 0.0  #: since when they wait for the node's turn to end
+        self._hellos: Turns[Connection] = Turns()  #: waiting for a TLS handshake
+        self._hellos_since = 0.0  #: when the last batch of handshakes yielded to the loop
         self._watch: Watch | None = None
         self._on_messages: Callable[[], None] = lambda: None
         self._knows: Knows | None = None
@@ -220,9 +232,10 @@ class Port:
     def listen(
         self, watch: Watch, on_messages: Callable[[], None], knows: Knows | None = None
     ) -> None:
-        """Accept connections. `on_messages` is called when there are messages to take.
+        """Start accepting connections. `on_messages` is called when messages are available.
 
-        knows: decides which senders may send more than `STRANGER_BYTES_MAX` at a time; None: all.
+        `knows` decides which senders may send more than `STRANGER_BYTES_MAX` at a time. If it is
+        None, all senders may.
         """
         self._watch, self._on_messages, self._knows = watch, on_messages, knows
         if self._large_bytes_per_s:
@@ -230,7 +243,7 @@ class Port:
         self._listener.listen(watch, partial(self._accept, watch), self._make_room)
 
     def limit_large_messages(self, bytes_max: float, entries: int) -> None:
-        """entries: how many the node has applied in all shards."""
+        """Update the large message limit. `entries` is the total applied in all shards."""
         if self._large is not None:
             self._large.bytes_max, self._large.entries = bytes_max, entries
 
@@ -238,18 +251,18 @@ class Port:
         return [(each.identity, each.unsent_bytes) for each in self._connections if each.backlog]
 
     def __bool__(self) -> bool:
-        """Return whether there are messages to take."""
+        """Return whether any messages are waiting to be consumed."""
         return bool(self._turns)
 
     def take(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (identity, message) while there are messages."""
+        """Yield (identity, message) round-robin until no messages are left."""
         turns = self._turns
         while turns:
             connection = turns.popleft()
             messages = connection.messages
             if not messages:
                 connection.queued = False
-                continue  # it was refused
+                continue  # the connection was rejected and its messages dropped
             message = messages.popleft()
             if (large := self._large) is not None:
                 if len(message) > LARGE_BYTES:
@@ -268,11 +281,12 @@ class Port:
             yield connection.identity, message
 
     def send(self, identity: bytes, message: bytes, *, frames_max: int) -> bool:
-        """Send a message. Return False if that is not possible.
+        """Send a message to a connection. Return False if it is unreachable.
 
-        The identity is not connected, or `frames_max` frames wait because the other side does not
-        read. If the other side has gone, the message is dropped, and this returns True until all
-        that it has sent was taken: otherwise the node would forget whose messages they are.
+        A connection is unreachable if the identity is unknown, or if `frames_max` frames are unsent
+        because the other side isn't reading. After the other side disconnects, messages are dropped
+        but the result stays True until everything it sent has been consumed. Otherwise the node
+        would lose track of which session those messages belong to.
         """
         connection = self._by_identity.get(identity)
         if connection is None:
@@ -283,14 +297,15 @@ class Port:
         return connection.send(message) or connection.has_more
 
     def origin(self, identity: bytes) -> tuple[str, bool]:
-        """Return the address of a connection's other side, and whether the connection uses TLS."""
+        """Return a connection's remote address and whether it uses TLS."""
         connection = self._by_identity.get(identity)
         return ("?", False) if connection is None else connection.origin()
 
     def beat(self, silent_max: int, stalled_max: int = 0) -> None:
-        """Ask all connections for a sign of life. Close those without one for so many beats.
+        """Run the heartbeat of every connection; see `Connection.beat`.
 
-        Many connections are asked in groups, within `BEAT_SPREAD_S`. Each stays in its group.
+        If there are many connections, they are split into stable groups that are spread over
+        `BEAT_SPREAD_S`.
         """
         if len(self._connections) <= BEATS_AT_ONCE or self._watch is None:
             self._beat(list(self._connections), silent_max, stalled_max)
@@ -311,7 +326,7 @@ class Port:
                 self._admit(connection)
 
     def close(self) -> None:
-        """Close the port and all its connections at once."""
+        """Close the port and all its connections immediately."""
         self._listener.close()
         for connection in list(self._connections):
             connection.close()
@@ -332,11 +347,11 @@ class Port:
             self._make_room()
 
     def _make_room(self) -> bool:
-        """Close a connection of an unknown sender. Return False if there is none."""
+        """Free one slot for an untrusted connection. Return False if no slot is in use."""
         if not self._silent:
             return False
         each = self._silent.first
-        if self._is_trusted(each, b""):  # a session may have been opened meanwhile
+        if self._is_trusted(each, b""):  # it may have opened a session since the last check
             self._trust(each)
         else:
             self._silent.discard(each)
@@ -344,11 +359,11 @@ class Port:
         return True
 
     def handshakes_waiting(self) -> int:
-        """Return how many connections wait for their TLS handshake."""
+        """Return the number of connections that are waiting for a TLS handshake."""
         return len(self._hellos)
 
     def _hello(self, connection: Connection) -> None:
-        """A connection begins with TLS: it has to wait for those before it."""
+        """Queue a connection that has started a TLS handshake."""
         self._hellos.add(connection, connection.address)
         if len(self._hellos) == 1 and self._watch is not None:
             self._shake_soon(self._watch)
@@ -373,7 +388,7 @@ class Port:
                 self._shake_soon(self._watch)
 
     def _is_trusted(self, connection: Connection, message: bytes) -> bool:
-        """Return whether a connection does not count as silent, after this message."""
+        """Return whether a connection can be trusted, given the message it has sent."""
         if self._knows is None:
             return bool(message)
         return self._is_known(self._knows, connection, message[:BEGINNING_BYTES])
@@ -408,7 +423,7 @@ class Port:
         connection.receive_bytes = RECEIVE_BYTES
 
     def _admit(self, connection: Connection) -> bool:
-        """Close the connection of a node that has not proved that it belongs here, if it must."""
+        """Authenticate a peer connection if required. Close it and return False on failure."""
         proofs = self._proofs
         if proofs is None:
             return True
@@ -421,10 +436,10 @@ class Port:
         return not fault
 
     def _name(self, connection: Connection) -> None:
-        """Give a connection its identity: a new number.
+        """Assign a new unique number as the connection's identity.
 
-        What it calls itself does not count. Anybody can say the name of another one, whose session
-        he would get, or whose link would be closed in favour of his.
+        The identity that the other side claims is ignored. Otherwise a client could claim another
+        client's identity and take over its session or have its link closed.
         """
         connection.identity = next(self._numbers).to_bytes(8, "big")
         self._by_identity[connection.identity] = connection
@@ -432,7 +447,7 @@ class Port:
     def _ended(self, connection: Connection) -> None:
         if connection.fault is not None:
             self._on_fault(connection.address, connection.fault)
-        connection.wire.end()  # in a cycle it would stay until a garbage collection, which is rare
+        connection.wire.end()  # break the reference cycle, because garbage collections are rare
         if self._large is not None:
             self._large.release(connection)
         self._connections.discard(connection)
@@ -442,9 +457,9 @@ class Port:
 
 
 def bound_at(host: str, port: int, find: Find = socket.getaddrinfo) -> list[socket.socket]:
-    """Return listening sockets at all addresses of a host that this machine has.
+    """Return a listening socket for each of the host's addresses that is local to this machine.
 
-    Raise `OSError` if there is none, or if the port is taken.
+    Raise `OSError` if there is no such address or the port is in use.
     """
     places = _where(host, port, find)
     bound: list[socket.socket] = []
@@ -476,7 +491,7 @@ def _bound_at(family: int, address: Any) -> socket.socket:
         if family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         bound.bind(address)
-        # If another process has the port, this fails now, and not after the data was opened.
+        # Listen now, so that a port conflict is detected before the data directory is opened.
         bound.listen(BACKLOG)
     except BaseException:
         bound.close()
@@ -485,9 +500,9 @@ def _bound_at(family: int, address: Any) -> socket.socket:
 
 
 def _takes(size: int) -> bool:
-    """Return whether the system allows receive buffers of this size.
+    """Return whether the system allows a receive buffer of the given size.
 
-    If it does not, the system would set a smaller buffer, which would not grow any more.
+    If it doesn't, requesting that size would set a smaller buffer and also disable autotuning.
     """
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
@@ -495,7 +510,7 @@ def _takes(size: int) -> bool:
 
 
 def _where(host: str, port: int, find: Find) -> list[tuple[int, Any]]:
-    """Return (family, address) of each place to listen at."""
+    """Return (family, address) for each address to listen on."""
     if host in WILDCARDS:
         dual = host != "0.0.0.0" and socket.has_dualstack_ipv6()
         return [(socket.AF_INET6, ("::", port)) if dual else (socket.AF_INET, ("0.0.0.0", port))]

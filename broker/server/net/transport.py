@@ -1,18 +1,17 @@
-"""The network connections of a node that speak ZeroMQ: two ports, and a link to each peer.
+"""A node's ZeroMQ connections: a client port, a peer port and an outgoing link to each peer.
 
-    clients  Port                        identity, frame      the port numbers its connections
-    peers    Port                        identity, frame      received from; who asks to join is
-                                                              answered
-             Outgoing x n                frame       only sent to
-             Outgoing, when needed       frame       ... with parts of snapshots alone
+    clients  Port                    identity, frame    the port assigns the identities
+    peers    Port                    identity, frame    receives only, except for join requests
+             Outgoing x n            frame              sends only
+             Outgoing, on demand     frame              sends only snapshot parts
 
-All of them use ZeroMQ's protocol (`zmtp.py`) within the node's own event loop, without libzmq.
-libzmq has an I/O thread that would have to be woken for each frame, at both ends. Both ends of a
-link ask for signs of life. They close a link that shows none for `link_lost_ms`.
+All connections implement ZeroMQ's wire protocol (`zmtp.py`) in the node's event loop. libzmq is not
+used because its I/O thread would have to be woken for every frame, at both ends. Both ends of a
+link send heartbeats and close the link after `link_lost_ms` of silence.
 
-With a certificate, links between nodes use TLS. A peer that speaks clear text alone, such as one of
-an older version, is connected to again in clear text, unless security is on. Within TLS a node says
-its proof (`certificates.py`).
+If the node has a certificate, peer links use TLS and carry the node's proof of membership
+(`certificates.py`). Unless security is on, they fall back to plaintext for peers without TLS, such
+as older versions.
 """
 
 from __future__ import annotations
@@ -33,33 +32,37 @@ from broker.server.net.watch import Watch
 
 BEAT_MS = 1000
 CLIENT_FRAMES_MAX = 1000
-"""Limit for one client's frames that wait to be handled. Above it the node stops reading the link,
-and TCP makes the client wait. Clients limit their unanswered operations; this is for a client that
-does not."""
+"""Maximum number of unprocessed frames per client.
+
+Beyond it, the node stops reading and TCP applies backpressure. Well-behaved clients limit their
+outstanding operations and never reach it.
+"""
 
 PARTS_MAX = 4
-"""Limit for parts of snapshots that wait for the link to one peer. Further parts are dropped, and
-the peer asks for them again."""
+"""Maximum number of unsent snapshot parts per peer.
+
+Further parts are dropped, and the peer requests them again.
+"""
 
 UNREAD_FRAMES_MAX = 10_000
-"""Limit for frames to one client that does not read. Above it the link counts as lost."""
+"""Maximum number of unsent frames per client. Beyond it, the link is treated as lost."""
 
 PEER_STRANGERS_MAX = 200
-"""Links to the port for nodes whose senders have not shown that they belong to the cluster."""
+"""Maximum number of peer port connections that have not yet shown cluster membership."""
 
 PEER_BYTES_MAX = 1 << 31
-"""Peers batch: one frame has all deliveries of an entry to the clients of one node."""
+"""Maximum peer frame size. One frame batches all of an entry's deliveries for a node's clients."""
 
 
 class Transport:
-    """All network connections of a node. The event loop owns them."""
+    """A node's client and peer connections. Use only from the event loop."""
 
     def __init__(
         self, config: Config, certificates: Certificates | None = None, proofs: Proofs | None = None
     ) -> None:
         """Bind the ports. Raise `ConfigError` if an address is not available.
 
-        certificates: None: clear text alone. proofs: None: all nodes are believed.
+        Without `certificates`, only plaintext is used. Without `proofs`, all peers are trusted.
         """
         self._certificates, self._proofs = certificates, proofs
         self._said = proofs.own if proofs is not None else b""
@@ -103,13 +106,13 @@ class Transport:
         serves: Callable[[bytes], bool],
         cluster: bytes,
     ) -> None:
-        """Accept connections.
+        """Start accepting connections.
 
-        on_frames: called when a frame has come. on_reset: called with the peer whose link was
-        reset.
+        `on_frames` is called when a frame arrives, and `on_reset` with the name of a peer whose
+        link was reset.
 
-        Only known senders may send large frames. Those are clients that this node `serves`, by
-        identity, and peers, whose frames begin with the id of their `cluster`.
+        Only trusted senders may send large frames: clients for whose identity `serves` returns
+        True, and peers whose frames start with the `cluster` ID.
         """
         self._watch = watch = Watch(loop)
         self._on_reset = on_reset
@@ -118,7 +121,7 @@ class Transport:
         self._beating = loop.call_later(BEAT_MS / 1000, self._beat, loop)
 
     def follow(self, endpoints: dict[str, tuple[str, int]]) -> None:
-        """Connect to these nodes, and disconnect from all others."""
+        """Connect to the given nodes and disconnect from all others."""
         for node in [node for node in self._links if endpoints.get(node) != self._places[node]]:
             self._links.pop(node).close()
             del self._places[node]
@@ -139,17 +142,17 @@ class Transport:
         )
 
     def send_peer(self, node: str, frame: bytes) -> None:
-        """Send a frame. Drop it if the peer is not connected, or not listed any more."""
+        """Send a frame to a peer. Drop it if the peer is disconnected or no longer a member."""
         link = self._links.get(node)
         if link is not None:
             link.send(frame)
 
     def answer_stranger(self, identity: bytes, frame: bytes) -> None:
-        """Send an answer over the link by which a frame came, or drop it."""
+        """Respond over the peer port connection that a request arrived on, if it is still open."""
         self.peers.send(identity, frame, frames_max=UNREAD_FRAMES_MAX)
 
     def send_part(self, node: str, frame: bytes) -> None:
-        """Send a part of a snapshot. Drop it if `PARTS_MAX` parts are waiting."""
+        """Send a snapshot part. Drop it if `PARTS_MAX` parts are still unsent."""
         link = self._part_links.get(node)
         if link is None:
             if node not in self._places:
@@ -157,19 +160,19 @@ class Transport:
             link = self._link(self._places[node], on_reset=lambda: None, keeps=PARTS_MAX)
             self._part_links[node] = link
         if link.backlog < PARTS_MAX:
-            link.send(frame)  # otherwise the peer asks for the part again
+            link.send(frame)  # otherwise the peer requests the part again
 
     def send_client(self, identity: bytes, frame: bytes) -> bool:
-        """Send a frame. Return False if this client cannot be reached any more."""
+        """Send a frame to a client. Return False if the client is no longer reachable."""
         return self.clients.send(identity, frame, frames_max=UNREAD_FRAMES_MAX)
 
     def unsent_bytes(self) -> dict[bytes | str, int]:
-        """Return what the kernel has not taken yet, by client identity or peer name."""
+        """Return the size of each send buffer, keyed by client identity or peer name."""
         peers = [(node, link.unsent_bytes) for node, link in self._links.items() if link.backlog]
         return dict([*peers, *self.clients.unsent_bytes()])
 
     def close(self) -> None:
-        """Close all connections at once, without waiting for unsent data."""
+        """Close all connections immediately, discarding unsent data."""
         for link in (*self._links.values(), *self._part_links.values()):
             link.close()
         self.clients.close()
@@ -194,7 +197,7 @@ class Transport:
 
 
 def _bound(host: str, port: int, option: str, **how: Any) -> Port:
-    """Return a port; how: the other arguments of `Port`."""
+    """Create a `Port` with the arguments in `how`. Raise `ConfigError` if binding fails."""
     try:
         return Port(host, port, **how)
     except OSError as error:

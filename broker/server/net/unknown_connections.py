@@ -1,7 +1,8 @@
-"""Connections whose senders are not known yet: there is a limit for them.
+"""Tracks untrusted connections and chooses which to evict when there are too many.
 
-Above it, one connection of the address that has the most is closed: its oldest. So whoever comes
-from another address than a flood finds a place, and from the same address the newest does.
+The oldest connection of the address with the most connections is evicted. During a flood, clients
+from other addresses can therefore still connect, and so can the newest connection from the flooding
+address.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 FILES_SHARE = 5
-"""Strangers of one port get this part of the descriptors. There are three ports."""
+"""Each of the three ports may use 1/`FILES_SHARE` of the descriptors for untrusted connections."""
 
 NETWORK_BYTES = 8
-"""Of an address of IPv6: who has one address of a network has all of them."""
+"""Length of the IPv6 prefix that identifies a source, since one host may control a whole /64."""
 
 
 def source_of(address: str) -> str:
-    """Return by what senders are told apart: their address, or their network with IPv6."""
+    """Return the key that identifies a source: its IPv4 address or its IPv6 network."""
     if ":" not in address:
         return address
     try:
@@ -34,19 +35,19 @@ def source_of(address: str) -> str:
 
 
 def share_of_files(most: int) -> int:
-    """Return `most`, or less if this process may open few files: strangers must leave the rest."""
+    """Return `most`, capped so that untrusted connections cannot exhaust the file descriptors."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return most if limit == resource.RLIM_INFINITY else max(1, min(most, limit // FILES_SHARE))
 
 
 class UnknownConnections(Generic[T]):
-    """Connections in the order in which they came, by the addresses from which they came."""
+    """Untrusted connections, grouped by source address and ordered by arrival."""
 
     def __init__(self) -> None:
         self._sources: dict[T, str] = {}
         self._by_source: dict[str, dict[T, None]] = {}
         self._by_count: dict[int, dict[str, None]] = {}  #: number of connections -> sources
-        self._most = 0  #: the highest key of `_by_count`; 0: there is none
+        self._most = 0  #: the highest key of `_by_count`, or 0 if it is empty
 
     def __len__(self) -> int:
         return len(self._sources)
@@ -58,7 +59,7 @@ class UnknownConnections(Generic[T]):
         return iter(self._sources)
 
     def add(self, each: T, address: str) -> None:
-        """Add a connection from this address."""
+        """Add a connection from the given address."""
         source = source_of(address)
         self._sources[each] = source
         same = self._by_source.setdefault(source, {})
@@ -66,7 +67,7 @@ class UnknownConnections(Generic[T]):
         self._count(source, len(same) - 1, len(same))
 
     def discard(self, each: T) -> None:
-        """Forget a connection: its sender is known, or it has ended."""
+        """Remove a connection that has become trusted or has closed."""
         source = self._sources.pop(each, None)
         if source is None:
             return
@@ -78,11 +79,11 @@ class UnknownConnections(Generic[T]):
 
     @property
     def first(self) -> T:
-        """Return the connection that is the first to go."""
+        """The next connection to evict."""
         return next(iter(self.of_most()))
 
     def of_most(self) -> Collection[T]:
-        """Return the connections of the address that has the most, the oldest first."""
+        """Return the connections of the source that has the most, oldest first."""
         return self._by_source[next(iter(self._by_count[self._most]))]
 
     def _count(self, source: str, before: int, after: int) -> None:

@@ -1,7 +1,7 @@
-"""Watches many sockets through a single descriptor of the event loop.
+"""Watches many sockets through a single file descriptor registered with the event loop.
 
-uvloop's own `add_reader` drops a socket that was reset, even if there is still data to read. So a
-client's last messages would be lost.
+uvloop's `add_reader` drops a socket after a reset even if it still has unread data, which would
+lose a client's last messages.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 
 class Watch:
-    """Begins at its creation, in a loop. After `close`, the watched sockets stay open."""
+    """A selector attached to an event loop. `close` leaves the watched sockets open."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -21,7 +21,7 @@ class Watch:
         loop.add_reader(selector.fileno(), self._ready)
 
     def set(self, sock: socket.socket, events: int, on_event: Callable[[int], None]) -> None:
-        """Call `on_event` when any of `events` has come (READ, WRITE; 0: stop watching)."""
+        """Call `on_event` when any of `events` (READ, WRITE) occurs. Pass 0 to stop watching."""
         if not events:
             self.forget(sock)
         elif sock in self._selector.get_map():
