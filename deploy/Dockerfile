@@ -1,19 +1,19 @@
-# The image of a node; the same image runs Celery workers, for the client is in it too.
+# The RaftMQ node image. It includes the client, so it can also run Celery workers.
 #
 #     docker build -f deploy/Dockerfile -t raftmq .
 #
-# `make image` builds it for amd64 and arm64 under one name.
+# `make image` builds a multi-architecture image for amd64 and arm64.
 #
-# A node listens on all addresses of its container. Publish its ports to this machine alone, as in
-# `-p 127.0.0.1:7650:7650`, or set RAFTMQ_REQUIRE_SECURITY=1: it then starts with TLS, a secret and
-# users alone (docs/security.md). Without these it says in its log that everybody can use it.
+# A node listens on all interfaces of its container. Either publish its ports on localhost only
+# (`-p 127.0.0.1:7650:7650`), or set RAFTMQ_REQUIRE_SECURITY=1 so that it refuses to start without TLS,
+# a cluster secret and users (docs/security.md). An unsecured node logs a warning.
 #
-# Any image with Python 3.10 or newer and its venv module can be the base:
+# Any image with Python 3.10 or newer and the venv module can serve as the base:
 #     --build-arg BASE_IMAGE=...
-# Without a network: put the wheels of raftmq and of all it needs, made for the Python of the
-# base image, into deploy/wheels/ before the build; nothing is fetched then.
+# For an offline build, first put the wheels of raftmq and all its dependencies, built for the base
+# image's Python, into deploy/wheels/.
 #
-# No syntax line, no mounts: the builder of any engine since 17.05 takes this file.
+# This file avoids syntax directives and mounts so that it builds on Docker 17.05 and later.
 ARG BASE_IMAGE=docker.io/library/python:3.11-slim
 
 FROM ${BASE_IMAGE} AS wheels
@@ -36,8 +36,8 @@ LABEL org.opencontainers.image.title="RaftMQ" \
       org.opencontainers.image.description="A replicated message broker for Celery" \
       org.opencontainers.image.licenses="MIT"
 
-# A number that never changes: the files on a volume belong to it. The number is also what
-# `runAsNonRoot` of an orchestrator needs to see, instead of a name.
+# The UID must never change, because it owns the files on existing volumes. Kubernetes'
+# `runAsNonRoot` also requires a numeric user.
 RUN set -eu; \
     echo 'raftmq:x:10001:10001:RaftMQ:/var/lib/raftmq:/usr/sbin/nologin' >> /etc/passwd; \
     echo 'raftmq:x:10001:' >> /etc/group; \
@@ -45,7 +45,7 @@ RUN set -eu; \
     chown 10001:10001 /var/lib/raftmq; \
     chmod 0750 /var/lib/raftmq
 
-# The first stage has the same base, so the interpreter its links point to is here as well.
+# Both stages share a base image, so the virtual environment's symlinks remain valid.
 COPY --from=wheels /opt/raftmq /opt/raftmq
 
 ENV PATH=/opt/raftmq/bin:/usr/local/bin:/usr/bin:/bin \
@@ -64,10 +64,10 @@ WORKDIR /opt/raftmq/srv
 VOLUME /var/lib/raftmq
 EXPOSE 7650 7651 7652
 
-# Liveness, not readiness: a node that waits for its quorum must not be restarted for it.
+# Check liveness, not readiness: a node that is waiting for a quorum must not be restarted.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=20s --retries=5 \
     CMD ["python", "-c", "import os, urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:' + os.environ['RAFTMQ_HTTP_PORT'] + '/health', timeout=2)"]
 
-# Exec form: the node is process 1 and gets SIGTERM itself.
+# Exec form, so that the node runs as PID 1 and receives SIGTERM directly.
 ENTRYPOINT ["raftmq"]
 CMD ["node"]

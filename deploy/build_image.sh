@@ -1,12 +1,12 @@
 #!/bin/sh
-# Builds the image for several architectures under one name, labelled with its version and commit:
+# Builds a multi-architecture image, labeled with its version and commit:
 #
-#     deploy/build_image.sh [--push] registry.example.com/raftmq:0.2.0 [OPTION OF podman build]...
+#     deploy/build_image.sh [--push] registry.example.com/raftmq:0.2.0 [PODMAN_BUILD_OPTION]...
 #
-# --push sends it to the registry. PLATFORMS names other architectures than amd64 and arm64.
+# --push uploads the image to the registry. Set PLATFORMS to override the default of amd64 and arm64.
 #
-# It needs Podman 4.3 or newer. For architectures that this machine does not have, it also needs QEMU:
-# on Debian and Ubuntu, install qemu-user-static.
+# Requires Podman 4.3 or newer, and QEMU for non-native architectures (the qemu-user-static package
+# on Debian and Ubuntu).
 set -eu
 
 usage() {
@@ -26,12 +26,11 @@ command -v podman >/dev/null || { echo "$0 needs Podman" >&2; exit 1; }
 cd "$(dirname "$0")/.."
 
 version=$(python3 -c 'import broker.version as v; print(v.__version__)')
-# An unpacked source archive has no commit. As root in somebody else's checkout, git refuses without
-# this option.
+# An unpacked source archive has no commit. safe.directory lets root run git in another user's checkout.
 commit=$(git -c safe.directory='*' describe --always --abbrev=40 --exclude='*' --dirty 2>/dev/null) || commit=
-# A list of this name would keep its older images beside the new ones.
+# Remove any existing manifest list, which would keep its old images alongside the new ones.
 if podman manifest exists "$image"; then podman manifest rm "$image" >/dev/null; fi
-# Docker's format: images of the other have no health check.
+# Use the Docker format, because OCI images do not support HEALTHCHECK.
 podman build --format docker --platform "${PLATFORMS:-linux/amd64,linux/arm64}" \
   --manifest "$image" --file deploy/Dockerfile \
   --label "org.opencontainers.image.version=$version" \

@@ -1,17 +1,17 @@
 #!/bin/sh
-# What each node needs so that not everybody can use the cluster, made with OpenSSL 3:
+# Generates the certificates and secrets for a secured cluster. Requires OpenSSL 3.
 #
 #     deploy/certificates.sh n1,192.0.2.1 n2,192.0.2.2 n3,192.0.2.3
 #
-# A word has the names and addresses of one node, all by which others reach it. The first names the
-# folder, which is made here. `n1:192.0.2.1:7651`, as in RAFTMQ_CLUSTER_NODES, is the same.
+# Each argument lists every name and address of one node, separated by commas. The first name is
+# also the output directory. The RAFTMQ_CLUSTER_NODES form, `n1:192.0.2.1:7651`, is accepted too.
 #
-#     ca.key                                keep it in a safe place; no node needs it
+#     ca.key                                store it safely; the nodes do not need it
 #     n1/ca.crt n1/tls.crt n1/tls.key       the CA, the node's certificate and its key
-#     n1/cluster.secret n1/admin.password   the same in all folders
+#     n1/cluster.secret n1/admin.password   identical for all nodes
 #
-# Run it again to renew certificates or to add a node: the CA, the secret and the password stay. A
-# folder that is there keeps its secret and its password, whatever stands beside this folder.
+# Run the script again to renew certificates or add a node. The CA, secret and password are reused,
+# and an existing node directory always keeps its own secret and password.
 set -eu
 
 usage() {
@@ -20,7 +20,7 @@ usage() {
   exit 2
 }
 
-# The words with a space between two nodes, and commas between the names of one.
+# Normalize the arguments: nodes are separated by spaces, and a node's names by commas.
 nodes=
 set -f
 for word; do
@@ -28,7 +28,7 @@ for word; do
   names=
   for name in $(echo "$word" | tr , ' '); do
     entry=$(echo "$name" | sed -nE 's/^([^]:[]+):(\[[^][]+\]|[^]:[]+):[0-9]+$/\1 \2/p')
-    if [ -n "$entry" ]; then  # of RAFTMQ_CLUSTER_NODES: a node of its own
+    if [ -n "$entry" ]; then  # a RAFTMQ_CLUSTER_NODES entry starts a new node
       nodes="$nodes $names"
       names=${entry% *}
       name=${entry#* }
@@ -56,7 +56,7 @@ certificate() {
 }
 new="-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 
-# Python 3.13 and others accept a CA only if it says what its key is for.
+# Python 3.13 and some other clients accept a CA only if it has a keyUsage extension.
 authority() {
   certificate "$@" -days 3650 -subj "/CN=RaftMQ CA" \
     -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign,cRLSign
@@ -65,7 +65,7 @@ if ! [ -e ca.key ]; then
   authority $new -keyout ca.key -out ca.crt
 elif openssl x509 -in ca.crt -noout -subject | grep -q "CN *= *RaftMQ CA$" &&
   ! openssl x509 -in ca.crt -noout -ext keyUsage 2>/dev/null | grep -q "Certificate Sign"; then
-  # The same name and key: what it has signed stays valid, and so do copies of the old file.
+  # Reuse the subject and key, so that issued certificates and copies of the old CA file stay valid.
   authority -key ca.key -out ca.new
   sed '1,/-----END CERTIFICATE-----/d' ca.crt >>ca.new
   mv ca.new ca.crt

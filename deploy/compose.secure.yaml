@@ -1,17 +1,17 @@
-# Three nodes that other machines reach, with TLS, users and a secret of the cluster.
+# Three nodes that accept remote connections, secured with TLS, users and a cluster secret.
 #
-#     export PUBLIC_HOST=mq.example.com      # by which clients reach this machine
+#     export PUBLIC_HOST=mq.example.com      # the name that clients use for this machine
 #     mkdir deploy/secrets && cd deploy/secrets
 #     ../certificates.sh n1,$PUBLIC_HOST n2,$PUBLIC_HOST n3,$PUBLIC_HOST
-#     sudo chown -R 10001 n1 n2 n3           # the user in the containers
+#     sudo chown -R 10001 n1 n2 n3           # the containers' UID
 #     cd ../..
 #     docker compose -f deploy/compose.secure.yaml up --build --detach
 #
 # Clients connect to raftmqs://PUBLIC_HOST:7650,PUBLIC_HOST:7660,PUBLIC_HOST:7670// with the CA in
 # deploy/secrets/ca.crt. The password of the first user, admin, is in deploy/secrets/admin.password.
 #
-# Needs Docker Compose 1.29 or newer. Three containers on one machine survive the end of a process,
-# not of the machine: three machines are in docs/install.md.
+# Requires Docker Compose 1.29 or newer. Three containers on one machine survive a process crash but
+# not a machine failure. See docs/install.md for a three-machine setup.
 
 x-node: &node
   image: ${RAFTMQ_IMAGE:-raftmq:latest}
@@ -21,7 +21,7 @@ x-node: &node
     args:
       BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim}
   restart: unless-stopped
-  # A node ends its turn and closes its sockets and its store; it needs a second or two.
+  # A node needs a second or two to finish its current work and close its sockets and store.
   stop_grace_period: 20s
   read_only: true
   tmpfs: [/tmp]
@@ -33,7 +33,7 @@ x-node-environment: &node-environment
   RAFTMQ_CLUSTER_NODES: n1:n1:7651,n2:n2:7651,n3:n3:7651
   RAFTMQ_SHARDS: ${RAFTMQ_SHARDS:-8}
   RAFTMQ_ADVERTISE_HOST: ${PUBLIC_HOST:?set it to the name by which clients reach this machine}
-  # A node does not start without what follows.
+  # Refuse to start unless the following security settings are present.
   RAFTMQ_REQUIRE_SECURITY: "1"
   RAFTMQ_TLS_CERT: /etc/raftmq/tls.crt
   RAFTMQ_TLS_KEY: /etc/raftmq/tls.key
@@ -41,8 +41,8 @@ x-node-environment: &node-environment
   RAFTMQ_CLUSTER_SECRET_FILE: /etc/raftmq/cluster.secret
   RAFTMQ_ADMIN_PASSWORD_FILE: /etc/raftmq/admin.password
 
-# Each node listens on the port that clients are told. The folders are mounted, not the files, so
-# that a node sees when a file is replaced.
+# Each node listens on the port that it advertises to clients. Directories are mounted instead of
+# individual files, so that a node notices when a file is replaced.
 services:
   n1:
     <<: *node

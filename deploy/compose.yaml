@@ -1,18 +1,18 @@
-# Three nodes and a Celery worker on one machine, each in a container of its own.
+# Three nodes and a Celery worker on one machine, each in its own container.
 #
 #     cp deploy/.env.example deploy/.env      # optional
 #     docker compose -f deploy/compose.yaml up --build --detach
 #     docker compose -f deploy/compose.yaml exec worker python -m examples.tally send 1000
 #
-# Docker Compose before 2.24, such as Debian 12's docker-compose, knows another form of `env_file`.
-# For it write a second file, and use that one:
+# Docker Compose before 2.24, such as Debian 12's docker-compose, needs an older `env_file` syntax.
+# Generate a compatible copy of this file and use that instead:
 #
 #     touch deploy/.env
 #     sed '/^  env_file:/,/required:/c\  env_file: [.env]' deploy/compose.yaml >deploy/compose.old.yaml
 #     docker-compose -f deploy/compose.old.yaml up --build --detach
 #
-# Three containers on one machine survive the end of a process, not of the machine: three machines
-# are in docs/install.md.
+# Three containers on one machine survive a process crash but not a machine failure. See
+# docs/install.md for a three-machine setup.
 
 x-node: &node
   image: ${RAFTMQ_IMAGE:-raftmq:latest}
@@ -22,13 +22,13 @@ x-node: &node
     args:
       BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim}
   restart: unless-stopped
-  # A node ends its turn and closes its sockets and its store; it needs a second or two.
+  # A node needs a second or two to finish its current work and close its sockets and store.
   stop_grace_period: 20s
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # All settings of a node may stand there, and a node names those with a typing error.
+  # This file may contain any node setting. The node reports misspelled names.
   env_file:
     - path: .env
       required: false
@@ -83,7 +83,7 @@ services:
     environment:
       RAFTMQ_URL: raftmq://n1:7650,n2:7650,n3:7650//
       TALLY_FILE: /var/lib/raftmq/tally
-    # The image's own check asks a node; a worker is none.
+    # The image's health check probes a node, so it does not apply to a worker.
     healthcheck:
       disable: true
     depends_on:
@@ -91,7 +91,7 @@ services:
       n2: {condition: service_healthy}
       n3: {condition: service_healthy}
     restart: unless-stopped
-    # Long enough for the tasks in hand to end; Celery stops when they have.
+    # Allow time for Celery's warm shutdown, which waits for running tasks.
     stop_grace_period: 60s
     read_only: true
     tmpfs: [/tmp]

@@ -1,16 +1,16 @@
-# KEDA starts as many Celery workers as a queue needs, and none if it needs none.
+# Autoscales Celery workers with KEDA according to a queue's load, down to zero when it is idle.
 #
-# For the nodes of deploy/kubernetes.yaml, in the same namespace. KEDA needs a user that can only look:
+# Apply it in the same namespace as deploy/kubernetes.yaml. KEDA needs a read-only user:
 #
 #     kubectl create secret generic raftmq-keda --from-literal=username=keda \
 #       --from-literal=password="$(raftmq user add keda --role monitor --vhost /)"
 #
-# It also has to trust the CA of the nodes, ca.crt: put it into the directory /custom/ca of KEDA's
-# operator, see https://keda.sh/docs/latest/operate/security/. KEDA runs in a namespace of its own, so
-# the certificate of the nodes needs the long name that is in the URL below.
+# KEDA must also trust the nodes' CA: put ca.crt in the /custom/ca directory of the KEDA operator (see
+# https://keda.sh/docs/latest/operate/security/). Because KEDA runs in its own namespace, the nodes'
+# certificate must include the qualified name used in the URL below.
 #
-# Change the namespace `default`, the virtual host `/`, which is %2F here, and the queue `celery` in the
-# URL, and the name of the workers' Deployment, which is `worker` here.
+# In the URL, adjust the namespace (`default`), the virtual host (`/`, encoded as %2F) and the queue
+# (`celery`). Also adjust the name of the worker Deployment (`worker`).
 
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
@@ -30,16 +30,16 @@ spec:
   minReplicaCount: 0
   maxReplicaCount: 20
   pollingInterval: 10
-  # The last worker ends when there was no task for so many seconds. A worker that has to end finishes
-  # its tasks first, for as long as terminationGracePeriodSeconds of its Deployment allows.
+  # Scale to zero after this many seconds without tasks. A terminating worker finishes its running
+  # tasks first, within the terminationGracePeriodSeconds of its Deployment.
   cooldownPeriod: 300
   triggers:
     - type: metrics-api
       metadata:
         url: https://raftmq.default.svc:7652/queues/%2F/celery/load
-        # Deliverable and running tasks. Without the latter, workers would end under their tasks.
+        # Deliverable plus running tasks. Counting running tasks keeps busy workers from being stopped.
         valueLocation: total
-        # Tasks for each worker: its --concurrency.
+        # Tasks per worker. Set this to the worker's --concurrency.
         targetValue: "4"
         authMode: basic
       authenticationRef: {name: raftmq}

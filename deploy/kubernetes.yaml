@@ -1,5 +1,5 @@
-# Three nodes on Kubernetes, with TLS, users and a secret of the cluster. The Helm chart in
-# deploy/chart makes the same, and has values for what people change.
+# Three nodes on Kubernetes, secured with TLS, users and a cluster secret. The Helm chart in
+# deploy/chart creates the same resources and makes the common settings configurable.
 #
 #     cd "$(mktemp -d)"
 #     .../deploy/certificates.sh raftmq,raftmq-0.raftmq-nodes,raftmq-1.raftmq-nodes,raftmq-2.raftmq-nodes
@@ -7,17 +7,17 @@
 #     kubectl create configmap raftmq-ca --from-file=raftmq/ca.crt
 #     kubectl apply -f .../deploy/kubernetes.yaml
 #
-# Clients in the same namespace connect to raftmqs://raftmq. They mount the ConfigMap raftmq-ca, which
-# has the CA alone. The secret is for the nodes: with it a program could do everything. The password
-# of the first user, admin, is in admin.password. For clients of other namespaces, use the long names
-# (raftmq-0.raftmq-nodes.NAMESPACE.svc) here and for the certificate.
+# Clients in the same namespace connect to raftmqs://raftmq and mount the raftmq-ca ConfigMap, which
+# contains only the CA. Do not give clients the Secret, because it grants full access. The password
+# of the first user, admin, is in admin.password. For clients in other namespaces, use qualified names
+# (raftmq-0.raftmq-nodes.NAMESPACE.svc) both here and in the certificate.
 #
-# Build the image with deploy/Dockerfile and name it below. Each node needs a fast local disk.
+# Build the image from deploy/Dockerfile and set its name below. Each node needs a fast local disk.
 #
-# `kubectl scale` adds no nodes: one that RAFTMQ_CLUSTER_NODES does not name refuses to start. How to
-# add nodes is in docs/operate.md.
+# `kubectl scale` cannot add nodes, because a node that is not in RAFTMQ_CLUSTER_NODES refuses to
+# start. See docs/operate.md for how to add one.
 #
-# Prometheus needs a user, of `raftmq user add prometheus --role monitor --vhost '*'`, and the CA:
+# Prometheus needs the CA and a user (`raftmq user add prometheus --role monitor --vhost '*'`):
 #
 #     scrape_configs:
 #       - job_name: raftmq
@@ -39,7 +39,7 @@ spec:
     - {name: clients, port: 7650}
     - {name: http, port: 7652}
 ---
-# The name of each node. Nodes have to find one another before they are ready.
+# Gives each node a DNS name. Nodes must be able to reach each other before they become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -53,7 +53,7 @@ spec:
     - {name: clients, port: 7650}
     - {name: peers, port: 7651}
 ---
-# Kubernetes empties one machine at a time: two of three nodes have to run.
+# Evict at most one pod at a time, because two of the three nodes are needed for a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -71,7 +71,7 @@ metadata:
 spec:
   serviceName: raftmq-nodes
   replicas: 3
-  # Together: no node is ready before most of them run. An update still waits for each.
+  # Start in parallel, because no node is ready without a quorum. Updates still roll one at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: raftmq}
@@ -79,7 +79,7 @@ spec:
     metadata:
       labels: {app: raftmq}
     spec:
-      # For preStop below, and then at SIGTERM a node hands its shards over, for at most 2 s.
+      # Covers the preStop hook below, plus up to 2 s for handing over leadership after SIGTERM.
       terminationGracePeriodSeconds: 90
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -116,7 +116,7 @@ spec:
             - {name: RAFTMQ_LOG_FORMAT, value: json}
             # 90% of the volume below. Change both together.
             - {name: RAFTMQ_STORE_BYTES_MAX, value: "96636764160"}
-            # A node does not start without what follows.
+            # Refuse to start unless the following security settings are present.
             - {name: RAFTMQ_REQUIRE_SECURITY, value: "1"}
             - {name: RAFTMQ_TLS_CERT, value: /etc/raftmq/tls.crt}
             - {name: RAFTMQ_TLS_KEY, value: /etc/raftmq/tls.key}
@@ -127,8 +127,8 @@ spec:
             - {name: clients, containerPort: 7650}
             - {name: peers, containerPort: 7651}
             - {name: http, containerPort: 7652}
-          # A node that waits for the others must not be restarted for it: /ready is not for that.
-          # With a slow disk and under load, an answer takes as long as several writes.
+          # Use /health, not /ready, because a node that is waiting for its peers must not be restarted.
+          # Under load with a slow disk, a response can take as long as several writes.
           startupProbe:
             httpGet: {path: /health, port: http}
             timeoutSeconds: 10
@@ -142,9 +142,9 @@ spec:
             httpGet: {path: /ready, port: http}
             timeoutSeconds: 5
             periodSeconds: 2
-          # An update does not look whether the other nodes are well: this node waits for them. It
-          # needs no user, because it has the secret of the nodes. Only hosts of RAFTMQ_CLUSTER_NODES
-          # are asked with it.
+          # A rolling update does not check the other nodes' health, so wait until it is safe to stop.
+          # The command authenticates with the cluster secret instead of a user, and does so only
+          # with hosts listed in RAFTMQ_CLUSTER_NODES.
           lifecycle:
             preStop:
               exec:

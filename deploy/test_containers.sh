@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
-# Real clusters in real containers: three nodes and a Celery worker by deploy/compose.yaml, with the
-# Prometheus of deploy/monitoring/compose.yaml, then three nodes with TLS and users by
-# deploy/compose.secure.yaml.
+# End-to-end test in real containers. It first runs three nodes and a Celery worker from
+# deploy/compose.yaml with Prometheus from deploy/monitoring/compose.yaml, and then three nodes with
+# TLS and users from deploy/compose.secure.yaml.
 #
-#   engine running? --no--> start one --cannot--> "SKIP: why", exit 0
+#   engine running? --no--> start one --fails--> "SKIP: reason", exit 0
 #        |                          |
 #        '--> base image --> wheels --> image --> up --> healthy
-#             --> send tasks, kill the queue's leader in the middle --> each ran once?
-#             --> bring it back --> level with the others? --> Prometheus sees all? --> a clean stop
-#        --> with TLS: add a user --> tasks of this user run once --> others are refused --> all removed
+#             --> send tasks, kill the queue's leader midway --> did each task run once?
+#             --> restart it --> caught up? --> scraped by Prometheus? --> clean shutdown
+#        --> with TLS: add a user --> its tasks run once --> others are rejected --> clean up
 #
-# It needs Python 3. Missing packages of the system are installed only by who says INSTALL=yes, or
-# yes when asked on a terminal. No image is pulled: the base is made here of the distribution's packages, unless BASE_IMAGE
-# names one that is there already; Prometheus is Debian's too. What costs time is kept in RAFTMQ_CONTAINERS_DIR
-# (default /var/tmp/raftmq-containers) for the next run. An engine that this script starts has a
-# network namespace of its own, from which nothing reaches this machine or another, and is stopped at
-# the end. One that ran before is left as it was.
+# Requires Python 3. Missing system packages are installed only with INSTALL=yes or after an interactive
+# confirmation. No images are pulled: the base image is built from Debian packages unless BASE_IMAGE
+# names a local one, and Prometheus also comes from Debian. Slow build products are cached in
+# RAFTMQ_CONTAINERS_DIR (default /var/tmp/raftmq-containers). If the script starts a container engine,
+# it isolates it in its own network namespace and stops it at the end. An engine that was already
+# running is left as it was.
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -26,7 +26,7 @@ PROJECT=raftmq-test-$$
 IMAGE=raftmq:test-$$
 OWN_BASE=raftmq-test-base:bookworm
 PYTHON_OF_OWN_BASE=3.11
-LIMIT_S=90 # for every single wait
+LIMIT_S=90 # timeout for each wait
 
 say() { printf '\n== %s (after %d s)\n' "$*" "$SECONDS"; }
 fail() { printf 'FAILED: %s\n' "$*" >&2; exit 1; }
@@ -37,7 +37,7 @@ engine_pid=
 composed=
 good=
 
-# --- the end, however it comes -------------------------------------------------------------------
+# --- Cleanup on any exit -------------------------------------------------------------------------
 
 finish() {
   local code=$?
@@ -59,7 +59,7 @@ trap finish EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# wait_for WHAT COMMAND...: until the command succeeds, at most LIMIT_S seconds.
+# wait_for DESCRIPTION COMMAND...: retry the command until it succeeds, for up to LIMIT_S seconds.
 wait_for() {
   local what=$1 end=$((SECONDS + LIMIT_S))
   shift
@@ -69,9 +69,9 @@ wait_for() {
   done
 }
 
-# --- the engine ----------------------------------------------------------------------------------
+# --- Container engine ----------------------------------------------------------------------------
 
-install() { # install PACKAGE...: those that are missing, by the distribution's own tool
+install() { # install PACKAGE...: install missing packages with apt-get
   command -v apt-get >/dev/null || return 1
   [ "$(id -u)" = 0 ] || return 1
   local answer=${INSTALL:-}
@@ -80,7 +80,7 @@ install() { # install PACKAGE...: those that are missing, by the distribution's 
   fi
   case $answer in y | Y | yes) ;; *) return 1 ;; esac
   local log="$WORK/apt.log"
-  # A package that starts a service while it is being installed would start a second engine.
+  # Keep packages from starting their services, which would launch a second engine.
   printf '#!/bin/sh\nexit 101\n' >"$WORK/policy"
   local policy=/usr/sbin/policy-rc.d mine=
   if [ ! -e "$policy" ]; then cp "$WORK/policy" "$policy"; chmod 755 "$policy"; mine=1; fi
@@ -92,8 +92,8 @@ install() { # install PACKAGE...: those that are missing, by the distribution's 
   return "$done"
 }
 
-# try_engine OPTION...: start the engine with these options. It has its own socket, files and network,
-# so that it changes no firewall rule of this machine.
+# try_engine OPTION...: start the engine with these options. It gets its own socket, files and network
+# namespace, so that it does not modify the host's firewall rules.
 try_engine() {
   local run="$WORK/engine"
   mkdir -p "$run" "$KEPT/engine"
@@ -112,7 +112,7 @@ try_engine() {
   return 1
 }
 
-# near_engine COMMAND...: where the published ports are.
+# near_engine COMMAND...: run a command in the network namespace that has the published ports.
 near_engine() {
   if [ -n "$engine_pid" ]; then
     nsenter --net --target "$engine_pid" "$@"
@@ -131,13 +131,13 @@ stop_engine() {
   wait "$engine_pid" 2>/dev/null
   engine_pid=
   unset DOCKER_HOST
-  # What the engine mounted below its own folders, should it have been killed.
+  # Unmount anything that the engine left behind if it had to be killed.
   awk -v kept="$KEPT/engine" -v work="$WORK/" \
     'index($2, kept) == 1 || index($2, work) == 1 {print $2}' /proc/mounts | sort -r |
     while read -r mounted; do umount --lazy "$mounted" 2>/dev/null; done
 }
 
-# Whether the running engine can really start a process in a container, and let it end.
+# Check that the engine can actually run a container to completion.
 engine_runs_containers() {
   docker image inspect "$BASE_IMAGE" >/dev/null 2>&1 || make_base_image || return 1
   docker run --rm --network none "$BASE_IMAGE" python3 -c 'print("runs")' >"$WORK/try.log" 2>&1
@@ -199,7 +199,7 @@ remove_containers() {
   composed=
 }
 
-# --- images --------------------------------------------------------------------------------------
+# --- Images --------------------------------------------------------------------------------------
 
 make_base_image() {
   [ "$BASE_IMAGE" = "$OWN_BASE" ] || { echo "no image $BASE_IMAGE" >"$WORK/try.log"; return 1; }
@@ -221,7 +221,7 @@ make_base_image() {
   docker import "$tar" "$BASE_IMAGE" >/dev/null
 }
 
-# The build context, with every wheel the image needs: what is built has no network.
+# Prepare the build context with every required wheel, because the build has no network access.
 make_context() {
   local context="$WORK/context" wheels="$WORK/context/deploy/wheels" part
   mkdir -p "$wheels" "$KEPT/wheels"
@@ -263,7 +263,7 @@ build_image() {
   [ "$(docker run --rm --network none --entrypoint id "$IMAGE" -u)" = 10001 ] || fail "the image does not run as uid 10001"
 }
 
-# Debian's Prometheus, with the options of the image that deploy/monitoring/compose.yaml names.
+# Build an image of Debian's Prometheus that mimics the one in deploy/monitoring/compose.yaml.
 make_prometheus_image() {
   local folder="$WORK/prometheus"
   mkdir -p "$folder" "$KEPT/packages"
@@ -280,7 +280,7 @@ DOCKERFILE
     { tail -n 5 "$WORK/build.log"; return 1; }
 }
 
-# --- what the cluster says -----------------------------------------------------------------------
+# --- Cluster queries -----------------------------------------------------------------------------
 
 container() { compose ps -q "$1"; }
 status() { curl_status "${HTTP[$1]}"; }
@@ -294,7 +294,7 @@ is_ready() {
 }
 is_healthy() { [ "$(docker inspect --format '{{.State.Health.Status}}' "$(container "$1")")" = healthy ]; }
 
-# The node that leads the shard of the worker's queue, as the nodes named say.
+# Print the leader of the worker queue's shard, according to the given nodes.
 leader_of_queue() {
   local node
   for node in "$@"; do
@@ -307,7 +307,7 @@ print(next((s["leader"] for s in seen["shards"] if s["shard"] == shard), ""))' 2
 }
 leader_known() { leader=$(leader_of_queue n1 n2 n3); [ -n "$leader" ]; }
 
-# Whether a node has applied the same entries as the others, in every shard.
+# Check that all nodes have applied the same entries in every shard.
 level() {
   for node in n1 n2 n3; do status "$node" >"$WORK/status.$node" || return 1; done
   python3 - "$WORK"/status.n? <<'PYTHON'
@@ -317,7 +317,7 @@ sys.exit(0 if all(view == views[0] for view in views) else 1)
 PYTHON
 }
 
-# prometheus_says PATH EXPRESSION: whether the expression is true of `data` in its answer.
+# prometheus_says PATH EXPRESSION: check a Python expression against `data` in the API response.
 prometheus_says() {
   near_engine python3 - "http://127.0.0.1:$PROMETHEUS_PORT/api/v1/$1" "$2" 2>"$WORK/prometheus.log" <<'PYTHON'
 import json, sys, urllib.request
@@ -328,7 +328,7 @@ PYTHON
 
 worker_runs() { [ "$(docker inspect --format '{{.State.Status}}' "$worker")" = running ]; }
 runs() { docker exec "$worker" sh -c 'cat /var/lib/raftmq/tally 2>/dev/null | wc -l' 2>/dev/null || echo 0; }
-at_least() { # at_least COUNT: so many runs; no use in waiting for them once the producer failed
+at_least() { # at_least COUNT: check for at least COUNT runs, failing early if the producer died
   if ! kill -0 "$sender" 2>/dev/null && ! wait "$sender"; then
     tail -n 20 "$WORK/send.log"
     fail "the producer ended with an error"
@@ -336,7 +336,7 @@ at_least() { # at_least COUNT: so many runs; no use in waiting for them once the
   [ "$(runs)" -ge "$1" ]
 }
 
-# --- the test ------------------------------------------------------------------------------------
+# --- The test ------------------------------------------------------------------------------------
 
 BASE_IMAGE=${BASE_IMAGE:-$OWN_BASE}
 mkdir -p "$KEPT"
@@ -377,7 +377,7 @@ PUBLIC_HOST=localhost
 ENV
 PROMETHEUS_PORT=${ports[6]}
 
-if ! compose config >/dev/null 2>&1; then # Compose before 2.24; the file says how to adapt it
+if ! compose config >/dev/null 2>&1; then # Compose before 2.24; see the note in compose.yaml
   sed "/^  env_file:/,/required:/c\\  env_file: [$WORK/env]" "${compose_files[0]}" >"$WORK/compose.yaml"
   compose_files=("$WORK/compose.yaml")
 fi
@@ -444,10 +444,10 @@ say "three nodes with TLS and users"
 compose_folder=$WORK/secured
 mkdir -p "$compose_folder/secrets"
 (cd "$compose_folder/secrets" && "$ROOT/deploy/certificates.sh" n1,localhost n2,localhost n3,localhost) >/dev/null
-# On this machine alone, wherever the engine runs.
+# Publish the ports on localhost only.
 sed -E 's/"([0-9]+:[0-9]+)"/"127.0.0.1:\1"/g' "$ROOT/deploy/compose.secure.yaml" >"$compose_folder/compose.yaml"
 compose_files=("$compose_folder/compose.yaml")
-own_secrets() { # own_secrets USER: the user in the containers reads them; this one removes them
+own_secrets() { # own_secrets USER: chown the secrets, so that containers can read them or we can delete them
   docker run --rm --network none --user 0 --entrypoint chown --volume "$compose_folder/secrets:/secrets" \
     "$IMAGE" -R "$1" /secrets/n1 /secrets/n2 /secrets/n3
 }
@@ -470,7 +470,7 @@ program=$(docker run --detach --network host --read-only --tmpfs /tmp --no-healt
 docker exec "$program" python -m examples.tally send 300 >"$WORK/send.log" 2>&1 || { tail "$WORK/send.log"; fail "the user cannot send"; }
 docker exec "$program" python -m examples.tally count 300 --timeout-s 60 || { docker logs --tail 30 "$program"; fail "not every task ran exactly once"; }
 
-refused() { # refused URL WORDS: a program with this URL ends with an error that has the words
+refused() { # refused URL TEXT: check that a client with this URL fails with an error containing TEXT
   ! docker exec --env "RAFTMQ_URL=$1" "$program" timeout 60 python -m examples.tally send 1 >"$WORK/refused.log" 2>&1 &&
     grep --quiet "$2" "$WORK/refused.log" || { tail -n 5 "$WORK/refused.log"; fail "$1 was not refused"; }
 }

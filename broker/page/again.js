@@ -1,4 +1,4 @@
-// The buttons for failed runs: look at one, and run all again after a dry run and a confirmation.
+// Buttons for failed runs: view an example, or retry them all after a dry run and confirmation.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { LONG_MS, ask, pathOf } from "./live.js";
@@ -6,7 +6,7 @@ import { Dialog, Time, exact, plural } from "./parts.js";
 import { Confirm } from "./decide.js";
 import { taskLink } from "./scope.js";
 
-const LISTED = 5; // causes in the dialog
+const LISTED = 5; // maximum number of causes listed in the dialog
 const LEFT_OUT = {
   already: "sent again before",
   succeeded: "that succeeded later",
@@ -16,7 +16,7 @@ const LEFT_OUT = {
 
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
-/** causes: what `filters` select, the most frequent first. decide(filters): opens `RunAgain`, if given. */
+/** causes: the causes matching `filters`, most frequent first. decide(filters): optional; opens `RunAgain`. */
 export function FailureButtons({ causes, filters, decide, main }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
   return html`<span class="buttons">
@@ -27,7 +27,7 @@ export function FailureButtons({ causes, filters, decide, main }) {
 
 const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== "" && value != null));
 
-/** Count what would be sent. The time is then fixed, so that later failures are not sent unseen. */
+/** Count the tasks to retry, and pin the time range so that later failures are not retried unseen. */
 async function dryRun(filters, signal) {
   const causes = await ask(pathOf(["history", "failures"], filters), { signal, within: LONG_MS });
   if (!causes.length) return { causes, sent: 0 };

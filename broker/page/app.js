@@ -1,4 +1,4 @@
-// The frame of all pages: navigation, login, lost connections, keyboard shortcuts.
+// The application shell: navigation, login, connection loss and keyboard shortcuts.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { ask, loadUser, changeLink, hasRole, here, learnVhosts, linkTo, useHere, useLink, useLive } from "./live.js";
@@ -34,17 +34,17 @@ function Page({ parts }) {
   return page ? html`<${page[2]} key=${first} />` : html`<${Heading} title="There is no such page" />`;
 }
 
-const VHOSTS_MS = 1500; // the page does not wait longer for them
+const VHOSTS_MS = 1500; // maximum time to delay rendering for the list of virtual hosts
 
 const loadVhosts = () => ask("overview").then(({ vhosts }) => learnVhosts(vhosts), () => {});
 
 function App() {
   const { parts, query } = useHere();
-  const vhost = query.get("vhost") ?? parts[1]; // it stays from page to page
+  const vhost = query.get("vhost") ?? parts[1]; // preserved when navigating between pages
   const link = useLink();
   const [said, setSaid] = useState("");
   const [keys, setKeys] = useState(false);
-  const [known, setKnown] = useState(false); // whether the user is known; pages depend on the roles
+  const [known, setKnown] = useState(false); // true once the user is loaded; pages depend on the roles
   useEffect(() => {
     let timer = 0;
     const hear = (event) => {
@@ -56,7 +56,7 @@ function App() {
     window.addEventListener("said", hear);
     document.addEventListener("keydown", press);
     const vhosts = () => Promise.race([loadVhosts(), new Promise((late) => setTimeout(late, VHOSTS_MS))]);
-    loadUser().then(vhosts, () => {}).then(() => setKnown(true)); // nodes of older versions have no users
+    loadUser().then(vhosts, () => {}).then(() => setKnown(true)); // older nodes do not support users
     return () => {
       window.removeEventListener("said", hear);
       document.removeEventListener("keydown", press);
@@ -105,7 +105,7 @@ function Login() {
     const form = new FormData(event.target);
     try {
       await loadUser({ user: form.get("user"), password: form.get("password") });
-      location.reload(); // to get the security policy with the addresses of the other nodes
+      location.reload(); // picks up the Content Security Policy that lists the other nodes
     } catch (why) {
       setFault(why.message);
     }
@@ -123,11 +123,11 @@ function Login() {
   `;
 }
 
-// --- lost connections ------------------------------------------------------------------------
+// --- Connection loss -------------------------------------------------------------------------
 
-const MOVE_AFTER_MS = 6000; // restarting a node takes less time
+const MOVE_AFTER_MS = 6000; // longer than a node restart takes
 
-/** Shows that the node does not answer. Then opens the page of the first other node that does. */
+/** Warn that the node is unreachable, then redirect to the first other node that responds. */
 function Lost({ since, nodes }) {
   const [, tick] = useState(0);
   const others = nodes.filter((node) => node.page && node.page !== location.host);
@@ -137,7 +137,7 @@ function Lost({ since, nodes }) {
       tick((count) => count + 1);
       if (Date.now() - since < MOVE_AFTER_MS || document.hidden || document.querySelector("dialog[open]")) return;
       const there = await Promise.any(others.map(async (node) => {
-        // The page cannot read the answer of another node. But `fetch` fails if the node is down.
+        // The cross-origin response is opaque, but `fetch` still fails if the node is down.
         const signal = AbortSignal.timeout(2000);
         await fetch(`${location.protocol}//${node.page}/health`, { mode: "no-cors", signal });
         return node;
@@ -152,7 +152,7 @@ function Lost({ since, nodes }) {
   </p>`;
 }
 
-// --- keys ------------------------------------------------------------------------------------
+// --- Keyboard shortcuts ----------------------------------------------------------------------
 
 const KEYS = [
   ["/", "go to the filter"],
@@ -174,7 +174,7 @@ function onKey(event, help) {
   const { key, target } = event;
   if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
   if (target.matches("input:not([type=checkbox]), textarea, select")) {
-    // Without this, the browser would empty the field.
+    // Stop the browser from clearing the field.
     if (key === "Escape") event.preventDefault();
     if (key === "Escape" || (key === "Enter" && target.dataset.main && !target.form)) target.blur();
     return;
@@ -195,7 +195,7 @@ function onKey(event, help) {
   act();
 }
 
-/** Go to the parent page: from a message to its queue, from a queue to all queues. */
+/** Navigate to the parent page: from a message to its queue, or from a queue to the queue list. */
 function up() {
   const { parts, query } = here();
   const parent = parts.length > 2 ? parts.slice(0, parts.length > 3 ? 3 : 1) : query.has("id") ? parts : [];

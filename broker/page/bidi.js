@@ -1,8 +1,8 @@
-// Shows bidirectional control characters as escapes, such as \u202e.
+// Displays bidirectional control characters as escapes, such as \u202e.
 //
-// In a name, they would reverse the rest of the sentence. <bdi> is not enough: the node sends whole
-// sentences that contain names, and U+2069 ends the isolation. Only the displayed text changes, so
-// links and requests keep the real name.
+// Inside a name, they would reverse the rest of the sentence. <bdi> is not enough, because the node
+// sends whole sentences that contain names, and U+2069 ends the isolation. Only the displayed text
+// changes, so links and requests keep the real name.
 
 const CONTROLS = /[\u202a-\u202e\u2066-\u2069]/g;
 
@@ -11,7 +11,7 @@ const escaped = (text) => text.replace(CONTROLS, (control) => `\\u${control.char
 function revealIn(node) {
   const property = node.nodeType === Node.TEXT_NODE ? "data" : "title";
   const text = node[property];
-  // An assignment is observed too, so it must happen only if it changes something.
+  // Assignments trigger the observer too, so assign only if the text changes.
   if (typeof text === "string" && escaped(text) !== text) node[property] = escaped(text);
 }
 
@@ -20,7 +20,7 @@ function revealBelow(node) {
   node.childNodes.forEach(revealBelow);
 }
 
-/** Keep all text and tooltips below `root` free of the controls. Runs before the browser paints. */
+/** Escape the control characters in all text and tooltips under `root`, before each paint. */
 export function revealBidiControls(root) {
   new MutationObserver((changes) => {
     for (const { target, addedNodes } of changes) {

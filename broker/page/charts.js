@@ -1,9 +1,9 @@
-// Charts of numbers over time: lines, which have gaps where values are not known, and bars of runs.
+// Time series charts: line charts, with gaps for unknown values, and stacked bar charts.
 //
-// A chart has its full height from the beginning, so that nothing below it moves. The pointer and the
-// arrow keys show the values at one time. A short burst does not change the scale, because the other
-// values would become too small to see. An arrow above the chart marks it, with its highest value.
-// A step that has not ended is hatched. All times are Unix seconds.
+// A chart has its full height from the start, to avoid layout shifts. Hovering or using the arrow keys
+// shows the values at one point in time. A short spike does not rescale the chart, because that would
+// flatten the other values; instead, an arrow above the chart marks it and shows its peak. An interval
+// that is still in progress is hatched. All times are Unix seconds.
 
 import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
 import { isCurrent } from "./live.js";
@@ -12,7 +12,7 @@ import { CLOCK, DAY, SHORT, exact } from "./parts.js";
 const DAY_S = 86400;
 const STEPS_S = [5, 10, 30, 60, 300, 600, 900, 3600, 6 * 3600, DAY_S, 2 * DAY_S];
 
-/** The distance of the grid lines: 1, 2 or 5 times a power of ten, for about three lines. */
+/** Return the grid line spacing: 1, 2 or 5 times a power of ten, giving about three lines. */
 function stepTo(most) {
   const zeros = 10 ** Math.floor(Math.log10(most / 3));
   return zeros * [1, 2, 5, 10].find((digit) => 3 * digit * zeros >= most);
@@ -21,7 +21,7 @@ function stepTo(most) {
 const multiples = (step, from, to) =>
   Array.from({ length: Math.floor(to / step) - Math.ceil(from / step) + 1 }, (_, i) => (Math.ceil(from / step) + i) * step);
 
-/** [time, text] of the labels below a chart, at round times of the browser's time zone. */
+/** Return the x-axis labels as [time, text], at round times in the browser's time zone. */
 function ticksOf(begin, end) {
   const step = STEPS_S.find((each) => (end - begin) / each <= 5) ?? STEPS_S.at(-1);
   const offset = (time) => new Date(time * 1000).getTimezoneOffset() * 60;
@@ -31,11 +31,11 @@ function ticksOf(begin, end) {
   });
 }
 
-const BURST = 5; // a burst is more than this many times the usual maximum
-const USUAL = 0.95; // the usual maximum is this quantile of the values
-const JUDGED = 30; // with fewer values, no value is a burst
+const BURST = 5; // a spike exceeds this multiple of the typical maximum
+const USUAL = 0.95; // the quantile that defines the typical maximum
+const JUDGED = 30; // minimum number of values needed to detect spikes
 
-/** The value at the upper edge of the chart, above all values except bursts. */
+/** Return the top of the y-axis, which covers all values except spikes. */
 export function topOf(lines, least = 1) {
   const most = lines.reduce((top, [, values]) => values.reduce((a, b) => Math.max(a, b), top), least);
   const usual = Math.max(...lines.map(([, values]) => {
@@ -45,9 +45,9 @@ export function topOf(lines, least = 1) {
   return usual > 0 && most > Math.max(least, BURST * usual) ? 2 * usual : 1.1 * most;
 }
 
-const BURSTS = 3; // most bursts with a number: the highest
+const BURSTS = 3; // only this many of the highest spikes get a label
 
-/** [place, value] of the highest value in each run of values above the edge; null: no room for it. */
+/** Return [index, peak] for each spike above `top`. The peak is null for unlabeled spikes. */
 export function burstsOf(lines, top) {
   const found = [];
   for (const [, values] of lines)
@@ -57,16 +57,16 @@ export function burstsOf(lines, top) {
       else if (values[i] > found.at(-1)[1]) found[found.length - 1] = [i, values[i]];
       last = i;
     }
-  const apart = Math.max(2, lines[0][1].length / 20); // so that numbers do not overlap
+  const apart = Math.max(2, lines[0][1].length / 20); // keeps labels from overlapping
   const highest = found.sort(([, a], [, b]) => b - a);
   return highest
     .filter(([i], at) => !highest.slice(0, at).some(([other]) => Math.abs(other - i) < apart))
     .map(([i, value], at) => [i, at < BURSTS ? value : null]);
 }
 
-const NAMED = 22; // percent of the width that the name of a deploy may take
+const NAMED = 22; // maximum width of a deploy label, as a percentage of the chart
 
-/** A line for each deploy. Of those that are close together only the newest has its name. */
+/** Draw a marker for each deploy. Where markers are close together, only the newest is labeled. */
 function Deploys({ of, left }) {
   let free = 100 + NAMED;
   return of.map(({ name, at_ms }) => {
@@ -81,12 +81,14 @@ function Deploys({ of, left }) {
 }
 
 /**
- * The frame of a chart. times: of the values; with `step`, the beginnings of their steps.
- * now: steps that end later are unfinished. keys: [[class, word]]. empty: text in place of values.
- * draw(left): the SVG, from 0 to 100. tell(i): [[word, text]]. open(i): on a click or Enter.
+ * The shared chart frame: axes, legend, tooltip and keyboard handling.
+ * times: the time of each value; with `step`, the start of each interval.
+ * now: intervals that end after this are in progress. keys: the legend, as [[class, label]].
+ * empty: placeholder text. draw(left): returns SVG content in coordinates from 0 to 100.
+ * tell(i): returns tooltip rows as [[label, text]]. open(i): called on click or Enter.
  */
 function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, deploys = [], empty, draw, tell, open, height }) {
-  const [at, setAt] = useState(null); // a time and not an index, because the values move to the left
+  const [at, setAt] = useState(null); // a time rather than an index, because the data scrolls left
   const isDrawn = times.length > 1;
   const [begin, end] = [times[0], times.at(-1) + step];
   const left = (time) => (100 * (time - begin)) / (end - begin || 1);
@@ -108,7 +110,7 @@ function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, de
     event.preventDefault();
     setAt(times[Math.min(last, Math.max(0, next))] + step / 2);
   };
-  // A finger has no other way to see values, so its tap opens nothing, and the values stay.
+  // On a touch screen, tapping is the only way to see values, so it keeps the tooltip and opens nothing.
   const isMouse = (event) => event.pointerType === "mouse";
   const when = (time) => `${end - begin > DAY_S / 2 ? DAY.format(time * 1000) : ""} ${CLOCK.format(time * 1000).slice(0, step < 60 ? 8 : 5)}`;
   return html`<figure class="chart">
@@ -152,8 +154,8 @@ const shortText = (value) => SHORT.format(value);
 const valueText = (value) => (value < 1 ? shortText(value) : exact(Math.round(10 * value) / 10));
 
 /**
- * lines: [[label, values]]; null: not known, or what `gap` says. format: value -> text with its unit.
- * least: the scale reaches at least so far. The other properties are those of `Plot`.
+ * A line chart. lines: [[label, values]]; the tooltip shows `gap` for null values.
+ * format: formats a value with its unit. least: the minimum y-axis range. Other props go to `Plot`.
  */
 export function Chart({ times, lines, format, least, gap = "not known", step = 0, height = 150, ...more }) {
   const top = topOf(lines, least);
@@ -162,7 +164,7 @@ export function Chart({ times, lines, format, least, gap = "not known", step = 0
       if (value === null) return "";
       const pen = i && values[i - 1] !== null ? "L" : "M";
       const place = `${left(times[i] + step / 2).toFixed(2)} ${(100 - (100 * Math.min(value, top)) / top).toFixed(2)}`;
-      // Draw a value between two gaps as a point.
+      // Draw an isolated value as a dot.
       return pen === "M" && (values[i + 1] ?? null) === null ? `M${place}m-.3 0h.6` : `${pen}${place}`;
     }).join("");
   return html`<${Plot}
@@ -174,9 +176,9 @@ export function Chart({ times, lines, format, least, gap = "not known", step = 0
   />`;
 }
 
-const VISIBLE = 1; // percent of the height: one failure among a million runs can be seen
+const VISIBLE = 1; // minimum bar height in percent, so that one failure in a million is visible
 
-/** Paths of stacked bars. parts: [[class, word, counts]], the lowest first. */
+/** Return the SVG paths of stacked bars. parts: [[class, label, counts]], bottom first. */
 export function barsOf(parts, top, visible = VISIBLE) {
   const below = parts[0][2].map(() => 0);
   const highs = [...below];
@@ -190,10 +192,10 @@ export function barsOf(parts, top, visible = VISIBLE) {
     });
     return html`<path key=${kind} class=${`bars ${kind}`} d=${bars.join("")} />`;
   });
-  return paths.reverse(); // each bar begins at the bottom, so the lowest part is drawn last
+  return paths.reverse(); // every bar starts at the baseline, so the bottom part must be drawn last
 }
 
-/** Stacked bars of counts. parts: as for `barsOf`. The other properties are those of `Plot`. */
+/** A stacked bar chart of counts. parts: see `barsOf`. Other props go to `Plot`. */
 export function Bars({ parts, height = 170, ...more }) {
   const sums = [["", more.times.map((_, i) => parts.reduce((sum, [, , counts]) => sum + counts[i], 0))]];
   const top = topOf(sums);
@@ -213,12 +215,12 @@ function nearest(times, at) {
 }
 
 const TRAIL_S = 2;
-const TRAIL = 1800; // values
+const TRAIL = 1800; // number of samples kept
 
-/** Collects polled values for a chart: {times, rows}. While nothing is polled, the values are null. */
+/** Sample polled data for a chart and return {times, rows}. Values are null while polling is paused. */
 export function useTrail(data, pick) {
   const trail = useRef({ times: [], rows: [] });
-  const [, draw] = useReducer((count) => count + 1, 0); // also if the data stay the same
+  const [, draw] = useReducer((count) => count + 1, 0); // redraw even if the data is unchanged
   const latest = useRef(null);
   latest.current = data;
   useEffect(() => {

@@ -1,4 +1,4 @@
-// The nodes of the cluster with their shards, and the settings of the whole cluster.
+// The Cluster page: nodes and their shards, and cluster-wide settings.
 
 import { html, useState } from "./vendor/preact.js";
 import { ask, linkTo, hasRole, pathOf, setFields, useHere, useLive } from "./live.js";
@@ -8,7 +8,7 @@ import { Confirm } from "./decide.js";
 import { Limits } from "./limits.js";
 import { Audit, Users } from "./users.js";
 
-const SHARDS_DRAWN = 32; // with more shards, nobody could read the table
+const SHARDS_DRAWN = 32; // more shards would make the table unreadable
 
 const TABS = {
   nodes: ["Nodes", Nodes], limits: ["Limits", Limits], policies: ["Policies", Policies], exchanges: ["Exchanges", Exchanges],
@@ -27,9 +27,9 @@ export function Cluster() {
   `;
 }
 
-// --- nodes -----------------------------------------------------------------------------------
+// --- Nodes -----------------------------------------------------------------------------------
 
-const LATE = 1000; // entries; under load, followers always lag behind by a few
+const LATE = 1000; // lag in log entries that triggers a warning; some lag is normal under load
 
 function Nodes() {
   const [change, setChange] = useState(null);
@@ -78,7 +78,7 @@ function Nodes() {
     },
   ];
   const leaderless = shards.filter(([, leader]) => !leader).map(([shard]) => shard);
-  // Messages that appear and disappear are below the buttons, so that the buttons do not move.
+  // Transient notices go below the buttons, so that the buttons do not shift.
   return html`
     <${Table} label="Nodes" columns=${columns} rows=${data.nodes} id=${(node) => node.node} empty="The list of nodes is not known yet." />
     ${hasRole("*", "admin") && html`<button onClick=${() => setChange(["add", { node: "" }])}>Add a node…</button>`}
@@ -122,7 +122,7 @@ function ChangeNode({ kind, node, close }) {
   <//>`;
 }
 
-// --- policies, exchanges ---------------------------------------------------------------------
+// --- Policies and exchanges ------------------------------------------------------------------
 
 const NEW = { vhost: "/", name: "", pattern: "", apply_to: "queues", priority: 0, settings: { "delivery-limit": 10 } };
 

@@ -1,4 +1,4 @@
-// Dead letters of all queues, counted by queue, task and reason, with buttons to change them.
+// The Dead letters page: counts by queue, task and reason, with bulk actions.
 
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, hasRole, pathOf, useHere, useLive, vhostIn } from "./live.js";

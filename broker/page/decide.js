@@ -1,22 +1,22 @@
-// Dialogs for changes: count what would change, ask, make the change, show the result.
+// Confirmation dialogs: count the affected items, confirm, apply the change and show the result.
 //
-//     count, by dry runs --> ask --yes--> change 1,000 at a time --> result
-//                             ^ '--cancel--> closed    |    '--stop--> result
-//                             '--------- error --------'
+//     count with dry runs --> confirm --yes--> apply in batches of 1,000 --> result
+//                              ^ '--cancel--> closed    |    '--stop--> result
+//                              '--------- error --------'
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { ask, pollNow, hasRole, pathOf, useLive } from "./live.js";
 import { Dialog, Entry, exact, plural } from "./parts.js";
 
-const COUNTED_MAX = 10000; // the question counts at most this many messages
-const RATED_FROM = 100; // from this number on, the dialog offers a limit on messages per second
+const COUNTED_MAX = 10000; // the dry run stops counting at this many messages
+const RATED_FROM = 100; // the dialog offers a rate limit for this many messages or more
 
 const say = (text) => window.dispatchEvent(new CustomEvent("said", { detail: text }));
 
 /**
- * A dialog that asks for confirmation, and then makes the change. Cancel has the focus.
- * name: the user has to type it, for example to delete all messages of a queue.
- * atOnce: the change is one request, which cannot be stopped.
+ * A dialog that asks for confirmation and then applies a change. Cancel has the initial focus.
+ * name: text that the user must type to confirm, for example before purging a queue.
+ * atOnce: the change is a single request, so it cannot be stopped.
  * work: ({stopped(), progress(done)}) -> {text, skipped: {reason: count}} or {text, warnings: [sentence]}
  */
 export function Confirm({ title, button, danger, name, ready = true, total, atOnce, work, close, children }) {
@@ -40,7 +40,7 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
       return close(true);
     } catch (fault) {
       pollNow();
-      return setAt({ stage: "asked", fault }); // the fields keep their values
+      return setAt({ stage: "asked", fault }); // the form keeps its values
     }
   };
   const isReady = ready && (!name || typed === name);
@@ -70,11 +70,11 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
   <//>`;
 }
 
-// --- messages --------------------------------------------------------------------------------
+// --- Messages --------------------------------------------------------------------------------
 
 const STATES = { ready: "ready ", scheduled: "scheduled ", parked: "dead " };
 
-/** By state: [last part of the path, text of the button with % for the messages, participle]. */
+/** Actions by message state: [route verb, button label with % for the messages, past participle]. */
 const CHANGES = {
   ready: [["redrive", "Send % back", "sent back"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
   scheduled: [["requeue", "Run % now", "made ready"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
@@ -83,11 +83,11 @@ const CHANGES = {
 
 export const phrase = (button, what) => button.replace(" %", what && ` ${what}`);
 
-/** came_back: whether there are dead letters of other queues, which can be sent back. */
+/** Return the actions for a state. came_back: whether there are dead letters to redrive. */
 export const changesOf = (state, came_back) =>
   (CHANGES[state] ?? []).filter(([verb]) => verb !== "redrive" || came_back);
 
-/** The buttons for the selected messages. If none are selected, for all that match the filter. */
+/** Action buttons for the selected messages, or for all matching messages if none are selected. */
 export function Decisions({ queue, state, filter = {}, chosen, one, came_back, done }) {
   const [change, setChange] = useState(null);
   const ids = [...chosen];
@@ -122,7 +122,7 @@ export function Decide({ queue, state, filter, ids, change, note, close }) {
   if (ids.length) wish.ids = ids;
   const isAll = Object.keys(wish).length === 1;
   const path = pathOf(["queues", queue.vhost, queue.name, verb === "delete" && isAll ? "purge" : verb]);
-  // The target makes no difference for the count, but the node needs one.
+  // The destination does not affect the count, but the API requires one.
   const target = verb === "move" ? { to: to || queue.name } : {};
 
   useEffect(() => {
@@ -197,7 +197,7 @@ function Target({ vhost, value, change }) {
     <datalist id="targets">${names.map((queue) => html`<option key=${queue.name} value=${queue.name} />`)}</datalist>`;
 }
 
-// --- queues ----------------------------------------------------------------------------------
+// --- Queues ----------------------------------------------------------------------------------
 
 export function DeleteQueue({ queue, close }) {
   const { vhost, name } = queue;
@@ -215,7 +215,7 @@ export function DeleteQueue({ queue, close }) {
   <//>`;
 }
 
-/** Pause or resume a queue. */
+/** The dialog that pauses or resumes a queue. */
 export function PauseQueue({ queue, close }) {
   const { vhost, name, settings } = queue;
   const verb = settings.paused ? "resume" : "pause";

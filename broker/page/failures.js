@@ -1,4 +1,4 @@
-// Failed runs, counted by task and cause.
+// The Failures page: failed runs grouped by task and cause.
 
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, hasRole, linkTo, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
@@ -8,19 +8,19 @@ import { NameTable, useNumbers } from "./numbers.js";
 import { Kept, NumbersOnly, SPANS, Spans, Vhosts, nameLink, spanIn, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
 
-const OTHER_ERRORS = "(other errors)"; // the folded row for all remaining tasks
+const OTHER_ERRORS = "(other errors)"; // the row that aggregates all remaining tasks
 
-/** Polls the causes of the runs that meet the filters; null: none. view: as for `useLive`. */
+/** Poll the failure causes that match `filters`, unless it is null. view: see `useLive`. */
 export const useCauses = (filters, view) =>
   useLive(filters && pathOf(["history", "failures"], filters), SPANS[filters?.since]?.every ?? 5000, { view, within: LONG_MS });
 
-/** asked: of `useCauses`. most: rows; the page Failures has all. */
+/** A table of failure causes. asked: the result of `useCauses`. most: the maximum number of rows. */
 export function Causes({ asked: { data, fault }, filters, most, empty, ...more }) {
   const [again, setAgain] = useState(null);
   const { vhost } = filters;
   const of = ({ task, cause }) => ({ ...filters, task: "", exact_task: task, cause });
   const time = (name, field, rank) => ({ name, rank, number: true, by: (each) => each[field], cell: (each) => html`<${Time} ms=${each[field]} />` });
-  // No filter selects exactly the runs of a folded row, so it links to a wider list and offers no retry.
+  // No filter matches exactly the runs of an aggregated row, so it links to a wider list and has no Retry.
   const listOf = (each) => (each.folded ? { ...filters, ...(each.error && { task: "", exact_task: each.task, error: each.error }) } : of(each));
   const buttons = (each) => html`<${FailureButtons} causes=${[each]} filters=${of(each)} decide=${!each.folded && setAgain} />`;
   const columns = [

@@ -1,4 +1,4 @@
-// The sentences with which the page begins: what is wrong with tasks, and with the cluster.
+// The health summary at the top of the overview, covering tasks and the cluster.
 
 import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
 import { hasRole, link, linkTo } from "./live.js";
@@ -7,7 +7,7 @@ import { FailureButtons, RunAgain } from "./again.js";
 import { useCauses } from "./failures.js";
 import { SPANS, nameLink } from "./scope.js";
 
-/** First part of an API path -> the page that shows the same data. */
+/** Maps the first segment of an API path to the dashboard page that shows the same data. */
 const SHOWN = {
   queues: "queues", dead: "dead", sessions: "workers", caches: "locks?tab=caches", locks: "locks?tab=waits",
 };
@@ -26,7 +26,7 @@ const idOf = ({ name, text, about }) => (about?.vhost ? JSON.stringify([name, ab
 
 const REST_MS = 1500;
 
-/** The findings. While the pointer moves their number stays, so that nothing below them moves. */
+/** Return the warnings, but keep their number fixed while the pointer moves, to avoid layout shifts. */
 function useSteady(findings) {
   const [, again] = useReducer((count) => count + 1, 0);
   const shown = useRef(findings);
@@ -50,7 +50,7 @@ function useSteady(findings) {
   return shown.current;
 }
 
-const BUTTONS = 5; // findings with buttons; each costs the node a search
+const BUTTONS = 5; // maximum number of warnings with buttons; each one costs a history search
 
 function TaskFinding({ finding, hasButtons, decide }) {
   const { about, name, severity, text } = finding;
@@ -65,7 +65,7 @@ function TaskFinding({ finding, hasButtons, decide }) {
   </li>`;
 }
 
-/** What the numbers say, if no finding is about tasks. A few failures are no finding, but not well. */
+/** Summarize the task statistics, including failures that are too few to trigger a health check. */
 function Summary({ numbers: { total }, causes, filters, since, decide }) {
   const where = link.vhosts.length > 1 && html` in virtual host <bdi>${filters.vhost}</bdi>`;
   const { words } = SPANS[since];
@@ -79,7 +79,7 @@ function Summary({ numbers: { total }, causes, filters, since, decide }) {
   </li>`;
 }
 
-/** of: the findings of the overview. The other properties are those of `Summary`. */
+/** The health summary. of: the warnings from /overview. Other props go to `Summary`. */
 export function Findings({ of, ...summary }) {
   const [again, setAgain] = useState(null);
   const all = useSteady(of);

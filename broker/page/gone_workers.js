@@ -1,4 +1,4 @@
-// The workers that went in the last day, and what became of their tasks.
+// Workers that stopped or were lost in the last day, and what happened to their tasks.
 
 import { html, useState } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, useLive } from "./live.js";
@@ -7,14 +7,14 @@ import { RunAgain } from "./again.js";
 import { Vhosts, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
-const TASKS = 5; // lost and returned tasks in the row of a worker
+const TASKS = 5; // maximum number of lost tasks, and of requeued tasks, listed per worker
 
-/** wanted: text in its name or host, in lower case. */
+/** wanted: lowercase text to match against the worker's name and host. */
 export function GoneWorkers({ vhost, wanted }) {
   const [again, setAgain] = useState(null);
   const { data, fault } = useLive(pathOf(["workers", "gone"], { vhost }), 4000);
   const may = hasRole(vhost, "app");
-  // Workers have the same name after a restart. A lost task ends when another worker has taken it.
+  // A restarted worker reuses its name, so also filter by time. Lost tasks are finalized after the loss.
   const lostOf = ({ worker, at_ms }) => ({ vhost, worker, state: "lost", since: at_ms - 1000 });
   const how = (each) => html`<span class=${`word ${each.goodbye ? "plain" : "critical"}`} title=${each.reason}>
     ${each.goodbye ? "shut down" : "killed or cut off"}
@@ -46,7 +46,7 @@ export function GoneWorkers({ vhost, wanted }) {
     { name: "Process", rank: 3, cell: (each) => html`<${Name} of=${`${each.host}:${each.pid}`} />` },
     { name: "", number: true, rank: 2, cell: buttons },
   ];
-  // Each deploy shuts all workers down. They must not hide the one that died.
+  // Every deploy shuts down all workers, so list the lost ones first to keep them visible.
   const isBad = (each) => Number(!each.goodbye || each.lost > 0);
   const rows = (data ?? []).filter((each) => `${each.worker} ${each.host}:${each.pid}`.toLowerCase().includes(wanted));
   return html`<section>

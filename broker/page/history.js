@@ -1,7 +1,7 @@
-// The history: ended runs, the newest first, with a search and filters.
+// The task history: finished runs, newest first, with search and filters.
 //
-// The node searches for a moment and then answers with what it has, perhaps nothing, and where to go
-// on. The page goes on until it has a screen of rows. The list does not change by itself.
+// The node searches for a limited time and returns its matches so far, possibly none, with a cursor.
+// The page keeps requesting until it has a screenful of rows. The list does not refresh automatically.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { ask, hasRole, linkTo, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
@@ -13,7 +13,7 @@ import { Table } from "./tables.js";
 
 const BEGUN = { runs: [], next: [], left: 0, most: 0, isBusy: true, fault: null };
 
-/** {runs, next, left, most: the highest `left`, isBusy, fault, more(), stop(), anew()}. */
+/** Search the history. Returns {runs, next, left, most (peak of `left`), isBusy, fault, more, stop, anew}. */
 function useSearch(filters, rows) {
   const path = pathOf([], filters);
   const [found, setFound] = useState({ ...BEGUN, path });
@@ -52,7 +52,7 @@ const stateOf = ({ state }) => {
   return html`<span class=${`word ${colour}`}>${word}</span>`;
 };
 
-/** The runs that meet the filters. rows: so many at first. children: buttons. empty: if none does. */
+/** A table of matching runs. rows: the page size. children: extra buttons. empty: text for no matches. */
 export function Runs({ filters, rows = 50, empty, children }) {
   const { runs, next, left, most, isBusy, fault, at_ms, more, stop, anew } = useSearch(filters, rows);
   const { vhost } = filters;
@@ -94,7 +94,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
 }
 
 const FIELDS = { task: "Task", queue: "Queue", worker: "Worker", error: "Error" };
-/** Filters that links of other pages set. */
+/** Filters that are set only by links from other pages. */
 const LINKED = { exact_task: "Task", cause: "Cause", key: "Key", task_id: "Id", root_id: "Workflow", group_id: "Group" };
 const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES).map(([id, [, word]]) => [id, word])];
 const FAILED = /^((failed|failure|rejected|lost),?)+$/;
@@ -113,7 +113,7 @@ export function History() {
   const filters = { vhost, since: since === "all" ? "" : since, ...Object.fromEntries(names.map((name) => [name, value(name).trim()])) };
   const { text, state } = filters;
   const may = hasRole(vhost, "app");
-  // A task that has not ended is in no history.
+  // Unfinished tasks are not in the history, so also look the text up as a task ID.
   const byId = useLive(may && /^\S{8,255}$/.test(text) ? pathOf(["tasks", text], { vhost }) : null, 10000).data;
   if (!may) return html`<${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><//><${NumbersOnly} />`;
   const isKnown = byId && byId.state !== "UNKNOWN";
@@ -153,7 +153,7 @@ export function History() {
   `;
 }
 
-/** The search field of other pages. */
+/** The task search box shown on other pages. */
 export function Search({ vhost }) {
   const find = (event) => {
     event.preventDefault();

@@ -1,4 +1,4 @@
-// The keys of one queue: whose messages wait, whose tasks run, and what keeps them back.
+// The fairness keys of a queue: their backlog, their running tasks and the limits that block them.
 
 import { html } from "./vendor/preact.js";
 import { pathOf, setFields, useHere, useLive } from "./live.js";

@@ -1,4 +1,4 @@
-// The limits of the cluster: what each one limits, how much is used, and a dialog to change it.
+// Cluster limits: their descriptions and current usage, and a dialog for changing them.
 
 import { html, useState } from "./vendor/preact.js";
 import { ask, hasRole, useLive } from "./live.js";
@@ -33,7 +33,7 @@ export function Limits() {
   const { data, fault } = useLive("cluster/limits", 10000);
   const { data: seen } = useLive("cluster/nodes", 10000);
   if (!data) return html`<${Fault} fault=${fault} />`;
-  const used = (name) => seen?.used?.[name]; // nodes of older versions do not report it
+  const used = (name) => seen?.used?.[name]; // older nodes do not report usage
   const columns = [
     { name: "What is limited", cell: ([name]) => MEANINGS[name] ?? name },
     { name: "Used", cell: ([name]) => (used(name) === undefined ? "" : exact(used(name))), number: true },

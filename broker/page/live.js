@@ -1,40 +1,40 @@
-// Requests to the node, polling, the state of the connection, and the address of the page.
+// API requests, polling, connection state and URL routing.
 //
-// A visible page polls every 2 s. A hidden tab does not poll.
+// By default, a visible page polls every 2 s. A hidden tab does not poll.
 
 import { useEffect, useReducer, useState } from "./vendor/preact.js";
 
 const EVERY_MS = 2000;
-const SHARE = 10; // the pause after a request is at least this many times as long as the request
+const SHARE = 10; // the pause after a request is at least this multiple of its duration
 const ANSWER_MS = 20000;
-export const LONG_MS = 600000; // for an answer that needs the whole history
+export const LONG_MS = 600000; // timeout for requests that scan the whole history
 
-/** The error of a request: the node refused it, failed, or did not answer (status 0). */
+/** A request that was rejected, failed, or got no response (status 0). */
 export class Refusal extends Error {
   constructor(status, text) {
     super(text);
     this.status = status;
   }
-  /** Whether the node does not know the path, because its version is older. */
+  /** Whether the node runs an older version that lacks this route. */
   get isOfOldNode() {
     return this.status === 405 || (this.status === 404 && this.message.startsWith("Not Found: "));
   }
-  /** Whether some node has a version without a history of tasks. */
+  /** Whether some node runs a version that predates the task history. */
   get isOfOldCluster() {
     return this.message.includes("keeps no history of tasks yet");
   }
 }
 
 /**
- * The connection to the node. since: when it was lost; 0: it works. login: whether a login is needed.
- * me: the user, with roles; null: not known yet. vhosts: those with queues or workers; the first is
- * shown unless the address names another.
+ * The connection state. since: when the connection was lost, or 0. login: whether a login is required.
+ * me: the user and roles, or null until loaded. vhosts: virtual hosts with queues or workers; the first
+ * is the default unless the URL specifies another.
  */
 export const link = { since: 0, login: false, me: null, vhosts: [] };
 
 let aheadMs = 0; // how far the node's clock is ahead of the browser's
 
-/** The cluster's time, to show beside due times; "" if the browser's clock is about the same. */
+/** Return a note with the cluster's time for due times, or "" if the browser's clock is close to it. */
 export function clusterClock() {
   if (Math.abs(aheadMs) < 60000) return "";
   const text = new Date(Date.now() + aheadMs).toLocaleTimeString(undefined, { timeStyle: "medium", hourCycle: "h23" });
@@ -60,33 +60,33 @@ export function useLink() {
 
 export const ROLES = ["monitor", "app", "operator", "admin"];
 
-/** Whether the user has a role in a virtual host; "*" means all. The node checks each request too. */
+/** Return whether the user has a role in a virtual host ("*" for all). The node enforces this too. */
 export function hasRole(vhost, role) {
   if (!link.me?.security) return true;
   const { roles } = link.me;
   return [roles["*"], roles[vhost]].some((has) => ROLES.indexOf(has) >= ROLES.indexOf(role));
 }
 
-/** Add virtual hosts to the known ones. Those keep their order, so that the page stays with its first. */
+/** Append newly seen virtual hosts, preserving the order so that the default does not change. */
 export function learnVhosts(names = []) {
   const vhosts = [...new Set([...link.vhosts, ...names])];
   if (vhosts.length > link.vhosts.length) changeLink({ vhosts });
 }
 
-/** The virtual host in the address; or one in use, if possible `preferred`; or one that the user may see. */
+/** Return the virtual host from the URL, else `preferred` or another in use, else one the user can see. */
 export function vhostIn(query, preferred) {
   const seen = Object.keys(link.me?.roles ?? {});
   const used = link.vhosts.includes(preferred) ? preferred : link.vhosts[0];
   return query.get("vhost") || used || seen.find((vhost) => vhost === "*" || vhost === "/")?.replace("*", "/") || seen[0] || "/";
 }
 
-/** Log in, or without `login` ask the node who the user is. */
+/** Log in with the given credentials, or fetch the current user if `login` is omitted. */
 export async function loadUser(login) {
   const me = await (login ? ask("login", { method: "POST", body: login }) : ask("me"));
   changeLink({ me, login: false });
 }
 
-// Numbers above 2^53 become strings, because JavaScript would change their last digits.
+// Parse integers above 2^53 as strings, because JavaScript would round them.
 const LARGE = /[:,[]\d{16}/;
 const TEXT_OR_LARGE = /"(?:[^"\\]|\\.)*"|(?<![\d.-])-?\d{16,}(?![\d.eE])/g;
 
@@ -100,10 +100,10 @@ function encode(body) {
   return JSON.stringify(body).replace(/"(ids|after)":(\[[^\]]*\])/g, numbers);
 }
 
-// Browsers resolve "." and ".." in a path, even if percent-encoded. The node removes the "=".
+// Browsers resolve "." and ".." in a path even if percent-encoded, so prefix "=", which the node strips.
 const segment = (part) => (part === "." || part === ".." ? `=${part}` : encodeURIComponent(part));
 
-/** A path with encoded parts, and a query with the fields that have a value. */
+/** Build a path from encoded segments, with a query string of the non-empty fields. */
 export function pathOf(parts, fields = {}, encodePart = segment) {
   const given = Object.entries(fields).filter(([, value]) => value !== "" && value != null);
   const query = new URLSearchParams(given).toString();
@@ -137,12 +137,12 @@ async function fetched(path, { method = "GET", body, signal, within = ANSWER_MS 
   try {
     told = JSON.parse(text).error ?? told;
   } catch {
-    // The answer is not from the node, but for example from a proxy.
+    // The body is not JSON, probably because it came from a proxy.
   }
   throw new Refusal(answer.status, String(told));
 }
 
-/** Send one request, and return the answer as data. Throws a `Refusal`. */
+/** Send a request and return the decoded response. Throws a `Refusal` on failure. */
 export async function ask(path, how) {
   return decode(await fetched(path, how));
 }
@@ -150,22 +150,22 @@ export async function ask(path, how) {
 const polled = new Set();
 const outdated = new WeakSet();
 
-/** Whether the last request for these data of `useLive` has succeeded. */
+/** Return whether data from `useLive` is current, meaning that its latest poll succeeded. */
 export const isCurrent = (data) => !outdated.has(data);
 
-/** Name of the event after a change by the user. */
+/** The event that is dispatched after the user changes something. */
 export const CHANGED = "changed";
 
-/** Poll everything now, because the user has changed something. */
+/** Refresh all polled data immediately, after the user has changed something. */
 export function pollNow() {
   window.dispatchEvent(new Event(CHANGED));
   polled.forEach((turn) => turn());
 }
 
 /**
- * Poll a path: {data, fault}. After a fault, `data` keeps the last answer.
- * path: null does not poll. every, within: ms between two requests, and for an answer.
- * view: while it stays the same, the data of another path stay until the new ones are there.
+ * Poll a path and return {data, fault}. After an error, `data` keeps the last response.
+ * path: null disables polling. every: the polling interval in ms. within: the timeout in ms.
+ * view: while this is unchanged, the previous path's data is kept until the new data arrives.
  */
 export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
   const [seen, setSeen] = useState({ view: null, data: null, fault: null });
@@ -208,16 +208,16 @@ export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
   return path !== null && seen.view === view ? seen : { data: null, fault: null };
 }
 
-// --- the address after the #: the page, then its filters -------------------------------------
+// --- Routing: the URL fragment holds the page and its filters --------------------------------
 
-/** {parts: ["queues", "/", "celery"], query} */
+/** Parse the URL fragment, for example into {parts: ["queues", "/", "celery"], query}. */
 export function here() {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   let parts;
   try {
     parts = path.split("/").filter(Boolean).map(decodeURIComponent);
   } catch {
-    parts = []; // the address is incomplete
+    parts = []; // malformed percent-encoding
   }
   return { parts, query: new URLSearchParams(query) };
 }
@@ -227,8 +227,8 @@ export function linkTo(parts, fields) {
 }
 
 /**
- * Change fields of the address. This adds no entries to the browser's history, so its back button
- * leaves the page instead of undoing each letter.
+ * Update the query in the URL fragment without adding a history entry, so that the Back button
+ * leaves the page instead of undoing each keystroke.
  */
 export function setFields(changes) {
   const { parts, query } = here();

@@ -1,4 +1,4 @@
-// Locks with their holders and waiters, deadlocks, and caches.
+// The Locks and caches page: lock holders and waiters, deadlocks, and caches.
 
 import { html, useState } from "./vendor/preact.js";
 import { ask, hasRole, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
@@ -27,7 +27,7 @@ const partyText = ({ host, pid, agent, session }) =>
 
 const lockText = (lock) => (lock.domain ? `${lock.domain}: ${lock.name}` : lock.name);
 
-// --- locks -----------------------------------------------------------------------------------
+// --- Locks -----------------------------------------------------------------------------------
 
 function Held({ vhost, query }) {
   const [breaking, setBreaking] = useState(null);
@@ -85,14 +85,14 @@ function Break({ lock, close }) {
   <//>`;
 }
 
-// --- who waits for whom ----------------------------------------------------------------------
+// --- Wait-for graph --------------------------------------------------------------------------
 
 const partyKey = (party) => `${party.session}.${party.agent}`;
 
 function Graph({ vhost }) {
   const { data, fault } = useLive(pathOf(["locks", "waits"], { vhost }));
   if (!data) return html`<${Fault} fault=${fault} />`;
-  const waiters = new Map(); // holder -> edges of those that wait for it
+  const waiters = new Map(); // incoming edges, keyed by holder
   for (const edge of data.edges) {
     const key = partyKey(edge.blocker);
     waiters.set(key, [...(waiters.get(key) ?? []), edge]);
@@ -100,7 +100,7 @@ function Graph({ vhost }) {
   const waits = new Set(data.edges.map((edge) => partyKey(edge.waiter)));
   const first = data.edges.map((edge) => edge.blocker).filter((party) => !waits.has(partyKey(party)));
   const roots = [...new Map(first.map((party) => [partyKey(party), party])).values()];
-  // Show each waiter only once, even if it waits for several holders. So the tree is finite.
+  // Show each waiter only once, even if it waits for several holders, so that the tree is finite.
   const shown = new Set();
   const below = (party) => {
     const edges = (waiters.get(partyKey(party)) ?? []).filter((edge) => !shown.has(partyKey(edge.waiter)));
@@ -137,7 +137,7 @@ function Deadlocks({ vhost }) {
   </div>`);
 }
 
-// --- caches ----------------------------------------------------------------------------------
+// --- Caches ----------------------------------------------------------------------------------
 
 function Caches({ vhost }) {
   const [flushing, setFlushing] = useState(null);

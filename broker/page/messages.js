@@ -1,4 +1,4 @@
-// The messages of a queue in one state, and a single message with its task's result.
+// The message list of a queue, and the detail page of a message with its task result.
 
 import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, setFields, useHere, useLive } from "./live.js";
@@ -10,9 +10,9 @@ import { Decisions } from "./decide.js";
 import { StoredResult } from "./tasks.js";
 
 const PAGE = 100;
-const TASKS = 12; // most buttons for tasks
+const TASKS = 12; // maximum number of task filter buttons
 
-/** The task with this name; if there is none, all tasks whose names contain the text. */
+/** Return the exact match for `typed` if there is one, otherwise all names that contain it. */
 export const tasksWith = (names, typed) =>
   names.includes(typed) ? [typed] : names.filter((name) => name.toLowerCase().includes(typed.toLowerCase()));
 
@@ -25,7 +25,7 @@ const REASONS = {
 };
 export const reasonText = (reason) => REASONS[reason] ?? reason;
 
-/** The names of the states on all pages. */
+/** Display names of the message states, shared by all pages. */
 export const STATES = [
   ["ready", "Ready"],
   ["scheduled", "Scheduled"],
@@ -35,7 +35,7 @@ export const STATES = [
 ];
 const wordOf = (state) => (STATES.find(([id]) => id === state)?.[1] ?? state).toLowerCase();
 
-/** The arguments of a task, or the body of another message. */
+/** Return the arguments of a task message, or the body of any other message. */
 export function contentOf(message) {
   const { argsrepr, kwargsrepr } = message.headers ?? {};
   if (typeof argsrepr !== "string") return message.body;
@@ -76,7 +76,7 @@ const ages = (chosen) =>
 export function Messages({ queue, state }) {
   const { query } = useHere();
   const [chosen, setChosen] = useState(new Set());
-  const [places, setPlaces] = useState([]); // the `after` of this page and of those before it
+  const [places, setPlaces] = useState([]); // the `after` cursors of this page and the previous ones
   const holderText = useHolders(state === "checked_out");
   const counted = useLive(pathOf(["queues", queue.vhost, queue.name, "groups"], { state, by: "task" }), 10000);
   const tasks = (counted.data?.groups ?? []).filter((group) => group.task);
@@ -137,7 +137,7 @@ export function Messages({ queue, state }) {
   `;
 }
 
-// --- one message -----------------------------------------------------------------------------
+// --- Message detail --------------------------------------------------------------------------
 
 function stateText(message, holderText) {
   const [death] = message.deaths;
@@ -171,7 +171,7 @@ export function Message({ vhost, name, id }) {
   const holderText = useHolders(message?.state === "checked_out");
   const task = useLive(message?.task_id ? pathOf(["tasks", message.task_id], { vhost }) : null);
   const title = message?.task || `Message ${id}`;
-  // Wait for the result too, so that nothing moves when it arrives.
+  // Wait for the result too, to avoid a layout shift when it arrives.
   if (!message || (message.task_id && !task.data && !task.fault))
     return html`<${Heading} title=${title} /><${Fault} fault=${fault} />`;
   const gone = fault?.status === 404;

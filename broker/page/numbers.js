@@ -1,4 +1,4 @@
-// The numbers of tasks: runs as bars, times as lines, and a row for each task name.
+// Task statistics: a bar chart of runs, line charts of durations, and a table by task name.
 
 import { html } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, setFields, useHere, useLive } from "./live.js";
@@ -7,17 +7,17 @@ import { Count, Name, Time, duration, errorText, exact, share } from "./parts.js
 import { SPANS, nameLink, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
-/** Polls the numbers. since: a key of SPANS. task: only this name. */
+/** Poll the task statistics. since: a key of SPANS. task: an optional task name. */
 export function useNumbers(vhost, since, task) {
   const { step, every } = SPANS[since];
   return useLive(pathOf(["history", "numbers"], { vhost, since, step, task }), every);
 }
 
-/** The beginning of each step, in ms. The node leaves out the steps in which nothing ended. */
+/** Return the start of every interval in ms, since the node omits intervals without runs. */
 const startsOf = ({ since_ms, now_ms, step_ms }) =>
   Array.from({ length: Math.floor((now_ms - since_ms) / step_ms) + 1 }, (_, i) => since_ms + i * step_ms);
 
-/** {steps: the figures of each step, or undefined; frame: the properties of a chart of them}. */
+/** Return {steps: statistics per interval, undefined if it has no runs; frame: the chart's time props}. */
 function stepsOf(numbers) {
   const known = new Map(numbers.steps.map((each) => [each.at_ms, each]));
   const starts = startsOf(numbers);
@@ -60,7 +60,7 @@ export function RunsChart({ numbers, since, deploys, vhost, task }) {
   /></div>`;
 }
 
-/** of: "ran" or "waited". */
+/** A chart of median and p95 durations. of: "ran" or "waited". */
 export function TimesChart({ title, of, numbers, deploys }) {
   const { steps, frame } = stepsOf(numbers);
   const line = (field) => steps.map((each) => each?.[`${of}_${field}_s`] ?? null);
@@ -70,7 +70,7 @@ export function TimesChart({ title, of, numbers, deploys }) {
   /></div>`;
 }
 
-/** The runs of one name as small bars, on a scale of their own. */
+/** A sparkline of one task's runs, scaled independently. */
 function Spark({ steps, starts }) {
   const known = new Map(steps.map(([ms, ...counts]) => [ms, counts]));
   const counts = starts.map((ms) => known.get(ms) ?? [0, 0]);
@@ -89,7 +89,7 @@ export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty 
   const { query } = useHere();
   const starts = startsOf(numbers);
   const sort = query.get("sort") ?? "-Failed";
-  // A narrow window shows the column by which the rows are sorted.
+  // Keep the sort column visible on narrow screens.
   const time = (name, field, rank, title) => ({
     name, title, number: true, rank: sort.endsWith(name) && sort.length <= name.length + 1 ? 1 : rank,
     by: (each) => each[field], cell: (each) => duration(each[field]),

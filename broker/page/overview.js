@@ -1,4 +1,4 @@
-// The first page: what is wrong, the runs of tasks and their failures, then the messages of all queues.
+// The Overview page: health warnings, task runs and failures, and message totals for all queues.
 
 import { html, useEffect } from "./vendor/preact.js";
 import { hasRole, learnVhosts, link, useHere, useLive, vhostIn } from "./live.js";
@@ -20,14 +20,14 @@ export function Overview() {
   const { data: numbers, fault: noNumbers } = useNumbers(vhost, since);
   const deploys = useDeploys(vhost);
   const may = hasRole(vhost, "app");
-  const filters = { vhost, since: numbers?.since_ms }; // the same time as the numbers, for the same sums
+  const filters = { vhost, since: numbers?.since_ms }; // same range as the statistics, so that totals match
   const hasCauses = may && numbers?.total.failed > 0;
   const causes = useCauses(hasCauses ? filters : null, `${vhost} ${since}`);
   useEffect(() => learnVhosts(data?.vhosts), [data]);
   const heading = html`<${Heading} title="Overview">
     ${may && html`<${Search} vhost=${vhost} />`}<${Vhosts} vhost=${vhost} /><${Spans} since=${since} />
   <//>`;
-  // Wait for the numbers too, so that nothing moves. They may never come if the cluster is in trouble.
+  // Wait for the statistics to avoid a layout shift, unless a critical problem may prevent them from loading.
   const isCritical = data?.findings.some((each) => each.severity === "critical" && !each.about?.vhost);
   if (!data || !(numbers || noNumbers || isCritical)) return html`${heading}<${Fault} fault=${fault} />`;
   return html`

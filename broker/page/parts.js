@@ -1,10 +1,10 @@
-// Components that all pages share: numbers, times, names, fields, dialogs.
+// Shared components and formatters: numbers, times, names, form fields and dialogs.
 //
-// Names, arguments and tracebacks can contain anything. The page inserts them only as text.
+// Names, arguments and tracebacks are untrusted, so they are only ever inserted as text.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 
-// --- numbers and times -----------------------------------------------------------------------
+// --- Numbers and times -----------------------------------------------------------------------
 
 export const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const EXACT = new Intl.NumberFormat("en");
@@ -14,7 +14,7 @@ export const CLOCK = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", h
 export const exact = (number) => EXACT.format(number);
 export const plural = (number, noun) => `${exact(number)} ${noun}${number === 1 ? "" : "s"}`;
 
-/** A short number such as 1.2M. Its tooltip has the exact number. */
+/** An abbreviated number, such as 1.2M, with the exact value in its tooltip. */
 export function Count({ of }) {
   if (of === null || of === undefined) return html`<span class="faint">–</span>`;
   if (of < 1000) return html`<span class=${of ? "" : "faint"}>${of}</span>`;
@@ -36,7 +36,7 @@ export function bytes(number) {
   return `${number < 10 && unit ? number.toFixed(1) : Math.round(number)} ${units[unit]}`;
 }
 
-/** A duration in its two largest units: 45 s, 3 min, 2 h 10 min, 5 d. */
+/** Format a duration with at most two units: 45 s, 3 min, 2 h 10 min, 5 d. */
 export function span(seconds) {
   if (seconds === null || seconds === undefined) return "–";
   const s = Math.max(0, seconds);
@@ -49,14 +49,14 @@ export function span(seconds) {
   return hours < 72 ? `${hours} h` : `${exact(Math.floor(hours / 24))} d`;
 }
 
-/** A time that a task ran or waited: 0.4 ms, 126 ms, 1.5 s, 3 min. */
+/** Format a run time or wait time with sub-second precision: 0.4 ms, 126 ms, 1.5 s, 3 min. */
 export function duration(seconds) {
   if (seconds === null || seconds === undefined || seconds >= 100) return span(seconds);
   const round = (number) => Number(number.toPrecision(number < 10 ? 2 : 3));
   return !seconds ? "0" : seconds < 0.9995 ? `${round(1000 * seconds)} ms` : `${round(seconds)} s`;
 }
 
-/** A percentage. Only none is 0 %, and only all are 100 %. */
+/** Format a percentage, never rounding to 0% or 100%. */
 export function share(part, whole) {
   const percent = Math.round((100 * part) / whole);
   return part && !percent ? "< 1 %" : part < whole && percent === 100 ? "> 99 %" : `${percent} %`;
@@ -66,31 +66,31 @@ export const errorText = ({ error, message }) => [error, message].filter(Boolean
 
 export const ago = (ms) => span((Date.now() - ms) / 1000);
 
-/** A time in the browser's time zone, without the date if it is today. */
+/** A timestamp in the browser's time zone. The date is omitted if it is today. */
 export function Time({ ms }) {
   if (!ms) return html`<span class="faint">–</span>`;
   const date = new Date(ms);
-  if (Number.isNaN(date.getTime())) return html`<span>${ms} ms</span>`; // too large for a date
+  if (Number.isNaN(date.getTime())) return html`<span>${ms} ms</span>`; // outside the range of Date
   const today = date.toDateString() === new Date().toDateString();
   const text = today ? CLOCK.format(date) : `${DAY.format(date)} ${CLOCK.format(date)}`;
   return html`<time dateTime=${date.toISOString()} title=${date.toISOString()}>${text}</time>`;
 }
 
-/** A name, in its own text direction. CSS cuts it if it is too long. */
+/** A name with isolated text direction, truncated by CSS if it is too long. */
 export function Name({ of, href }) {
   const text = html`<bdi title=${of}>${of || "(no name)"}</bdi>`;
   return href ? html`<a class="name" href=${href}>${text}</a>` : html`<span class="name">${text}</span>`;
 }
 
-// --- messages and headings -------------------------------------------------------------------
+// --- Notices and headings --------------------------------------------------------------------
 
-// These components always return an element, even if it is hidden. When a component's element
-// disappears, Preact puts its neighbours into a wrong order.
+// These components always return an element, even a hidden one, because Preact misorders the
+// siblings of a component whose element disappears.
 
-/** Shows why there are no data, or no new ones. data: the last data. */
+/** Show the loading state or error of a request. data: the last data received, if any. */
 export function Fault({ fault, data }) {
   if (!fault && !data) return html`<p class="faint waiting">Asking the node …</p>`;
-  if (!fault?.status) return html`<p hidden></p>`; // the top of the page shows that the node does not answer
+  if (!fault?.status) return html`<p hidden></p>`; // the banner already reports the lost connection
   if (fault.isOfOldCluster) return html`<p class="note">${fault.message.replace(/^the/, "The")}. Tasks are counted when all nodes are upgraded.</p>`;
   return html`<p class="fault">${fault.isOfOldNode && "The version of this node is too old for this page. "}${fault.message}</p>`;
 }
@@ -127,12 +127,12 @@ export function Tabs({ of, chosen, choose, label }) {
   </div>`;
 }
 
-/** A field for a filter. rest: ms after the last key before `change` is called, to save requests. */
+/** A filter input. rest: the debounce delay in ms before `change` is called. */
 export function Field({ label, value, change, main, rest = 0, ...more }) {
   const [text, setText] = useState(value);
   const timer = useRef(0);
   const place = useRef(null);
-  // While the user types, the field may be newer than the address.
+  // While the user is typing, the input may be newer than the URL.
   useEffect(() => {
     if (document.activeElement !== place.current) setText(value);
   }, [value]);
@@ -163,13 +163,13 @@ export function Field({ label, value, change, main, rest = 0, ...more }) {
   </label>`;
 }
 
-/** A field of a dialog. */
+/** A labeled input for dialogs. */
 export const Entry = ({ label, value, change, ...more }) => html`<label class="field">
   <span>${label}</span>
   <input value=${value} onInput=${(event) => change(event.target.value)} autocomplete="off" spellcheck=${false} ...${more} />
 </label>`;
 
-// --- dialogs ---------------------------------------------------------------------------------
+// --- Dialogs ---------------------------------------------------------------------------------
 
 export function Dialog({ title, close, children }) {
   const place = useRef(null);

@@ -1,25 +1,25 @@
-// Groups sessions by process, and finds the names of workers and other programs.
+// Groups sessions by process and derives display names for workers and other clients.
 
 import { useLive } from "./live.js";
 
 const placeOf = ({ hostname, pid }) => `${hostname}:${pid}`;
 
-/** The name of a worker that reports, such as "w1@web1"; otherwise program and name of its client. */
+/** Return a worker's reported name, such as "w1@web1", or else the client's program and name. */
 export const nameOf = ({ info, client }) =>
   info.worker ?? ([client.program, client.name].filter(Boolean).join(", ") || placeOf(client));
 
-/** The client name of the result backend. A worker's child processes have no other clients. */
+/** The client name of the result backend, the only client in a worker's child processes. */
 const OF_CHILDREN = "results";
 
 const isWorker = ({ info, client }) =>
   Boolean(info.worker) || (client.program === "celery worker" && client.name !== OF_CHILDREN);
 
 /**
- * sessions -> [{id, name, place, isWorker, info, connected, vhosts, users, nodes, sessions}], a row
- * for each process. The child processes of a worker that reports are part of it.
+ * Group sessions into one row per process: {id, name, place, isWorker, info, connected, vhosts, users,
+ * nodes, sessions}. The child processes that a worker reports are merged into its row.
  */
 export function processesOf(sessions) {
-  const parents = new Map(); // place of a child -> that of its worker
+  const parents = new Map(); // maps a child's host:pid to its worker's
   for (const { info, client } of sessions)
     for (const pid of info.children ?? []) parents.set(placeOf({ ...client, pid }), placeOf(client));
   const found = new Map();
@@ -47,7 +47,7 @@ export function processesOf(sessions) {
   }).sort((a, b) => (a.name < b.name ? -1 : a.name > b.name ? 1 : a.id < b.id ? -1 : 1));
 }
 
-/** Returns a function for the name of a message's holder. is_asked: false saves the request. */
+/** Return a function that names the consumer of an in-flight message. Polls only if `is_asked`. */
 export function useHolders(is_asked) {
   const { data } = useLive(is_asked ? "sessions" : null, 5000);
   const sessions = new Map((data ?? []).map((session) => [String(session.id), session]));

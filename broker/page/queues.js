@@ -1,4 +1,4 @@
-// The list of queues, and one queue: its counts, its settings, its messages by state.
+// The queue list, and the detail page of a queue with its counts, settings and messages.
 
 import { html, useRef, useState } from "./vendor/preact.js";
 import { linkTo, hasRole, pathOf, setFields, useHere, useLive } from "./live.js";
@@ -10,7 +10,7 @@ import { DeleteQueue, PauseQueue } from "./decide.js";
 import { Keys } from "./keys.js";
 import { Messages, STATES } from "./messages.js";
 
-/** Whether this is a queue for replies, events or remote control, which exists only for a client. */
+/** Return whether a queue is temporary, like those for replies, events and remote control. */
 export const isPassing = (queue) => queue.exclusive || (queue.auto_delete && !queue.durable);
 
 const columns = (vhosts) =>
@@ -94,8 +94,8 @@ export function Queues() {
 export function Queue({ vhost, name }) {
   const { query } = useHere();
   const { data: queue, fault } = useLive(pathOf(["queues", vhost, name]));
-  const [[Change], setChange] = useState([]); // in a list, because Preact would call a function
-  const first = useRef(null); // the first state that had messages; its tab stays open when it is empty
+  const [[Change], setChange] = useState([]); // wrapped in an array, because Preact would call a bare function
+  const first = useRef(null); // the first non-empty state; its tab stays selected after it empties
   const trail = useTrail(queue, (q) => [q.ready, q.publish_rate, q.ack_rate]);
   const deploys = useDeploys(vhost);
   const gone = fault?.status === 404;
@@ -118,7 +118,7 @@ export function Queue({ vhost, name }) {
           ["Oldest message", span(queue.oldest_age_s)],
           ["In/s", html`<${Rate} of=${queue.publish_rate} />`],
           ["Out/s", html`<${Rate} of=${queue.ack_rate} />`],
-          // The warning is here and not in a line of its own, so that the messages below do not move.
+          // Show the warning inline rather than on its own line, so that the messages below do not shift.
           ["Consumers", queue.ready > 0 && !queue.consumers
             ? html`<span class="word warning">none: start a worker with -Q <${Name} of=${queue.name} /></span>`
             : html`<${Count} of=${queue.consumers} />`],

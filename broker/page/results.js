@@ -1,11 +1,11 @@
-// The result of a task, its progress, or its error with the traceback.
+// Renders a task's result, progress, or error and traceback.
 
 import { html } from "./vendor/preact.js";
 import { exact } from "./parts.js";
 
-const LINE = 100; // characters; longer values have a line for each element
+const LINE = 100; // values longer than this many characters are pretty-printed
 
-/** A value as text: on one line if it fits, otherwise on several. */
+/** Format a value on one line if it fits, otherwise on several. */
 export function textOf(value) {
   if (typeof value === "string") return value;
   const line = JSON.stringify(value);
@@ -15,16 +15,16 @@ export function textOf(value) {
 const FRAME = /^ {2}File "([^"]*)"/;
 const OF_CELERY = /[\\/](celery|kombu|billiard|kombu_transport)[\\/]/;
 
-/** {error, own: the traceback without Celery's frames, whole: the full traceback}. */
+/** Split a traceback into {error, own: without Celery's frames, whole: the full text}. */
 export function partsOf(traceback) {
   const lines = traceback.trimEnd().split("\n");
   const frame = lines.findLastIndex((line) => FRAME.test(line));
-  // After the last frame come its lines of code, and then the error, which may have several lines.
+  // The last frame is followed by its source lines and then the error, which may span several lines.
   const begin = lines.findIndex((line, i) => i > frame && !line.startsWith("    "));
   let isLeftOut = false;
   const own = lines.filter((line, i) => {
     const of = FRAME.exec(line);
-    if (of) isLeftOut = i < frame && OF_CELERY.test(of[1]); // the line that raised always stays
+    if (of) isLeftOut = i < frame && OF_CELERY.test(of[1]); // always keep the frame that raised
     else if (!line.startsWith("    ")) isLeftOut = false;
     return !isLeftOut;
   });
@@ -40,7 +40,7 @@ export function Traceback({ of }) {
     ${own !== whole && html`<details><summary>Full traceback, with Celery's frames</summary><pre>${whole}</pre></details>`}`;
 }
 
-/** [done, total] if a result has the fields for progress that Celery's manual uses, or similar ones. */
+/** Return [done, total] if a result has progress fields like those in Celery's documentation. */
 export function progressOf(result) {
   if (result === null || typeof result !== "object") return null;
   const done = result.current ?? result.done;
@@ -48,7 +48,7 @@ export function progressOf(result) {
   return typeof done === "number" && typeof of === "number" && of > 0 ? [done, of] : null;
 }
 
-/** ended: whether the task has ended. Its result is not progress then, even if it looks like it. */
+/** ended: whether the task has finished, in which case its result is never shown as progress. */
 export function Result({ result, ended }) {
   if (result.traceback) return html`<${Traceback} of=${result.traceback} />`;
   if (result.result === null) return null;

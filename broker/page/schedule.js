@@ -1,4 +1,4 @@
-// What is going to run: the entries of `celery beat -S raftmq`, and the tasks with an ETA.
+// The Schedule page: periodic tasks from `celery beat -S raftmq`, and tasks with an ETA.
 
 import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, useLive } from "./live.js";

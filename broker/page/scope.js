@@ -1,10 +1,10 @@
-// Which tasks a page is about: the virtual host and the time. Both are in the address.
+// Virtual host and time range selectors for the task pages. Both values are stored in the URL.
 
 import { html } from "./vendor/preact.js";
 import { link, linkTo, pathOf, setFields, useLive } from "./live.js";
 import { Time } from "./parts.js";
 
-/** `since` in the address -> its button, its words, the step of charts, and ms between two polls. */
+/** Time ranges by `since` value: button label, description, chart interval and polling interval in ms. */
 export const SPANS = {
   "10m": { button: "10 min", words: "in the last 10 minutes", step: "10s", per: "10 seconds", every: 2000 },
   "1h": { button: "Hour", words: "in the last hour", step: "1m", per: "minute", every: 4000 },
@@ -17,10 +17,10 @@ export const spanIn = (query) => (Object.hasOwn(SPANS, query.get("since")) ? que
 export const taskLink = (vhost, id) => linkTo(["tasks"], { id, vhost });
 export const nameLink = (vhost, name, since) => linkTo(["tasks"], { name, vhost, since });
 
-/** The deploys of a virtual host, the newest first. */
+/** Poll the deploy markers of a virtual host, newest first. */
 export const useDeploys = (vhost) => useLive(pathOf(["deploys"], { vhost }), 10000).data ?? [];
 
-/** Chooses the virtual host, if there is a choice. */
+/** The virtual host selector, hidden if there is only one. */
 export function Vhosts({ vhost }) {
   const names = [...new Set([...link.vhosts, vhost])].sort();
   return html`<label class="vhosts" hidden=${names.length < 2}>
@@ -32,8 +32,8 @@ export function Vhosts({ vhost }) {
 }
 
 /**
- * Chooses the time. since: a key of SPANS, "deploy", "all" or Unix ms; until: Unix ms or "".
- * deploy: the last one, if the time since then can be chosen. all: whether the whole history can.
+ * The time range selector. since: a key of SPANS, "deploy", "all" or Unix ms. until: Unix ms or "".
+ * deploy: the latest deploy, to offer "Since deploy". all: whether to offer the whole history.
  */
 export function Spans({ since, until, deploy, all }) {
   const choices = Object.entries(SPANS).map(([id, { button }]) => [id, button]);
@@ -49,7 +49,7 @@ export function Spans({ since, until, deploy, all }) {
   </div>`;
 }
 
-/** Says what the history lacks. */
+/** Show how far back the task history goes, or that it is disabled. */
 export function Kept({ vhost }) {
   const { data } = useLive(pathOf(["history", "size"], { vhost }), 30000);
   if (data?.keep_ms === 0)

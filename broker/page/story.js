@@ -1,4 +1,4 @@
-// One task or group as a line in time: its runs, its parents, what it has sent, and its chord.
+// The timeline of a task or group: its runs, parents, children and chord.
 
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
@@ -19,10 +19,10 @@ const wordOf = (state) => state.replace("_", " ");
 export const State = ({ of }) => html`<span class=${`word ${colourOf(of)}`}>${wordOf(of)}</span>`;
 export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
 
-/** What the node could not see. */
+/** Notes about data that the node could not retrieve. */
 export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap} class="note">${gap}</li>`)}</ul>`;
 
-/** children: shown in the first card, such as buttons. */
+/** The timeline page. children: extra content for the first card. */
 export function Story({ vhost, id, children }) {
   const [limit, setLimit] = useState(LISTED);
   const { data, fault } = useLive(pathOf(["tasks", id, "story"], { vhost, limit }), 3000, { view: `${vhost} ${id}` });
@@ -84,7 +84,7 @@ function Group({ title, group, said, ...shared }) {
   <//>`;
 }
 
-/** A table of tasks, each with a bar on one axis. states: how many there are in all, by state. */
+/** A table of tasks with timeline bars on a shared axis. states: total counts by state. */
 function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, children }) {
   if (!tasks.length && !children) return html`<section hidden></section>`;
   const all = Object.values(states).reduce((sum, count) => sum + count, 0);
@@ -119,17 +119,17 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
 
 const noteOf = (line) => [line.retries > 0 && `retry ${line.retries}`, errorText(line), line.note].filter(Boolean).join("; ");
 
-// --- bars ------------------------------------------------------------------------------------
+// --- Timeline bars ---------------------------------------------------------------------------
 
 const endOf = (line, now) => line.ended_ms ?? (UNDER_WAY.includes(line.state) ? Math.max(now, line.begun_ms ?? 0, line.sent_ms) : line.sent_ms);
 
-/** [first, last] time of some tasks. */
+/** Return the [first, last] timestamps that the given tasks span. */
 function rangeOf(lines, now) {
   const timed = lines.filter((line) => line.sent_ms);
   return [Math.min(...timed.map((line) => line.sent_ms)), Math.max(...timed.map((line) => endOf(line, now)))];
 }
 
-/** A thin line while a task waited, and a thick one while it ran. */
+/** A timeline bar: thin while the task was waiting, and thick while it was running. */
 function Bar({ line, range: [first, last], now }) {
   if (!line.sent_ms) return html`<div class="lane"></div>`;
   const end = endOf(line, now);
@@ -144,7 +144,7 @@ function Bar({ line, range: [first, last], now }) {
   </div>`;
 }
 
-/** All runs of one task. */
+/** The timeline bars of all runs of one task. */
 function Axis({ lines, now }) {
   const range = rangeOf(lines, now);
   if (!(range[1] > range[0])) return html`<div hidden></div>`;

@@ -1,19 +1,19 @@
-// Tables whose rows do not move while the pointer moves over them.
+// Tables that freeze their row order while the pointer moves over them, to prevent misclicks.
 //
-//     new rows --pointer rests or is elsewhere--> shown in their order
-//              '--pointer moves over the table--> rows keep their places: new rows come last, and
-//                                                 removed rows are grey until the pointer rests
+//     new data --pointer idle or elsewhere-----> rows are shown in sort order
+//              '--pointer moving over the table--> rows keep their positions: new rows are appended,
+//                                                  and removed rows are grayed out until it is idle
 
 import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
 import { CHANGED } from "./live.js";
 import { exact } from "./parts.js";
 
-const AIMED_MS = 4000; // after the last move of the pointer
+const AIMED_MS = 4000; // rows unfreeze this long after the last pointer movement
 
-/** The rows in their places: {rows, gone: a Set of removed rows, aim: event handlers}. */
+/** Freeze rows under the pointer. Returns {rows, gone: a Set of removed rows, aim: event handlers}. */
 function useAim(rows, id, view) {
   const [, again] = useReducer((count) => count + 1, 0);
-  const held = useRef(null); // {view, rows} when the pointer began to move
+  const held = useRef(null); // {view, rows} from when the pointer started moving
   const shown = useRef(rows);
   const timer = useRef(0);
   const release = () => {
@@ -22,7 +22,7 @@ function useAim(rows, id, view) {
     held.current = null;
   };
   useEffect(() => {
-    window.addEventListener(CHANGED, release); // show the user's own change at once
+    window.addEventListener(CHANGED, release); // show the user's own changes immediately
     return () => {
       window.removeEventListener(CHANGED, release);
       clearTimeout(timer.current);
@@ -50,15 +50,16 @@ function useAim(rows, id, view) {
   return { rows: shown.current, gone, aim: { onPointerMove: move, onPointerLeave: release } };
 }
 
-const ROWS = 50; // number of rows at first; scrolling to the end shows more
+const ROWS = 50; // initial number of rows; scrolling to the end shows more
 
 /**
+ * A sortable table with optional row selection.
  * columns: [{name, cell(row), by(row): sort key, number, title, wraps,
- *   rank: narrow windows hide 4 first, then 3, then 2}]
- * first: so many rows, and more only on a click, because something follows the table.
- * id: row -> its key, so that new data do not move the focus or the text selection.
- * sort: "-Ready" is descending; null: the order of the node. chosen: a Set of keys.
- * view: identifies the data, together with the address. If it changes, the new rows are shown at once.
+ *   rank: narrow screens hide rank 4 first, then 3, then 2}]
+ * first: the initial row count. It disables infinite scrolling, for tables with content below them.
+ * id: returns a row's stable key, so that updates preserve focus and text selection.
+ * sort: a column name, prefixed with "-" for descending; null keeps the order. chosen: a Set of keys.
+ * view: identifies the data set, together with the URL. A change unfreezes the rows immediately.
  */
 export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, label, first, view = "" }) {
   const [most, setMost] = useState(first ?? ROWS);

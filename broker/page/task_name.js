@@ -1,4 +1,4 @@
-// All about one task name: its runs and times over time, its failures, and its last runs.
+// The page for one task name: run counts and durations over time, failures, and recent runs.
 
 import { html } from "./vendor/preact.js";
 import { hasRole, linkTo } from "./live.js";

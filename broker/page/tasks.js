@@ -1,4 +1,4 @@
-// The addresses of tasks: one task by its id, one task name, the history, and the schedule.
+// Routing for the task pages (task by ID, task name, history and schedule), and the task detail page.
 
 import { html, useState } from "./vendor/preact.js";
 import { ask, hasRole, linkTo, pathOf, useHere, useLive, vhostIn } from "./live.js";
@@ -29,11 +29,11 @@ export function Scheduled() {
   `;
 }
 
-// --- one task --------------------------------------------------------------------------------
+// --- Task detail -----------------------------------------------------------------------------
 
 const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
 
-/** id: of a task or a group. */
+/** The detail page of a task or group. */
 function OneTask({ id, vhost }) {
   const [decision, setDecision] = useState(null);
   const may = hasRole(vhost, "app");
@@ -62,7 +62,7 @@ function OneTask({ id, vhost }) {
   `;
 }
 
-/** The stored result of a task, for the page of its message. asked: of `useLive`. */
+/** The stored result of a task, shown on its message's page. asked: the result of `useLive`. */
 export function StoredResult({ asked: { data, fault } }) {
   if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
   const { result, worker } = data;
@@ -80,7 +80,7 @@ export function StoredResult({ asked: { data, fault } }) {
   </section></div>`;
 }
 
-/** A failed run is sent only once, unless the user has been told so and insists. */
+/** The Retry dialog. A failed run is retried only once unless the user confirms a warning. */
 function Again({ task, vhost, close }) {
   const [wasSent] = useState(Boolean(task.again_id));
   const [force, setForce] = useState(wasSent);

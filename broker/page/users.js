@@ -1,4 +1,4 @@
-// For admins: users and their roles, the switch for logins, and the audit log.
+// Admin pages: users and roles, the security switch, and the audit log.
 
 import { html, useState } from "./vendor/preact.js";
 import { ROLES, ask, loadUser, pathOf, useLive } from "./live.js";
@@ -51,7 +51,7 @@ function ChangeUser({ user, close }) {
     else await ask("users", { method: "POST", body: { ...body, name } });
     return { text: `User ${name} ${user ? "was changed" : "was added"}.` };
   };
-  const rows = [...roles, ["", "app"]]; // the last row is for adding a virtual host
+  const rows = [...roles, ["", "app"]]; // the blank last row adds a virtual host
   const put = (i, pair) => setRoles(Object.assign([...roles], { [i]: pair }));
   return html`<${Confirm}
     title=${user ? "Change this user?" : "Add a user?"} button=${user ? "Change user" : "Add user"}
@@ -85,13 +85,13 @@ function DeleteUser({ user, close }) {
 
 const SHOWN = 20;
 
-/** The dialog that switches logins on or off. It lists clients and nodes that are not ready. */
+/** The dialog that turns security on or off. It lists the clients and nodes that would be locked out. */
 function Security({ security: { on, sessions, nodes }, close }) {
   const lacking = Object.entries(nodes).filter(([, lacks]) => lacks === null || lacks.length);
   const isReady = on || !(sessions.length + lacking.length);
   const work = async () => {
     await ask("security", { method: "POST", body: { on: !on, force: !isReady } });
-    await loadUser().catch(() => {}); // shows the login if one is needed now
+    await loadUser().catch(() => {}); // shows the login form if one is now required
     return { text: `Logins are ${on ? "off" : "on"}.` };
   };
   return html`<${Confirm}

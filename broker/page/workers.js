@@ -1,4 +1,4 @@
-// Celery's workers with their running tasks, those that went, and all other connected programs.
+// The Workers page: Celery workers and their running tasks, former workers, and other clients.
 
 import { html, useState } from "./vendor/preact.js";
 import { ask, linkTo, hasRole, setFields, useHere, useLive, vhostIn } from "./live.js";
@@ -8,7 +8,7 @@ import { processesOf } from "./processes.js";
 import { Table } from "./tables.js";
 import { Confirm } from "./decide.js";
 
-const TASKS = 3; // most running tasks in the row of a worker
+const TASKS = 3; // maximum number of running tasks listed per worker
 
 export function Workers() {
   const { query } = useHere();
@@ -30,7 +30,7 @@ export function Workers() {
     name: "", number: true,
     cell: (each) => each.vhosts.every((vhost) => hasRole(vhost, "operator")) && html`<button onClick=${() => setEnding(each)}>End…</button>`,
   };
-  // The cell has room for all tasks that the worker can run, so that the rows below do not move.
+  // Reserve space for the worker's full concurrency, so that the rows below do not shift.
   const running = ({ vhosts: [vhost], info }) => info.worker
     ? html`<div class="lines" style=${{ "--lines": Math.min(info.slots ?? 1, TASKS + 1) }}>
         ${(info.tasks ?? []).slice(0, TASKS).map(([id, name, since]) => html`<div key=${id}>

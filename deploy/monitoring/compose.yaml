@@ -1,4 +1,4 @@
-# Prometheus with the alarms, and Grafana with a dashboard, beside the nodes of deploy/compose.yaml.
+# Adds Prometheus with the alert rules, and Grafana with a dashboard, to deploy/compose.yaml.
 #
 #     docker compose -f deploy/compose.yaml -f deploy/monitoring/compose.yaml up --build --detach
 #

@@ -75,7 +75,7 @@
 {{- toYaml (set $affinity "podAntiAffinity" $rules) -}}
 {{- end -}}
 
-{{- /* The machines on which the chart's pods may run. */ -}}
+{{- /* Node selector and tolerations for all of the chart's pods. */ -}}
 {{- define "raftmq.placement" -}}
 {{- with .Values.nodeSelector }}
 nodeSelector: {{- toYaml . | nindent 2 }}

@@ -1,4 +1,4 @@
-# Kubernetes empties one machine at a time, so that a majority of the nodes runs.
+# Evict at most one pod at a time, so that the cluster keeps its quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-{{- /* The reasons for what stands here are in deploy/kubernetes.yaml. */ -}}
+{{- /* See deploy/kubernetes.yaml for the rationale behind these settings. */ -}}
 {{- $name := .Release.Name }}
 apiVersion: apps/v1
 kind: StatefulSet

@@ -13,7 +13,7 @@ spec:
     - {name: clients, port: 7650}
     - {name: http, port: 7652}
 ---
-# The name of each node. Nodes have to find one another before they are ready.
+# Gives each node a DNS name. Nodes must be able to reach each other before they become ready.
 apiVersion: v1
 kind: Service
 metadata:

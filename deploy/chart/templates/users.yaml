@@ -1,5 +1,5 @@
 {{- if .Values.users }}
-# Adds the users when the cluster answers. One that exists keeps its password.
+# Creates the users once the cluster is available. Existing users keep their passwords.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -12,7 +12,7 @@ spec:
   backoffLimit: 2
   template:
     spec:
-      # A failed pod is kept, so that its log can be read.
+      # Keep a failed pod so that its log can be inspected.
       restartPolicy: Never
       {{- with include "raftmq.placement" . | trim }}
       {{- . | nindent 6 }}
@@ -47,8 +47,8 @@ spec:
             - sh
             - -ec
             - |
-              # Exit code 2 means no answer yet, and 1 a rejection. A new cluster rejects admin for a
-              # moment, until it has created that user.
+              # Exit code 2 means no response yet, and 1 a rejection. A new cluster briefly rejects
+              # admin, until it has created that user.
               rejections=0
               until raftmq user list >/tmp/users; do
                 if [ $? = 1 ] && [ $((rejections += 1)) = 4 ]; then
