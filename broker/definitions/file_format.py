@@ -141,7 +141,7 @@ def read(text: str, vhost: str) -> FileContents:
     """
     for number, line in enumerate(text.splitlines(), 1):
         if any("\udc80" <= character <= "\udcff" for character in line):
-            raise FileFault(f"not UTF-8 in line {number}: save the file as UTF-8")
+            raise FileFault(f"invalid UTF-8 on line {number}: save the file as UTF-8")
     if not text.strip():
         raise FileFault("the file is empty")
     try:
@@ -149,9 +149,9 @@ def read(text: str, vhost: str) -> FileContents:
     except json.JSONDecodeError as error:
         raise FileFault(json_fault(error)) from error
     except RecursionError as error:
-        raise FileFault("nested too deep") from error
+        raise FileFault("the JSON is nested too deeply") from error
     if not isinstance(table, dict) or not any(key in table for key in _PARTS):
-        raise FileFault(f"no definitions: expected an object with some of {', '.join(_PARTS)}")
+        raise FileFault(f"no definitions found: expected an object with any of {', '.join(_PARTS)}")
     return _Reader(table, vhost).found()
 
 
@@ -159,9 +159,9 @@ _PARTS: Final = ("exchanges", "queues", "bindings", "policies", "users", "limits
 _T = TypeVar("_T")
 _OF_QUEUES: Final = frozenset(POLICY_SETTINGS)
 _REASONS: Final = {
-    "ha-": "each queue has copies on several nodes without it",
-    "federation": "there is no federation",
-    "queue-": "the cluster decides how queues are stored",
+    "ha-": "queues are always replicated",
+    "federation": "federation is not supported",
+    "queue-": "queue storage is not configurable",
 }
 """Why RaftMQ ignores a RabbitMQ policy setting, keyed by the setting's prefix."""
 _GUEST: Final = "guest"
@@ -222,7 +222,7 @@ class _Reader:
         try:
             entry = from_file(entry)
         except (ValueError, msgspec.DecodeError) as error:
-            raise FileFault(f"{place}: {PACKED} cannot be read: remove or export it") from error
+            raise FileFault(f"{place}: invalid {PACKED}: remove it or export again") from error
         try:
             return msgspec.convert({"vhost": self._vhost, **entry}, kind)
         except msgspec.ValidationError as error:
@@ -237,7 +237,7 @@ class _Reader:
     def _limits(self) -> dict[str, int]:
         limits = self._table.get("limits") or {}
         if limits and "rabbitmq_version" in self._table:  # a RabbitMQ single-vhost export
-            self._leave_out("limits of the virtual host", "limits are for the whole cluster")
+            self._leave_out("limits of the virtual host", "limits apply to the whole cluster")
             return {}
         try:
             return msgspec.convert(limits, dict[str, int])
@@ -253,9 +253,9 @@ class _Reader:
                 yield each
                 continue
             self._missing.add(("exchange", each.vhost, each.name))
-            why = f"there is no type '{each.type}'"
+            why = f"type '{each.type}' is not supported"
             if each.type == "x-delayed-message":
-                why += "; tasks with an eta or countdown need none"
+                why += "; tasks with an eta or countdown work without it"
             self._leave_out(f"exchange '{each.name}' in '{each.vhost}'", why)
 
     def _queues(self) -> Iterator[QueueDefinition]:
@@ -266,7 +266,7 @@ class _Reader:
                 yield msgspec.structs.replace(each, arguments=arguments)
                 continue
             self._missing.add(("queue", each.vhost, each.name))
-            self._leave_out(f"queue '{each.name}' in '{each.vhost}'", "there are no streams")
+            self._leave_out(f"queue '{each.name}' in '{each.vhost}'", "streams are not supported")
 
     def _bindings(self) -> Iterator[BindingDefinition]:
         for place, entry in self._entries("bindings"):
@@ -278,7 +278,7 @@ class _Reader:
                 (each.destination_type, each.vhost, each.destination),
             )
             if self._missing.intersection(ends):
-                why = "its exchange or its queue is left out"
+                why = "its source or destination was skipped"
                 self._leave_out(f"binding '{each.name}' in '{each.vhost}'", why)
             elif each.source:  # the default exchange needs no bindings
                 yield each
@@ -288,7 +288,7 @@ class _Reader:
             each = self._made(PolicyDefinition, place, entry)
             what = f"policy '{each.name}' in '{each.vhost}'"
             if each.apply_to == "streams":
-                self._leave_out(what, "there are no streams")
+                self._leave_out(what, "streams are not supported")
                 continue
             to = "queues" if each.apply_to.endswith("_queues") else each.apply_to
             known = {ALTERNATE} if to == "exchanges" else _OF_QUEUES
@@ -299,17 +299,18 @@ class _Reader:
                     settings[name] = value
                 elif name not in known:
                     reasons = (why for start, why in _REASONS.items() if name.startswith(start))
-                    self._leave_out(f"{name} of {what}", next(reasons, "there is no such setting"))
+                    self._leave_out(f"{name} of {what}", next(reasons, "unsupported setting"))
             if settings:
                 if to != each.apply_to:
                     self._leave_out(
-                        f"{each.apply_to} of {what}", "queues have no types, so it applies to all"
+                        f"{each.apply_to} of {what}",
+                        "there are no queue types, so it applies to all",
                     )
                 pattern = rewritten(each.pattern)
                 if pattern != each.pattern:
                     self._leave_out(
                         f"pattern '{each.pattern}' of {what}",
-                        f"it is written as '{pattern}', which matches the same names",
+                        f"rewritten as '{pattern}', which matches the same names",
                     )
                 yield msgspec.structs.replace(
                     each, pattern=pattern, definition=settings, apply_to=to
@@ -327,7 +328,9 @@ class _Reader:
                 self._leave_out("user 'guest'", "its default password is public")
                 continue
             if entry.get("limits"):
-                self._leave_out(f"limits of user '{each.name}'", "users have no limits")
+                self._leave_out(
+                    f"limits of user '{each.name}'", "per-user limits are not supported"
+                )
             if wrong := [role for role in each.grants.values() if role not in ROLES]:
                 raise FileFault(f"{place}: role '{wrong[0]}' is unknown; use {', '.join(ROLES)}")
             tags = entry.get("tags") or []
@@ -347,12 +350,12 @@ class _Reader:
     def _others(self) -> None:
         for _, entry in self._entries("parameters"):
             kind, name = entry.get("component", "parameter"), entry.get("name", "")
-            self._leave_out(f"{kind} '{name}'", "there is no counterpart")
+            self._leave_out(f"{kind} '{name}'", "RaftMQ has no equivalent")
         for _, entry in self._entries("vhosts"):
             if entry.get("limits"):
                 self._leave_out(
                     f"limits of virtual host '{entry.get('name', '')}'",
-                    "limits are for the whole cluster",
+                    "limits apply to the whole cluster",
                 )
 
 

@@ -61,7 +61,7 @@ class Permissions:
             grant = f"raftmq user grant {quote(user)} --vhost {quote(vhost)}"
             yield (
                 what,
-                f"a role is for all names, so the user gets no role there; to grant one: {grant}",
+                f"roles cover a whole virtual host, so none was granted; to grant one: {grant}",
             )
 
 

@@ -12,18 +12,18 @@ _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])
 
 @rule(
     "runbook.md#prometheus-gets-no-answer",
-    "Check whether it runs, and whether it refuses Prometheus.",
+    "Check that the node is running and that it accepts Prometheus's requests.",
     "RaftMQNodeSilent",
     _SILENT,
-    summary="{{ $labels.instance }} does not answer Prometheus: other alarms do not cover it.",
+    summary="Prometheus cannot scrape {{ $labels.instance }}, so other alerts do not cover it.",
     lasts="5m",
 )
 @rule(
     "runbook.md#prometheus-gets-no-answer",
-    "Start nodes until a majority runs. If they run, check whether they refuse Prometheus.",
+    "Start a majority of the nodes. If they are up, check that they accept Prometheus's requests.",
     "RaftMQClusterSilent",
     f"group by (job) ({_SILENT}) unless on (job) raftmq_ready or on () absent(raftmq_ready)",
-    summary="No node answers Prometheus: all are down, or refuse it. No other alarm works now.",
+    summary="Prometheus cannot scrape any node, so no other alert can fire.",
     lasts="1m",
     severity=CRITICAL,
 )
@@ -33,27 +33,27 @@ def _seen_from_outside(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#a-node-is-not-ready",
-    "Do not restart it, because a restart does not help.",
+    "Do not restart the node, because that will not help.",
     "RaftMQNodeNotReady",
     "raftmq_ready",
     "== 0",
-    "Clients of {{ $labels.instance }} wait; /ready says why.",
+    "{{ $labels.instance }} cannot serve clients; see /ready for the reason.",
     lasts="30s",
     severity=CRITICAL,
 )
 def _not_ready(seen: Evidence) -> Found:
     if not seen.status.ready and not seen.is_outdated:  # a stalled disk has its own check
-        text = f"Node {seen.status.node} serves no clients: {seen.status.reason}."
+        text = f"Node {seen.status.node} cannot serve clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"
 
 
 @rule(
     "runbook.md#a-disk-is-full",
-    "Workers can still drain the backlog, and publishing resumes by itself.",
+    "Workers can still drain the backlog, and publishing resumes automatically.",
     "RaftMQNoRoom",
     "max_over_time(raftmq_no_room[2m])",  # at the limit, a node flaps between two pressure levels
     "== 1",
-    "{{ $labels.instance }} is full and new messages are rejected; `raftmq status` has the cause.",
+    "{{ $labels.instance }} is full and rejecting messages; run `raftmq status` for the cause.",
     severity=CRITICAL,
 )
 def _no_room(seen: Evidence) -> Found:
@@ -61,4 +61,4 @@ def _no_room(seen: Evidence) -> Found:
         if why := signs.no_room:
             yield CRITICAL, f"N{why[1:]}.", "/queues"
     if not seen.signs and seen.status.signs.no_room:  # the user cannot see all virtual hosts
-        yield CRITICAL, f"Node {seen.status.node} is full and rejects new messages.", "/queues"
+        yield CRITICAL, f"Node {seen.status.node} is full and rejecting new messages.", "/queues"

@@ -16,24 +16,28 @@ from broker.findings.rules import (
 
 @rule(
     "operate.md#upgrade",
-    "Upgrade all.",
+    "Upgrade all nodes to the same version.",
     "RaftMQVersionsDiffer",
     "count by (job) (count by (job, version) (raftmq_build_info))",
     "> 1",
-    "Nodes of {{ $labels.job }} have run several versions for a day.",
+    "Nodes of {{ $labels.job }} have been running different versions for a day.",
     lasts="1d",
 )
 def _versions(seen: Evidence) -> Found:
     versions = {node: signs.version for node, signs in seen.signs.items() if signs.version}
     if len(set(versions.values())) > 1:
         each = ", ".join(f"{node} runs {versions[node]}" for node in sorted(versions))
-        yield WARNING, f"Nodes have several versions: {each}.", "/cluster/members"
+        yield WARNING, f"Nodes are running different versions: {each}.", "/cluster/members"
 
 
 @rule("operate.md#roll-back-an-upgrade", "Run `raftmq cluster finalize` to keep this version.")
 def _not_finalized(seen: Evidence) -> Found:
     if any(signs.awaits_finalization for signs in seen.signs.values()):
-        yield WARNING, "The upgrade is not finalized, so new features are off.", "/cluster/members"
+        yield (
+            WARNING,
+            "The upgrade is not finalized, so new features are disabled.",
+            "/cluster/members",
+        )
 
 
 # --- Checks that only `raftmq doctor` runs ------------------------------------------------
@@ -41,11 +45,11 @@ def _not_finalized(seen: Evidence) -> Found:
 
 @rule(
     "install.md#ports",
-    "Open its HTTP port to this machine; if it is open, check the node's disk and its load.",
+    "Make sure its HTTP port is reachable from this machine, then check the node's disk and load.",
 )
 def _silent(seen: Evidence) -> Found:
     for node in seen.measured.silent:
-        text = f"Node {node} does not answer here over HTTP, and was not examined."
+        text = f"Node {node} is unreachable over HTTP and was not checked."
         yield WARNING, text, "/cluster/members"
 
 
@@ -53,41 +57,38 @@ def _silent(seen: Evidence) -> Found:
 def _members(seen: Evidence) -> Found:
     count = len(seen.measured.members)
     if 1 < count < MEMBERS_LEAST:  # a single node is assumed to be intentional
-        text = (
-            f"The cluster has {count} of {MEMBERS_LEAST} members: it does not survive any failure."
-        )
+        text = f"The cluster has {count} members but needs {MEMBERS_LEAST} to tolerate a failure."
         yield WARNING, text, "/cluster/members"
     elif count and count % 2 == 0:
-        text = f"{count} members survive no more failures than {count - 1}."
+        text = f"A cluster of {count} nodes tolerates no more failures than one of {count - 1}."
         yield WARNING, text, "/cluster/members"
 
 
 @rule(
     "operate.md#files-and-connections",
-    "Set LimitNOFILE= in systemd or --ulimit nofile= for a container so high, or lower "
-    "sessions_max.",
+    "Raise LimitNOFILE= in systemd or --ulimit nofile= for a container, or lower sessions_max.",
 )
 def _clients(seen: Evidence) -> Found:
     for node, status in sorted(seen.measured.nodes.items()):
         clients = status.limits.get("sessions_max", 0)
         if clients and 0 < status.signs.files_max < clients + FILES_SPARE:
             text = (
-                f"Node {node} may open {status.signs.files_max:,} files and connections, and needs "
-                f"{clients + FILES_SPARE:,} for the {clients:,} clients of sessions_max."
+                f"Node {node} is limited to {status.signs.files_max:,} file descriptors but needs "
+                f"{clients + FILES_SPARE:,} for the {clients:,} clients that sessions_max allows."
             )
             yield WARNING, text, "/cluster/members"
 
 
 @rule(
     "queues.md#policies",
-    "The more specific policy needs the higher priority, and must repeat the other's settings.",
+    "Give the more specific policy the higher priority, and copy the other's settings into it.",
 )
 def _shadowed_policies(seen: Evidence) -> Found:
     for text in seen.measured.shadowed_policies:
         yield WARNING, text, "/policies"
 
 
-@rule("runbook.md#a-clock-is-wrong", "Synchronize both with NTP.")
+@rule("runbook.md#a-clock-is-wrong", "Synchronize both clocks with NTP.")
 def _clocks(seen: Evidence) -> Found:
     for pair in seen.measured.pairs:
         if abs(pair.clocks_apart_ms) > APART_MS:
@@ -98,10 +99,10 @@ def _clocks(seen: Evidence) -> Found:
             yield WARNING, text, "/cluster/members"
 
 
-@rule("runbook.md#publishing-is-slow", "Place them nearer, or give them more CPU.")
+@rule("runbook.md#publishing-is-slow", "Move the nodes closer together, or give them more CPU.")
 def _distances(seen: Evidence) -> Found:
     for pair in seen.measured.pairs:
         if pair.round_trip_ms > ROUND_TRIP_MS:
             nodes = " and ".join(pair.nodes)
-            text = f"Nodes {nodes} need {pair.round_trip_ms:,} ms to answer each other."
+            text = f"The round-trip time between nodes {nodes} is {pair.round_trip_ms:,} ms."
             yield WARNING, text, "/cluster/members"

@@ -26,27 +26,27 @@ from broker.wire.status import age_text
 
 @rule(
     "runbook.md#most-nodes-are-down",
-    "Start nodes until a majority runs.",
+    "Make sure that a majority of the nodes are running.",
     "RaftMQShardWithoutLeader",
     HAS_LEADER,
     "== 0",
-    "The queues of shard {{ $labels.shard }} stand still. Check that a majority of the nodes runs.",
+    "There is no leader for shard {{ $labels.shard }}, so its queues are unavailable.",
     lasts="10s",
     severity=CRITICAL,
 )
 def _leaderless(seen: Evidence) -> Found:
     shards = [str(shard.shard) for shard in seen.status.shards if not shard.leader]
     if shards and not seen.is_outdated:
-        yield CRITICAL, f"No node leads {list_text('shard', shards)}.", "/status"
+        yield CRITICAL, f"There is no leader for {list_text('shard', shards)}.", "/status"
 
 
 @rule(
     "runbook.md#a-node-is-down",
-    "Start the node again, or replace it if its machine is lost.",
+    "Restart the node, or replace it if its machine is lost.",
     "RaftMQPeerAway",
     "raftmq_peer_connected",
     "== 0",
-    "{{ $labels.instance }} has lost {{ $labels.peer }}: one more failure may stop the cluster.",
+    "{{ $labels.instance }} cannot reach {{ $labels.peer }}; one more failure may cause an outage.",
     lasts="1m",
 )
 def _away(seen: Evidence) -> Found:
@@ -56,21 +56,21 @@ def _away(seen: Evidence) -> Found:
         heard = [peer.last_heard_ms for peer in away if peer.last_heard_ms is not None]
         since = f" for {age_text(max(heard) / 1000)}" if heard else ""
         nodes = list_text("node", [peer.node for peer in away])
-        text = f"node {seen.status.node} has received nothing from {nodes}{since}."
+        text = f"node {seen.status.node} has had no contact with {nodes}{since}."
         nodes_left, majority = len(peers) + 1 - len(away), (len(peers) + 1) // 2 + 1
         if nodes_left == majority:
-            yield CRITICAL, f"One more failure stops the cluster: {text}", "/cluster/members"
+            yield CRITICAL, f"One more failure will stop the cluster: {text}", "/cluster/members"
         else:
             yield WARNING, f"N{text[1:]}", "/cluster/members"
 
 
 @rule(
     "runbook.md#publishing-is-slow",
-    "Move other work away from this disk.",
+    "Move other workloads off this disk.",
     "RaftMQDiskSlow",
     "rate(raftmq_commit_seconds_total[5m]) / rate(raftmq_commits_total[5m])",
     f"> {COMMIT_MS / 1000:g}",
-    "The disk of {{ $labels.instance }} syncs slowly, and confirms may have to wait for it.",
+    "Disk writes on {{ $labels.instance }} are slow, which can delay publisher confirms.",
     lasts="5m",
 )
 def _slow_disk(seen: Evidence) -> Found:
@@ -79,54 +79,54 @@ def _slow_disk(seen: Evidence) -> Found:
         if signs.stalled_s:
             continue
         if signs.slow_write_ms > COMMIT_MS:
-            text = f"The disk of node {node} takes {signs.slow_write_ms:.0f} ms for a write"
+            text = f"Disk writes on node {node} take {signs.slow_write_ms:.0f} ms"
             if led := len(signs.behind):  # one entry per shard that the node leads
                 yield WARNING, f"{text}, and the node leads {count_text(led, 'shard')}.", "/status"
             else:
-                yield WARNING, f"{text}, so other nodes lead its shards.", "/status"
+                yield WARNING, f"{text}, so other nodes have taken over its shards.", "/status"
         elif signs.slow_write_ms:
-            text = f"The disk of node {node} was slow. If it stays quick, the node leads again."
+            text = f"Node {node} had a slow disk and will lead shards again if it stays fast."
             yield WARNING, text, "/status"
         elif signs.write_ms > (mean_ms if signs.commit_ms > mean_ms else last_ms):
-            text = f"The disk of node {node} takes {signs.write_ms:.0f} ms for a write."
+            text = f"Disk writes on node {node} take {signs.write_ms:.0f} ms."
             yield WARNING, text, "/status"
         elif signs.commit_ms > mean_ms:
-            text = f"The disk of node {node} took {signs.commit_ms:.0f} ms for a write"
-            yield WARNING, f"{text}, on average in the last 5 minutes.", "/status"
+            text = f"Disk writes on node {node} took {signs.commit_ms:.0f} ms"
+            yield WARNING, f"{text} on average over the last 5 minutes.", "/status"
 
 
 @rule(
     "runbook.md#a-node-is-not-ready",
-    "Check the disk and the kernel's log.",
+    "Check the disk and the kernel log.",
     "RaftMQDiskStalled",
     "raftmq_disk_stalled_seconds",
     "> 0",
-    "A write to the disk of {{ $labels.instance }} does not end, so the node counts as down.",
+    "A disk write on {{ $labels.instance }} has stalled, so the node is treated as down.",
     lasts="10s",
     severity=CRITICAL,
 )
 def _hanging_disk(seen: Evidence) -> Found:
     for node, signs in {**seen.signs, seen.status.node: seen.status.signs}.items():
         if signs.stalled_s:
-            text = f"The disk of node {node} has not finished a write for {signs.stalled_s} s"
-            yield CRITICAL, f"{text}, so the node counts as down.", "/status"
+            text = f"A disk write on node {node} has been stalled for {signs.stalled_s} s"
+            yield CRITICAL, f"{text}, so the node is treated as down.", "/status"
 
 
 @rule(
     "runbook.md#publishing-is-slow",
-    "Check whether the network or a machine stalls.",
+    "Check for network problems and stalled machines.",
     "RaftMQLeadersChange",
     "sum by (job) (increase(raftmq_elections_total[5m]) - increase(raftmq_handovers_total[5m]))",
     f">= {ELECTIONS} + count by (job) ({HAS_LEADER}) "
     "and on (job) min by (job) (raftmq_peer_connected) == 1",
-    "Shards of {{ $labels.job }} change their leaders although all nodes run.",
+    "Shards of {{ $labels.job }} keep changing leaders even though all nodes are up.",
 )
 def _elections(seen: Evidence) -> Found:
     # A node that is down also causes elections, but another check reports that.
     count = sum(signs.elections for signs in seen.signs.values())
     shards = len(seen.status.shards)
     if count >= ELECTIONS + shards and all(peer.connected for peer in seen.status.peers):
-        text = f"Shards changed their leader {count} times in 5 minutes: nodes or disks are slow."
+        text = f"Shard leaders changed {count} times in 5 minutes; nodes or disks may be slow."
         yield WARNING, text, "/status"
 
 
@@ -136,7 +136,7 @@ def _elections(seen: Evidence) -> Found:
     "RaftMQRecordsDamaged",
     "raftmq_damaged_records_total",
     "> 0",
-    "The data directory of {{ $labels.instance }} is damaged.",
+    "The data directory of {{ $labels.instance }} contains damaged records.",
     severity=CRITICAL,
 )
 def _damaged(seen: Evidence) -> Found:
@@ -148,17 +148,17 @@ def _damaged(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#replicas-differ",
-    "Replace the node that has stopped; if none has, restart none.",
+    "Replace the node that stopped itself. If no node stopped, do not restart any.",
     "RaftMQReplicasDiffer",
     "raftmq_audits_different_total",
     "> 0",
-    "Replicas of a shard have different states; the log of {{ $labels.instance }} names them.",
+    "Replicas of a shard have diverged; see the log of {{ $labels.instance }} for details.",
     severity=CRITICAL,
 )
 def _different(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         if signs.audits_different:
-            text = f"Replicas differ from those of node {node}; its log says which."
+            text = f"Node {node} has detected diverged replicas; see its log for details."
             yield CRITICAL, text, "/status"
 
 
@@ -178,13 +178,13 @@ def _severity_of_room(free: float) -> Severity:
 def _disks(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         if signs.disk_free is not None and signs.disk_free < DISK_FREE:
-            text = f"The disk of node {node} has {signs.disk_free:.0%} free."
+            text = f"Node {node} has {signs.disk_free:.0%} of its disk space free."
             yield _severity_of_room(signs.disk_free), text, "/status"
 
 
 @rule(
     "runbook.md#a-disk-is-full",
-    "Consume or delete messages, or restart one node after the other with a higher limit.",
+    "Consume or delete messages, or do a rolling restart with a higher limit.",
     "RaftMQStoreFills",
     "raftmq_store_free_ratio",
     f"< {DISK_FREE:g}",
@@ -201,7 +201,7 @@ def _stores(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#a-disk-is-full",
-    "Find what grows with `raftmq doctor`.",
+    "Run `raftmq doctor` to see what is using the space.",
     "RaftMQFullSoon",
     "raftmq_full_in_seconds",
     f"< {FULL_SOON_S}",
@@ -215,7 +215,7 @@ def _full_soon(seen: Evidence) -> Found:
             when = f"about {count_text(hours, 'hour')}" if hours else "less than an hour"
             text = f"Node {node} will be full in {when} at this rate"
             if signs.usage:
-                text += f"; its largest user is {owner_text(signs.usage[0])}"
+                text += f"; the largest share is used by {owner_text(signs.usage[0])}"
             yield WARNING, f"{text}.", "/status"
 
 
@@ -225,20 +225,20 @@ def _full_soon(seen: Evidence) -> Found:
     "RaftMQCpuThrottled",
     "rate(raftmq_cpu_throttled_seconds_total[5m])",
     f"> {THROTTLED:g}",
-    "A CPU limit keeps suspending {{ $labels.instance }}, which delays its clients.",
+    "{{ $labels.instance }} is being throttled by a CPU limit, which increases latency.",
     lasts="5m",
 )
 def _throttled(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         if signs.throttled > THROTTLED:
             share = f"{signs.throttled:.0%} of the last minute"
-            text = f"A CPU limit suspended node {node} for {share}."
+            text = f"A CPU limit throttled node {node} for {share}."
             yield WARNING, text, "/status"
 
 
 @rule(
     "runbook.md#memory-is-full",
-    "Give the node more memory, or find what grows with `raftmq doctor`.",
+    "Give the node more memory, or run `raftmq doctor` to see what is using it.",
     "RaftMQMemoryLow",
     'raftmq_pressure_level{resource="memory"}',
     "== 1",
@@ -255,18 +255,18 @@ def _memory(seen: Evidence) -> Found:
 
 @rule(
     "operate.md#files-and-connections",
-    "Set a higher LimitNOFILE= in systemd, or --ulimit nofile= for a container.",
+    "Raise LimitNOFILE= in systemd, or --ulimit nofile= for a container.",
     "RaftMQFilesRunOut",
     "raftmq_open_files / raftmq_open_files_max",
     f"> {FILES:g}",
-    "{{ $labels.instance }} has nearly reached its limit of open files and connections.",
+    "{{ $labels.instance }} is close to its file descriptor limit.",
     lasts="5m",
 )
 def _files(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         if signs.files_max and signs.files_open > FILES * signs.files_max:
             text = (
-                f"Node {node} has {signs.files_open:,} of at most {signs.files_max:,} files and "
-                "connections open, and will refuse clients."
+                f"Node {node} is using {signs.files_open:,} of {signs.files_max:,} file "
+                "descriptors and will reject clients at the limit."
             )
             yield WARNING, text, "/cluster/members"

@@ -21,11 +21,11 @@ from broker.wire.status import age_text
 
 @rule(
     "runbook.md#a-queue-grows",
-    "Start more workers, or look for tasks that hang.",
+    "Start more workers, or check for hung tasks.",
     "RaftMQQueueWaits",
     f"{OF_QUEUE} (raftmq_queue_oldest_message_age_seconds)",
     f"> {WAITS_S}",
-    "Messages wait in queue {{ $labels.queue }} for more than an hour.",
+    "Messages have been waiting in queue {{ $labels.queue }} for more than an hour.",
     lasts="5m",
 )
 def _waiting(seen: Evidence) -> Found:
@@ -40,18 +40,18 @@ def _waiting(seen: Evidence) -> Found:
         oldest = age_text(max(queue.oldest_age_s or 0.0 for queue in late))
         yield (
             WARNING,
-            f"Messages have waited for up to {oldest} in {queue_names(late)}.",
+            f"Messages have been waiting for up to {oldest} in {queue_names(late)}.",
             queue_link(late),
         )
 
 
 @rule(
     "runbook.md#a-queue-grows",
-    "Start a worker that consumes from there.",
+    "Start a worker that consumes from the queue.",
     "RaftMQQueueWithoutConsumers",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
     f"> 0 and {OF_QUEUE} (raftmq_queue_consumers) == 0",
-    "No consumer takes the messages in queue {{ $labels.queue }}.",
+    "There are no consumers for the ready messages in queue {{ $labels.queue }}.",
     lasts="5m",
 )
 def _unconsumed(seen: Evidence) -> Found:
@@ -69,18 +69,18 @@ def _unconsumed(seen: Evidence) -> Found:
         count = count_text(sum(queue.ready for queue in queues), "message")
         yield (
             WARNING,
-            f"No consumer takes the {count} in {queue_names(queues)}.",
+            f"There are no consumers for the {count} in {queue_names(queues)}.",
             queue_link(queues),
         )
 
 
 @rule(
     "runbook.md#a-queue-is-paused",
-    "Let it deliver again with `raftmq queue resume`.",
+    "Resume delivery with `raftmq queue resume`.",
     "RaftMQQueuePaused",
     f"{OF_QUEUE} (raftmq_queue_paused)",
     f'== 1 and {OF_QUEUE} (raftmq_queue_messages{{state="ready"}}) > 0',
-    "Messages wait in queue {{ $labels.queue }}, because it is paused.",
+    "Messages are waiting in queue {{ $labels.queue }} because it is paused.",
     lasts="1h",
 )
 def _paused(seen: Evidence) -> Found:
@@ -100,12 +100,12 @@ def _paused(seen: Evidence) -> Found:
 
 @rule(
     "keys.md#look",
-    "Look at it with `raftmq queue keys`; the other keys still get their turns.",
+    "Inspect it with `raftmq queue keys`. Other keys still get their fair share.",
     "RaftMQKeyFloods",
     'max by (job, vhost, queue, key) (raftmq_key_messages{state="ready", key!=""})',
     f">= {FLOOD} >= on (job, vhost, queue) group_left () "
     f'{FLOOD_SHARE:g} * {OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
-    "Key {{ $labels.key }} has most of the messages in queue {{ $labels.queue }}.",
+    "Key {{ $labels.key }} accounts for most of the messages in queue {{ $labels.queue }}.",
     lasts="15m",
 )
 def _floods(seen: Evidence) -> Found:
@@ -113,37 +113,37 @@ def _floods(seen: Evidence) -> Found:
         for key in queue.largest_keys[:1]:
             is_flood = key.key and key.ready >= max(FLOOD, FLOOD_SHARE * queue.ready)
             if is_flood and queue.consumers and (queue.oldest_age_s or 0.0) > UNCONSUMED_S:
-                share = f"{100 * key.ready // queue.ready} % of the {queue.ready:,} ready messages"
-                text = f"Key '{key.key}' has {share} in {queue_names([queue])}."
+                share = f"{100 * key.ready // queue.ready}% of the {queue.ready:,} ready messages"
+                text = f"Fairness key '{key.key}' has {share} in {queue_names([queue])}."
                 yield WARNING, text, queue_link([queue])
 
 
 @rule(
     "runbook.md#messages-are-dead",
-    "Find out why they died, then requeue or delete them.",
+    "Find out why they were dead-lettered, then requeue or delete them.",
     "RaftMQMessagesParked",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="parked"}})',
     "> 0",
-    "Messages died in queue {{ $labels.queue }}, and no dead-letter exchange takes them.",
+    "There are dead letters in queue {{ $labels.queue }} that no dead-letter exchange received.",
 )
 def _dead(seen: Evidence) -> Found:
     queues = [queue for queue in seen.status.queues if queue.parked]
     if queues:
-        count = count_text(sum(queue.parked for queue in queues), "dead message")
+        count = count_text(sum(queue.parked for queue in queues), "dead letter")
         yield WARNING, f"There {is_or_are(count)} {count} in {queue_names(queues)}.", "/dead"
 
 
 @rule(
     "runbook.md#most-nodes-are-down",
-    "Start nodes until a majority runs.",
+    "Make sure that a majority of the nodes are running.",
     "RaftMQMessagesCannotLeave",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="departing"}})',
     f"> 0 and on (job) min by (job) ({HAS_LEADER}) == 0",
-    "Messages cannot leave queue {{ $labels.queue }}, because the shard of another has no leader.",
+    "Messages cannot leave queue {{ $labels.queue }}: their destination shard has no leader.",
     lasts="1m",
 )
 def _departing(seen: Evidence) -> Found:
     queues = [queue for queue in seen.status.queues if queue.departing]
     if queues and not seen.is_outdated and any(not shard.leader for shard in seen.status.shards):
         count = count_text(sum(queue.departing for queue in queues), "message")
-        yield WARNING, f"{count} cannot leave {queue_names(queues)} now.", queue_link(queues)
+        yield WARNING, f"{count} cannot currently leave {queue_names(queues)}.", queue_link(queues)

@@ -74,7 +74,7 @@ def retry_storm_size(task: TaskStatus) -> int:
 
 def crash_loops(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
     """Return warnings for tasks that keep crashing their process, worst first."""
-    return _repeating(shards, crash_loop_size, "has crashed", "crashed", "crash")
+    return _repeating(shards, crash_loop_size, "has crashed", "crashed", "keep crashing")
 
 
 def retry_storms(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
@@ -108,18 +108,19 @@ def failing_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
         since_ms, name = task.failing_since_ms or 0, _name(task)
         deploy = _deploy_before(shards, task.vhost, since_ms + FINE_MS)
         if task.failed >= FAILED_LEAST:
-            what = f"{round(100 * task.failed / task.ended)} % of {name} fail"
-            when = f", and have for {age_text((now_ms - since_ms) / 1000)}"
+            what = f"{name} has been failing"
+            when = f" for {age_text((now_ms - since_ms) / 1000)}"
+            share = f" ({round(100 * task.failed / task.ended)}% of runs)"
         else:
             what = f"The last {task.failed_in_a_row} runs of {name} failed"
-            when = f", the first of them {age_text((now_ms - since_ms) / 1000)} ago"
+            when, share = f", starting {age_text((now_ms - since_ms) / 1000)} ago", ""
         if deploy is not None:
             when, since_ms = f" since deploy {excerpt(deploy.name)}", min(since_ms, deploy.at_ms)
         error = excerpt(f"{task.error} {task.message.partition(chr(10))[0]}".strip(), 120)
         about = {"vhost": task.vhost, "task": task.task, "since": str(since_ms), "state": "failed"}
         period = "" if error.endswith(".") else "."  # a truncated excerpt already ends with dots
-        troubles.append(Trouble(f"{what}{when}: {error}{period}", about))
-    return _few(troubles, "fail")
+        troubles.append(Trouble(f"{what}{when}{share}: {error}{period}", about))
+    return _few(troubles, "are failing")
 
 
 def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
@@ -128,9 +129,9 @@ def slow_tasks(shards: Mapping[int, ShardTasks]) -> list[Trouble]:
     tasks = _merged(task for task in _tasks(shards) if slowdown(task))
     for task in sorted(tasks, key=lambda each: (-slowdown(each), each.task)):
         deploy = _deploy_before(shards, task.vhost, now_ms)
-        when = "lately" if deploy is None else f"since deploy {excerpt(deploy.name)}"
+        when = "recently" if deploy is None else f"since deploy {excerpt(deploy.name)}"
         mean_s, usual_s = task.ran_s / task.timed, task.usual_ran_s / task.usual_timed
-        takes = f"takes {_seconds(mean_s)} on average {when}, and {_seconds(usual_s)} usually"
+        takes = f"has averaged {_seconds(mean_s)} {when}, up from the usual {_seconds(usual_s)}"
         text = f"{_name(task)} {takes}."
         about = {"vhost": task.vhost, "task": task.task, "since": str(now_ms - LATELY_MS)}
         troubles.append(Trouble(text, about))

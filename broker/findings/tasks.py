@@ -19,11 +19,11 @@ from broker.wire.status import excerpt
 
 @rule(
     "runbook.md#tasks-fail",
-    "See why with `raftmq task failures`, and run them again with `raftmq task again`.",
+    "Find the cause with `raftmq task failures`, fix it, then run `raftmq task retry`.",
     "RaftMQTasksFail",
     f"{OF_TASK} (raftmq_task_failing_ratio)",
     "> 0",
-    "Many runs of a task fail: {{ $labels.task }}.",
+    "A task is failing frequently: {{ $labels.task }}.",
     lasts="1m",
 )
 def _tasks_fail(seen: Evidence) -> Found:
@@ -33,7 +33,7 @@ def _tasks_fail(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#a-task-crashes-or-keeps-retrying",
-    "Find its arguments with `raftmq task history --state crashed`, and check the worker's memory.",
+    "Find its arguments with `raftmq task list --state crashed`, and check the worker's memory.",
     "RaftMQTaskCrashLoop",
     f"{OF_TASK} (raftmq_task_recent_crashes)",
     "> 0",
@@ -47,7 +47,7 @@ def _crash_loops(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#a-task-crashes-or-keeps-retrying",
-    "See why with `raftmq task history --state retry`, and check what the task calls.",
+    "Find the cause with `raftmq task list --state retry`, and check the task's dependencies.",
     "RaftMQTaskRetryStorm",
     f"{OF_TASK} (raftmq_task_recent_retries)",
     "> 0",
@@ -61,11 +61,11 @@ def _retry_storms(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#tasks-are-slow",
-    "See since when with `raftmq task numbers`, and check what the task calls.",
+    "See when it started with `raftmq task stats`, and check the task's dependencies.",
     "RaftMQTasksSlower",
     f"{OF_TASK} (raftmq_task_slowdown_ratio)",
     "> 0",
-    "A task takes much longer than usual: {{ $labels.task }}.",
+    "A task is taking much longer than usual: {{ $labels.task }}.",
     lasts="5m",
 )
 def _tasks_slower(seen: Evidence) -> Found:
@@ -75,7 +75,7 @@ def _tasks_slower(seen: Evidence) -> Found:
 
 @rule(
     "celery.md#lost-workers",
-    "Look at the log of the machine: often it had no memory left.",
+    "Check the machine's system log; running out of memory is a common cause.",
     "RaftMQTasksLost",
     "sum by (job) (increase(raftmq_lost_total[1h]))",
     "> 0",
@@ -107,11 +107,11 @@ def _lost_with(count: int, workers: Sequence[str]) -> str:
 
 @rule(
     "runbook.md#workers-die",
-    "Look at the log of the machine. If a deploy has killed it, give it more time to stop.",
+    "Check the machine's system log. If a deploy killed the worker, allow more time for shutdown.",
     "RaftMQWorkerDied",
     "max by (job, vhost, worker) (raftmq_worker_gone)",
     "> 0",
-    "A worker went away without a goodbye in the last hour: {{ $labels.worker }}.",
+    "A worker disconnected unexpectedly in the last hour: {{ $labels.worker }}.",
 )
 def _workers_died(seen: Evidence) -> Found:
     """Report workers that disconnected unexpectedly, unless `_tasks_lost` covers them."""
@@ -119,7 +119,9 @@ def _workers_died(seen: Evidence) -> Found:
     for vhost in dict.fromkeys(each.vhost for each in gone):
         workers = [each for each in gone if each.vhost == vhost]
         who = list_text("Worker", list(dict.fromkeys(excerpt(each.worker) for each in workers)))
-        text = f"{who} went away without a goodbye in the last hour"
+        text = f"{who} disconnected unexpectedly in the last hour"
         if returned := sum(each.returned for each in workers):
-            text += f"; {count_text(returned, 'task')} went back"
+            text += (
+                f"; {count_text(returned, 'task')} {'was' if returned == 1 else 'were'} requeued"
+            )
         yield WARNING, f"{text}.", f"/workers/gone?{urlencode({'vhost': vhost})}"

@@ -40,7 +40,7 @@ def _lost(seen: Evidence) -> Found:
 
 @rule(
     "security.md#renew-a-certificate",
-    "Renew it.",
+    "Renew the certificate.",
     "RaftMQCertificateExpires",
     "raftmq_certificate_expires_seconds",
     f"< {CERTIFICATE_DAYS} * 86400",
@@ -57,7 +57,7 @@ def _certificates(seen: Evidence) -> Found:
 
 @rule(
     "security.md#nodes-that-are-open-to-everybody",
-    "Switch security on, or let the node listen only on its own machine.",
+    "Turn security on, or bind the node to a loopback address.",
     "RaftMQOpenToEverybody",
     "raftmq_open_to_everybody",
     "== 1",
@@ -75,13 +75,13 @@ def _open(seen: Evidence) -> Found:
     "RaftMQSnapshotsFail",
     "increase(raftmq_snapshots_failed_total[1h])",
     f">= {SNAPSHOTS}",
-    "Copies of data from {{ $labels.instance }} do not arrive.",
+    "Snapshot transfers from {{ $labels.instance }} are failing.",
 )
 def _snapshots(seen: Evidence) -> Found:
     for node, signs in seen.signs.items():
         if signs.snapshots_failed >= SNAPSHOTS:
-            count = count_text(signs.snapshots_failed, "snapshot")
-            yield WARNING, f"{count} of node {node} did not arrive within the hour.", "/status"
+            count = count_text(signs.snapshots_failed, "snapshot transfer")
+            yield WARNING, f"{count} from node {node} failed in the last hour.", "/status"
 
 
 _LIMITED: Final = {
@@ -115,7 +115,7 @@ def _used_limits() -> str:
 
 @rule(
     "operate.md#limits",
-    "Use shorter times to live, or raise it with `raftmq cluster limits`.",
+    "Use shorter TTLs, or raise the limit with `raftmq cluster limits`.",
     "RaftMQLimitNear",
     f"({_used_limits()})",
     f">= {NEAR:g}",
@@ -136,30 +136,28 @@ def _limits(seen: Evidence) -> Found:
 
 @rule(
     "runbook.md#a-lock-is-not-released",
-    "See who has the locks with `raftmq lock list --waiting`.",
+    "Find the lock holders with `raftmq lock list --waiting`.",
     "RaftMQLocksWait",
     "sum by (job) (raftmq_lock_waiters) - sum by (job) (raftmq_lock_waiters offset 5m)",
     f">= {WAITERS}",
-    "More and more callers wait for locks of {{ $labels.job }}.",
+    "A growing number of clients are waiting for locks in {{ $labels.job }}.",
 )
 def _lock_waits(seen: Evidence) -> Found:
     more = sum(signs.lock_waiters_more for signs in seen.signs.values())
     if more >= WAITERS:
-        yield WARNING, f"{more} more callers wait for locks than 5 minutes ago.", "/locks/waits"
+        yield WARNING, f"The number of lock waiters grew by {more} in 5 minutes.", "/locks/waits"
 
 
 @rule(
     "runbook.md#writes-to-the-cache-are-slow",
-    "Look for programs that stop without closing their client.",
+    "Check for applications that hang or exit without closing their client.",
     "RaftMQCacheWritesWait",
     "sum by (job) (increase(raftmq_cache_lapses_total[5m]))",
     f">= {LAPSES}",
-    "Writes to caches of {{ $labels.job }} wait for clients that do not answer.",
+    "Cache writes in {{ $labels.job }} are being delayed by unresponsive clients.",
 )
 def _cache_lapses(seen: Evidence) -> Found:
     count = sum(signs.cache_lapses for signs in seen.signs.values())
     if count >= LAPSES:
-        text = (
-            f"Writes to caches waited {count} times in 5 minutes for clients that did not answer."
-        )
+        text = f"Unresponsive clients delayed cache writes {count} times in 5 minutes."
         yield WARNING, text, "/caches"

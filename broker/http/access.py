@@ -40,17 +40,17 @@ from broker.wire.access import EVERYWHERE, NODE, AuditRecord, PasswordHash, Role
 COOKIE_S: Final = 12 * 3600
 
 IN_CLEAR: Final = (
-    "a password cannot be sent over the network as clear text: begin the address with https:// "
-    "instead of http://, or use `raftmq user`"
+    "passwords cannot be sent over an unencrypted connection: use https:// instead of http://, "
+    "or use `raftmq user`"
 )
 HTTPS: Final = (
-    "this cluster serves other machines only with TLS: begin the address with https:// instead of "
-    "http://, or with raftmqs:// instead of raftmq://"
+    "this cluster requires TLS for remote connections: use https:// instead of http://, "
+    "or raftmqs:// instead of raftmq://"
 )
-NO_LOGIN: Final = "log in: send a user and a password as HTTP Basic, or post them to /login"
+NO_LOGIN: Final = "login required: use HTTP Basic authentication, or POST to /login"
 AS_ADMIN: Final = "Log in as an admin: set RAFTMQ_USER and RAFTMQ_PASSWORD_FILE"
-ENDED: Final = "log in again: the last login has expired, or the user was changed"
-NOT_KNOWN: Final = "this node has just started, and does not know the cluster's users yet"
+ENDED: Final = "log in again: your login has expired or the account has changed"
+NOT_KNOWN: Final = "this node is starting up and has not loaded the user accounts yet"
 
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -278,12 +278,12 @@ def permit(request: web.Request, role: Role, vhost: str) -> None:
     if has >= role:
         return
     where = "all virtual hosts (*)" if vhost == EVERYWHERE else f"virtual host '{vhost}'"
-    needed = f"{request.method} {request.path} needs the role {role.name.lower()} in {where}"
-    said = has.name.lower() if has else "no role"
+    needed = f"{request.method} {request.path} requires the {role.name.lower()} role in {where}"
+    actual = f"the {has.name.lower()} role" if has else "no role"
     if asker.user == NODE:
-        raise AccessRefused(f"{needed}, and the secret of the nodes gives only {said}. {AS_ADMIN}")
+        raise AccessRefused(f"{needed}, but the cluster secret grants only {actual}. {AS_ADMIN}")
     raise AccessRefused(
-        f"{needed}, and user '{asker.user}' has {said} there: an admin can change that with "
+        f"{needed}, but user '{asker.user}' has {actual} there: an admin can change this with "
         "`raftmq user grant`"
     )
 
@@ -353,7 +353,7 @@ def _safe_origin(request: web.Request) -> Origin:
     if not origin.is_safe:
         raise AccessRefused(HTTPS)
     if is_of_another_page(request.method, request.headers):
-        raise AccessRefused("pages of other sites may not change anything here")
+        raise AccessRefused("cross-site write requests are not allowed")
     return origin
 
 
@@ -402,7 +402,7 @@ def _basic(header: str) -> tuple[str, bytes]:
             return user.decode(), password
     except ValueError:  # invalid base64 or UTF-8
         pass
-    raise BadRequest("Authorization: expected Basic, and base64 of USER:PASSWORD")
+    raise BadRequest("Authorization: expected Basic followed by base64-encoded USER:PASSWORD")
 
 
 # --- Cookies ------------------------------------------------------------------------------

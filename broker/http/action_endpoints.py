@@ -38,8 +38,8 @@ _MAY_BE_EMPTY: Final = {"domain": TEXT_OR_EMPTY, "after": CURSOR}
 _LATE: Final = {"Client": PageClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
 """Types that actions reference without importing them, to keep CLI startup fast."""
 _NUMBER: Final = number(ID_MAX)
-_NODE: Final = Body(NodeChange, "send the name of a node")
-_LEADER: Final = Body(LeaderChange, "send node, and shards to transfer")
+_NODE: Final = Body(NodeChange, "send a node name")
+_LEADER: Final = Body(LeaderChange, "send node and, for a transfer, shards")
 
 
 def endpoint(

@@ -45,7 +45,7 @@ def failure(fault: Exception) -> web.Response | None:
         case Refused():
             return error(HTTP_STATUS.get(fault.code, 400), str(fault))
         case Unavailable():
-            return error(503, f"{fault}; check /ready, and try again")
+            return error(503, f"{fault}; check /ready and try again")
         case BadRequest() | ConfigError():
             return error(400, str(fault))
     return None

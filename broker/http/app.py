@@ -172,7 +172,7 @@ async def _json_posts(request: web.Request, handler: Handler) -> web.StreamRespo
     """Reject non-JSON request bodies, which an HTML form on any website could send."""
     taken = request.match_info.http_exception is None
     if taken and request.method in ("POST", "PUT") and request.content_type != "application/json":
-        return error(415, "send JSON, as content type application/json")
+        return error(415, "the request must be JSON, with Content-Type: application/json")
     return await handler(request)
 
 
@@ -189,4 +189,4 @@ async def _json_errors(request: web.Request, handler: Handler) -> web.StreamResp
             return error(400, "the connection closed before the request was complete")
         # A bug in a handler must not stop the node, but its traceback belongs in the log.
         logger.exception("%s %s failed", request.method, excerpt(request.path))
-        return error(500, "this request failed because of a bug; the node's log has the details")
+        return error(500, "internal server error; see the node's log for details")

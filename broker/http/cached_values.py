@@ -34,7 +34,7 @@ async def read(client: PageClient, cache: str, key: str) -> ValueView:
     """Return the cached value of a key."""
     found = await AsyncCache(client.cache(cache)).look(key)
     if found is None:
-        raise Refused(f"key '{key}' of cache '{cache}' has no value", Code.NOT_FOUND)
+        raise Refused(f"key '{key}' not found in cache '{cache}'", Code.NOT_FOUND)
     return ValueView(*found)
 
 

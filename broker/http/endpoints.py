@@ -346,7 +346,7 @@ def _decoded(body: Body, data: bytes) -> Any:
         name = found[1] or found[2] if found else "body"
         raise BadRequest(f"{body.needed or name}: {fault}") from fault
     except RecursionError as fault:
-        raise BadRequest("body: its lists and objects are nested too deeply") from fault
+        raise BadRequest("body: the JSON is nested too deeply") from fault
 
 
 # --- Query parameter types ----------------------------------------------------------------
@@ -356,7 +356,7 @@ def number(most: int, least: int = 0) -> Field:
     def read(name: str, text: str) -> int:
         is_number = text.isascii() and text.isdigit() and len(text) <= 20
         if not is_number or not least <= int(text) <= most:
-            raise BadRequest(f"{name} '{text}' is no number from {least} to {most}")
+            raise BadRequest(f"{name} '{text}' is not an integer between {least} and {most}")
         return int(text)
 
     return Field(Annotated[int, msgspec.Meta(ge=least, le=most)], read)
@@ -365,7 +365,7 @@ def number(most: int, least: int = 0) -> Field:
 def word(*words: str) -> Field:
     def read(name: str, text: str) -> str:
         if text not in words:
-            raise BadRequest(f"{name} '{text}' is none of {', '.join(words)}")
+            raise BadRequest(f"{name} '{text}' is not one of {', '.join(words)}")
         return text
 
     return Field(Literal[words], read)
@@ -396,7 +396,7 @@ def read_seconds(name: str, text: str) -> float:
     except ValueError:
         value = -1.0
     if not 0 <= value < 1e12:
-        raise BadRequest(f"{name} '{text}' is no number of seconds")
+        raise BadRequest(f"{name} '{text}' is not a valid number of seconds")
     return value
 
 

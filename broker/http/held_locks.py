@@ -96,7 +96,7 @@ class LockCalls:
         The client must renew or release the lock before its `ttl` expires.
         """
         if len(self._holds) >= HOLDS_MAX:
-            text = f"programs hold {HOLDS_MAX} locks through this node, which is the limit"
+            text = f"this node has reached its limit of {HOLDS_MAX} locks held over HTTP"
             raise Refused(text, Code.RESOURCE_EXHAUSTED)
         lock = AsyncLocks(client).lock(
             name,
@@ -112,7 +112,7 @@ class LockCalls:
         except LockTimeout as error:
             vhost, lock_name = quote(client.address.vhost, safe=""), quote(name, safe="")
             domain = f"?domain={quote(body.domain, safe='')}" if body.domain else ""
-            text = f"{without_hint(error)} GET /locks/{vhost}/{lock_name}{domain} shows who"
+            text = f"{without_hint(error)} GET /locks/{vhost}/{lock_name}{domain} lists the holders"
             raise Refused(text, Code.RESOURCE_LOCKED) from None
         place = _HoldKey(client.address.vhost, body.domain, name, held.token)
         hold = self._holds[place] = _HeldLock(client, held, body.ttl, client.asker.user)
@@ -143,7 +143,7 @@ class LockCalls:
         valid = min(hold.ttl, hold.lock.left)
         if hold.lock.state is LockState.JEOPARDY:
             raise Unavailable(
-                "the cluster has not renewed the lock in time: stop the work, and try again"
+                "the cluster did not renew the lock in time: pause the work and try again"
             )
         if valid <= 0:
             self._drop(place)
@@ -178,7 +178,7 @@ class LockCalls:
     def _lost(self, place: _HoldKey) -> Refused:
         return Refused(
             f"token: you do not hold lock '{place.name}' with token {place.token} through node "
-            f"{self._node()}: it was lost or released, or it was acquired through another node",
+            f"{self._node()}: it was lost, released, or acquired through another node",
             Code.PRECONDITION_FAILED,
         )
 

@@ -49,14 +49,14 @@ class KnownHosts:
         host = _host_of(authority)
         if not self._knows(host):
             return (
-                f"browsers, and programs with the headers of a browser such as fetch in Node.js, "
-                f"may not use the name {host[:64]!r} for this node: use its address, or start the "
-                f"node with --http-names (RAFTMQ_HTTP_NAMES) and this name, or switch security on"
+                f"host name {host[:64]!r} is not allowed for browsers and browser-like clients "
+                "such as fetch in Node.js: use the node's IP address, add the name to "
+                "--http-names (RAFTMQ_HTTP_NAMES), or turn security on"
             )
         origin = headers.get("Origin")
         if origin is None or method in ("GET", "HEAD") or self._is_own(origin, authority):
             return ""
-        return f"pages of {origin[:64]!r} may not change anything here"
+        return f"cross-site write requests from {origin[:64]!r} are not allowed"
 
     def _knows(self, host: str) -> bool:
         if not host:

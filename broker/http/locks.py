@@ -41,7 +41,7 @@ def locks(
             place = (domain, last)
         case _:
             raise BadRequest(
-                "after: send both parts of `next`, or a lock's name with its after_domain"
+                "after: send both parts of `next`, or a lock name together with after_domain"
             )
     return client.locks.list(after=place, **chosen)
 
@@ -70,6 +70,6 @@ def break_lock(client: Client, name: str, domain: str = "", token: int = 0) -> B
     wanted = ShowLock(name=name, domain=domain)
     seen = or_not_found(wanted.act(client), wanted.missing(client))
     if token and token not in [holder.token for holder in seen.holders]:
-        text = f"nobody holds lock {lock_text(domain, name)} with token {token} (any more)"
+        text = f"lock {lock_text(domain, name)} is not currently held with token {token}"
         raise Refused(text, Code.NOT_FOUND)
     return client.locks.break_seen(seen, token)

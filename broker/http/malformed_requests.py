@@ -29,9 +29,9 @@ class _MalformedFilter(logging.Filter):
             return False
         self._next_s = time.monotonic() + EVERY_S
         record.exc_info, record.levelno, record.levelname = None, logging.WARNING, "WARNING"
-        left_out = f"; {self._left_out} more were not logged" if self._left_out else ""
+        left_out = f"; {self._left_out} more suppressed" if self._left_out else ""
         record.msg, record.args = (
-            "a malformed HTTP request: %s%s",
+            "malformed HTTP request: %s%s",
             (excerpt(error.message), left_out),
         )
         self._left_out = 0

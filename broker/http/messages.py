@@ -21,11 +21,11 @@ PAGES_MAX: Final = 50
 """Maximum number of queue pages scanned per request."""
 
 MESSAGE_CHANGES: Final[Mapping[str, str]] = {
-    "purge": "Without ids, task, task_id and older_than, all ready messages are deleted.",
+    "purge": "Without ids, task, task_id or older_than, all ready messages are deleted.",
     "delete": "Send at least one of ids, task, task_id and older_than.",
     "move": "Send either to, or exchange with an optional routing_key.",
-    "requeue": "Without state, dead messages are requeued.",
-    "redrive": "Without to and exchange, the messages return to the queues where they died.",
+    "requeue": "If state is omitted, dead letters are requeued.",
+    "redrive": "Without to or exchange, messages return to the queue that dead-lettered them.",
 }
 """The bulk operations, each with the description of its field constraints."""
 
@@ -80,7 +80,7 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
     """Apply a bulk operation to the selected messages."""
     if len(body.ids) > body.limit:
         raise BadRequest(
-            f"ids: {len(body.ids)} are more than limit, {body.limit}; send them in parts"
+            f"ids: {len(body.ids)} IDs exceed the limit of {body.limit}; send them in batches"
         )
     has_target = body.to is not None or body.exchange is not None
     if has_target and verb not in ("move", "redrive"):
@@ -99,7 +99,7 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         ids_in_state=bool(body.state),
     )
     if verb == "delete" and chosen.is_all:
-        text = "ids, task, task_id, older_than: give one to delete, or post to purge for all"
+        text = "ids, task, task_id, older_than: set at least one, or use purge to delete everything"
         raise BadRequest(text)
     target = _target(body) if verb == "move" or has_target else None
     action = selection.action_of(client, name, verb, target, dry_run=body.dry_run)
@@ -122,9 +122,9 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
 
 def _target(body: MessageChoice) -> selection.Target:
     if (body.to is None) == (body.exchange is None):
-        raise BadRequest("to, exchange: set one of them as the target of the messages")
+        raise BadRequest("to, exchange: set exactly one as the destination")
     if body.to is not None and body.routing_key is not None:
         raise BadRequest(
-            "routing_key can only be used with exchange, because to names the queue itself"
+            "routing_key can only be used with exchange, because `to` already names the queue"
         )
     return ("", body.to) if body.to is not None else (body.exchange or "", body.routing_key)

@@ -45,33 +45,33 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _HELP = {
     "client_frames": "Frames received from clients.",
     "peer_frames": "Frames received from other nodes.",
-    "malformed_frames": "Frames dropped because they do not follow the protocol.",
-    "refused": "Operations that were refused.",
-    "logins_refused": "Logins that were refused: no password, a wrong one, or no role.",
-    "turns": "Turns of the node's loop that had work.",
-    "commits": "Turns written to disk, in the journal or directly in the store.",
-    "commit_seconds": "Time spent writing turns to disk, including copies from the journal.",
-    "cpu_throttled_seconds": "Time for which a CPU limit has suspended this node.",
-    "thread_commits": "Turns for whose write a thread has waited, because the disk was slow.",
-    "journaled": "Turns written to disk in the journal.",
+    "malformed_frames": "Frames dropped because they violate the protocol.",
+    "refused": "Operations rejected.",
+    "logins_refused": "Logins rejected for a missing or incorrect password, or a missing role.",
+    "turns": "Iterations of the node's loop that did work.",
+    "commits": "Commits to disk, either to the journal or directly to the store.",
+    "commit_seconds": "Time spent committing to disk, including copying from the journal.",
+    "cpu_throttled_seconds": "Time this node was throttled by a CPU limit.",
+    "thread_commits": "Commits handed to a background thread because the disk was slow.",
+    "journaled": "Commits written to the journal.",
     "journal_bytes": "Bytes written to the journal.",
     "sessions_opened": "Sessions opened by clients of this node.",
     "sessions_resumed": "Sessions resumed by clients of this node.",
-    "sessions_expired": "Sessions that ended because their client did not return in time.",
+    "sessions_expired": "Sessions that expired because the client did not reconnect in time.",
     "elections": "Times that this node became the leader of a shard.",
-    "handovers": "Elections in which the previous leader had handed the shard over to this node.",
-    "other_incarnation": "Records dropped because they are for an earlier group with that number.",
-    "audits": "States of shards that were hashed, to compare them with other replicas.",
-    "audits_equal": "Hashes of other replicas that were equal to this node's own.",
-    "audits_different": "Audits in which replicas differed.",
-    "damaged_records": "Damaged records that background checks found in the data directory.",
-    "scrubbed_bytes": "Bytes of records that background checks have read.",
-    "scrub_passes": "Completed background checks of all records.",
-    "snapshots_sent": "Snapshots that this node, as leader, sent completely to a replica.",
-    "snapshots_received": "Snapshots of shards that this node has installed.",
-    "snapshots_failed": "Snapshots of this node that a replica did not receive completely.",
-    "snapshot_bytes_sent": "Bodies and states sent in parts of snapshots.",
-    "snapshot_bytes_received": "Bodies and states received in parts of snapshots.",
+    "handovers": "Elections won through a leadership transfer from the previous leader.",
+    "other_incarnation": "Records dropped because they belong to an earlier shard incarnation.",
+    "audits": "Shard states hashed for replica consistency audits.",
+    "audits_equal": "Hashes from other replicas that matched this node's.",
+    "audits_different": "Consistency audits in which replicas differed.",
+    "damaged_records": "Corrupt records found in the data directory by background scrubbing.",
+    "scrubbed_bytes": "Bytes read by background scrubbing.",
+    "scrub_passes": "Completed background scrubs of all records.",
+    "snapshots_sent": "Snapshots successfully sent to replicas by this node as leader.",
+    "snapshots_received": "Shard snapshots installed on this node.",
+    "snapshots_failed": "Snapshot transfers from this node that did not complete.",
+    "snapshot_bytes_sent": "Bytes of message bodies and state sent in snapshots.",
+    "snapshot_bytes_received": "Bytes of message bodies and state received in snapshots.",
 }
 
 
@@ -175,11 +175,11 @@ def _gauges(name: str, text: str, label: str, series: Iterable[tuple[str, float]
 
 
 def _machine_families(counters: Counters) -> Iterator[Metric]:
-    text = "Seconds until the node's certificate expires; no series without a certificate."
+    text = "Seconds until the node's certificate expires. Absent if it has no certificate."
     yield _gauge("certificate_expires_seconds", text, counters.certificate_left_s)
-    text = "Share of the data directory's disk that is free, 0 to 1."
+    text = "Fraction of the data directory's disk that is free, 0 to 1."
     yield _gauge("disk_free_ratio", text, counters.disk_free)
-    text = "Share of `--store-bytes-max` that is free, 0 to 1."
+    text = "Fraction of `--store-bytes-max` that is free, 0 to 1."
     yield _gauge("store_free_ratio", text, counters.store_free)
 
 
@@ -191,22 +191,22 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield info
     yield _gauge("ready", "1 while this node serves clients.", status.ready)
     signs = status.signs
-    text = "1 while this node makes its shards reject new messages, for lack of space or memory."
+    text = "1 while this node's shards reject new messages because it is out of space or memory."
     yield _gauge("no_room", text, bool(signs.no_room))
     yield from _pressure_families(signs)
-    text = "How long a write has hung, if that keeps this node out of service; otherwise 0."
+    text = "Duration of a stalled disk write that keeps this node out of service, otherwise 0."
     yield _gauge("disk_stalled_seconds", text, signs.stalled_s)
-    text = "Files and connections that this node has open."
+    text = "Open file descriptors, including connections."
     yield _gauge("open_files", text, signs.files_open or None)
-    text = "Limit for the files and connections that this node may open; no series without a limit."
+    text = "Maximum number of open file descriptors. Absent if there is no limit."
     yield _gauge("open_files_max", text, signs.files_max or None)
     text = "1 while anyone who can reach this node can use it, because security is off."
     yield _gauge("open_to_everybody", text, bool(status.open_to_everybody))
-    text = "Limits of the whole cluster."
+    text = "Configured cluster-wide limits."
     yield _gauges("limit", text, "limit", sorted(status.limits.items()))
     own = [session.connected for session in status.sessions if session.node == status.node]
     states = [("connected", own.count(True)), ("lost", own.count(False))]
-    text = "Sessions of clients that are connected to this node."
+    text = "Client sessions on this node."
     yield _gauges("sessions", text, "state", states)
     peers = [(peer.node, peer.connected) for peer in status.peers]
     yield _gauges("peer_connected", "1 while the link to a peer is up.", "peer", peers)
@@ -219,12 +219,12 @@ def _pressure_families(signs: Signs) -> Iterator[Metric]:
     text = "Bytes of the resource that the node can still use."
     free = ((gauge.resource, gauge.free) for gauge in signs.resources)
     yield _gauges("resource_free_bytes", text, "resource", free)
-    text = "Seconds until the disk or the store is full at the last hour's rate, if they fill."
+    text = "Estimated seconds until the disk or store is full, at the last hour's growth rate."
     yield _gauge("full_in_seconds", text, signs.full_in_s)
     by_kind: Counter[str] = Counter()
     for usage in signs.usage:
         by_kind[usage.kind] += usage.bytes
-    text = "Estimated disk space of the queues, results, chords, history, cache and removed tasks."
+    text = "Estimated disk usage of queues, results, chords, history, cache and removed tasks."
     yield _gauges("stored_bytes", text, "owner", sorted(by_kind.items()))
 
 
@@ -236,18 +236,21 @@ _OF_SHARDS: Final[Mapping[str, tuple[str, Callable[[ShardStatus], float]]]] = {
     "raft_applied_index": ("Highest applied entry.", lambda shard: shard.applied),
     "raft_first_index": ("First entry in the log.", lambda shard: shard.first),
     "snapshot_receiving": (
-        "1 while this node receives a snapshot of the shard.",
+        "1 while this node is receiving a snapshot of the shard.",
         lambda shard: bool(shard.receiving),
     ),
-    "results": ("Results in memory, including parts of chords.", lambda shard: shard.results),
-    "results_archived": ("Older results, only on disk.", lambda shard: shard.results_archived),
-    "departures": ("Messages on their way to other queues.", lambda shard: shard.departures),
+    "results": ("Results in memory, including chord parts.", lambda shard: shard.results),
+    "results_archived": (
+        "Older results stored only on disk.",
+        lambda shard: shard.results_archived,
+    ),
+    "departures": ("Messages in transit to other queues.", lambda shard: shard.departures),
 }
 
 
 def _raft_families(shards: list[ShardStatus]) -> Iterator[Metric]:
     for name, (text, number) in _OF_SHARDS.items():
         yield _gauges(name, text, "shard", ((str(each.shard), number(each)) for each in shards))
-    text = "Results that this node's replicas evicted, for lack of space or at the limit."
+    text = "Results evicted by this node's replicas because space ran low or the limit was reached."
     evicted = sum(each.results_evicted for each in shards)
     yield CounterMetricFamily("raftmq_results_evicted", text, value=evicted)

@@ -27,7 +27,7 @@ Base64 = Annotated[
     str, Meta(pattern=r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$")
 ]
 
-ONE_BODY: Final = "Send body, base64 or none of them."
+ONE_BODY: Final = "Send at most one of body and base64."
 
 
 class NewMessage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -111,7 +111,7 @@ def options_of(body: NewMessage) -> dict[str, Any]:
 
 def _content(body: NewMessage) -> Content:
     if body.body and body.base64 is not None:
-        raise BadRequest("body, base64: give one of them")
+        raise BadRequest("body, base64: send only one of them")
     properties = {
         "delivery_mode": 2,
         **body.properties,

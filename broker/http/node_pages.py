@@ -192,8 +192,8 @@ class NodePages:
         host, port = split_address(body.address)
         if (kind == "add") != bool(body.address) or (body.address and not host):
             raise BadRequest(
-                f"address {body.address!r}: `add` needs host:peer-port, as in 192.0.2.4:7651, and "
-                "other changes need no address"
+                f"address {body.address!r}: `add` requires host:peer-port, such as 192.0.2.4:7651; "
+                "other operations take no address"
             )
         return await self._change(kind, body.node, host, port)
 
@@ -202,10 +202,10 @@ class NodePages:
     ) -> object:
         """Change shard leadership. Only `rebalance` also moves replicas."""
         if (kind in ("rebalance", "finalize")) == bool(body.node):
-            needed = f"`{kind}` has no node" if body.node else f"`{kind}` needs a node's name"
+            needed = f"`{kind}` takes no node" if body.node else f"`{kind}` requires a node name"
             raise BadRequest(f"node: {needed}")
         if body.shards and kind != "transfer":
-            raise BadRequest("shards: only `transfer` has shards")
+            raise BadRequest("shards: only `transfer` accepts this field")
         return await self._change(kind, body.node, "", 0, body.shards)
 
     async def moves(self, request: web.Request) -> list[ShardMove]:
@@ -235,8 +235,8 @@ class NodePages:
             changes.end(number)
         if verdict is None:
             text = (
-                f"no leader of shard 0 answered within {MEMBERS_S:g} s; the change may or may not "
-                f"be done: check /cluster/members, then repeat it if necessary"
+                f"the leader of shard 0 did not respond within {MEMBERS_S:g} s, so the change may "
+                "or may not have been applied: check /cluster/members and retry if necessary"
             )
             return error(503, text)
         if verdict.code != OK:
@@ -264,8 +264,8 @@ class NodePages:
             if changes.items() <= limits.items():
                 return limits
         text = (
-            f"the limits have not changed within {CHANGE_S:g} s: check in /status that shard 0 has "
-            "a leader, then repeat the request"
+            f"the new limits did not take effect within {CHANGE_S:g} s: check /status to confirm "
+            "that shard 0 has a leader, then retry"
         )
         return error(503, text)
 
@@ -286,7 +286,7 @@ class NodePages:
         The response is a `BackupAnswer` encoded as MessagePack.
         """
         if body.ticket not in self._tickets:
-            return error(409, "unknown ticket: begin the backup with POST /cluster/backup")
+            return error(409, "unknown ticket: start the backup with POST /cluster/backup")
         if len(shard) > 5 or int(shard) >= self._view.backups.shards:
             raise Refused(f"there is no shard {shard}", Code.NOT_FOUND)
         answered: asyncio.Future[msgspec.Raw | Refusal] = asyncio.get_running_loop().create_future()
@@ -299,7 +299,7 @@ class NodePages:
         try:
             answer = await asyncio.wait_for(answered, BACKUP_S)
         except asyncio.TimeoutError:
-            text = f"no leader of shard {shard} has answered within {BACKUP_S:g} s: try again"
+            text = f"the leader of shard {shard} did not respond within {BACKUP_S:g} s: try again"
             return error(503, text)
         finally:
             give_up()

@@ -25,8 +25,8 @@ _PARAMETER: Final = re.compile(r"{(\w+)(?::([^{}]+))?}")
 NUMBER: Final = r"\d+"
 """The only pattern that a path parameter may have."""
 ABOUT: Final = (
-    "Each node of a cluster serves this API, and answers for the whole cluster. In a path, write "
-    "the virtual host / as %2F. Times are Unix times in milliseconds (_ms). Unknown fields "
+    "Every node serves this API on behalf of the whole cluster. In paths, encode the virtual "
+    "host / as %2F. Timestamps (_ms) are Unix time in milliseconds. Unknown fields "
     "and empty filters are rejected with status 400."
 )
 
@@ -121,9 +121,9 @@ def _operation(
         "tags": [path.split("/")[1] or "node"],
         "parameters": parameters,
         "responses": {
-            "200": {"description": "Done.", "content": _content(route, next(schemas))},
+            "200": {"description": "Success.", "content": _content(route, next(schemas))},
             "default": {
-                "description": "Not done.",
+                "description": "Error.",
                 "content": {"application/json": {"schema": fault}},
             },
         },

@@ -159,13 +159,13 @@ class ClusterPages:
         return changing
 
     def _gathered(self) -> GatheredStatus:
-        assert self._loop is not None, "begin() comes first"
+        assert self._loop is not None, "begin() must be called first"
         answer: Future[GatheredStatus] = Future()
         self._loop.call_soon_threadsafe(self._nodes.gather, "status", answer.set_result)
         try:
             return answer.result(ANSWER_S)
         except LateError:
-            raise Unavailable(f"the nodes have not answered within {ANSWER_S:g} s") from None
+            raise Unavailable(f"the nodes did not respond within {ANSWER_S:g} s") from None
 
     def seen(self, client: PageClient) -> list[QueueStatus]:
         """Return the queues visible to the client's user."""

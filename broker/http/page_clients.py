@@ -105,7 +105,7 @@ class WebClients:
     ) -> web.Response:
         """Run `look` in a thread and convert its result with `response`."""
         if self._under_way >= AT_ONCE + WAITING_MAX:
-            return error(503, f"{self._under_way} requests are waiting already; try again later")
+            return error(503, f"too many pending requests ({self._under_way}); try again later")
         self._under_way += 1
         try:
             with self._used(vhost, asker) as client:

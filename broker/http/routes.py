@@ -94,9 +94,9 @@ DEADLOCKS: Final = {**WAITS, "format": word("json", "text")}
 BREAK: Final = {"domain": TEXT_OR_EMPTY, "token": number(TOKEN_MAX)}
 PREFIX: Final = {"prefix": TEXT_OR_EMPTY}
 OF_VHOST: Final = {"vhost": TEXT}
-GO_ON: Final = "send the value of `next` from the previous answer"
+GO_ON: Final = "send the value of `next` from the previous response"
 BY: Final = text(
-    message_groups.BY_PATTERN, f"send some of {', '.join(message_groups.BY)}, with commas"
+    message_groups.BY_PATTERN, f"send a comma-separated list of {', '.join(message_groups.BY)}"
 )
 BEHIND: Final = text(message_groups.PLACE_PATTERN, GO_ON)
 GROUPS: Final = {"state": word(*STATES), "by": BY, "after": BEHIND}
@@ -109,7 +109,7 @@ SCHEDULED: Final = {
 
 LOG: Final = Body(node_pages.NewLogLevel, "send level")
 LIMITS: Final = Body(
-    dict[str, msgspec.Raw], "send an object of limits and numbers", shown=dict[str, int]
+    dict[str, msgspec.Raw], "send an object that maps limit names to integers", shown=dict[str, int]
 )
 CHOSEN: Final = {
     verb: Body(messages.MessageChoice, rule=rule, filters=messages.FILTERS)
@@ -126,7 +126,7 @@ RECEIPTS: Final = Body(ReceiptChoice, rule=ONE_RECEIPT)
 RETURNED: Final = Body(Returned, rule=ONE_RECEIPT)
 NEW_USER: Final = Body(users.NewUser, "send name, password and grants", is_secret=True)
 USER_CHANGE: Final = Body(users.UserChange, is_secret=True)
-SECURITY: Final = Body(users.SecurityChange, "send on")
+SECURITY: Final = Body(users.SecurityChange, "send `on` as true or false")
 VALUE: Final = Body(cached_values.NewValue, "send value", LARGE_BODY_BYTES_MAX)
 
 # --- Route table --------------------------------------------------------------------------

@@ -81,7 +81,7 @@ class TakenMessages(msgspec.Struct, frozen=True):
 
 
 ReceiptText = Annotated[str, Meta(min_length=1, max_length=400)]
-ONE_RECEIPT: Final = "Send receipt or receipts."
+ONE_RECEIPT: Final = "Send either receipt or receipts."
 
 
 class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -127,7 +127,7 @@ async def fetched(client: PageClient, queue: str) -> Delivery | None:
     try:
         delivery: Delivery | None = await AWAITING.answer(io, call, client.timeout)
     except (DeadlineExceeded, asyncio.CancelledError) as error:
-        gone = error if isinstance(error, DeadlineExceeded) else DeadlineExceeded("nobody waits")
+        gone = error if isinstance(error, DeadlineExceeded) else DeadlineExceeded("canceled")
         io.submit(io.part(Consuming).abandon, call, gone)
         raise
     return delivery
@@ -148,7 +148,7 @@ async def settled(
     while waits := [each for each in waits if _is_open(each)]:
         io.check()
         if time() > ends:
-            raise DeadlineExceeded("no answer; the messages may be settled or not")
+            raise DeadlineExceeded("timed out; the messages may or may not have been settled")
         await asyncio.sleep(SETTLED_S)
     return [each for each in held if not each.checkouts.lost]
 
@@ -210,7 +210,7 @@ class MessageCalls:
         ends, pause = loop.time() + body.wait, LOOK_S[0]
         while len(messages) < body.max:
             if len(self._taken) >= UNSETTLED_MAX or self._bytes >= UNSETTLED_BYTES_MAX:
-                text = "programs have taken too many messages through this node: acknowledge some"
+                text = "too many unacknowledged messages on this node: acknowledge some first"
                 raise Refused(text, Code.RESOURCE_EXHAUSTED)
             delivery = await fetched(client, name)
             if delivery is not None:
@@ -269,9 +269,7 @@ class MessageCalls:
         taken = self._taken.get(receipt)
         node, own = receipt.rpartition(".")[0], self._node()
         if taken is None and node and node != own:
-            text = (
-                f"receipt: the message was taken through node {node}, and this is {own}: ask {node}"
-            )
+            text = f"receipt: issued by node {node}, but this is {own}: send the request to {node}"
             raise Refused(text, Code.PRECONDITION_FAILED)
         vhost = client.address.vhost
         if (
@@ -286,7 +284,7 @@ class MessageCalls:
         self, client: PageClient, name: str, body: ReceiptChoice, outcome: Outcome
     ) -> SettledView:
         if (body.receipt is None) != bool(body.receipts):
-            raise BadRequest("receipt, receipts: give one of them")
+            raise BadRequest("receipt, receipts: send exactly one of them")
         receipts = dict.fromkeys(body.receipts or (body.receipt or "",))
         found: dict[str, _Taken] = {}
         for receipt in receipts:
@@ -310,7 +308,7 @@ class MessageCalls:
 
 
 def _gone(queue: str) -> NotFound:
-    text = f"receipt: nobody has taken such a message of queue '{queue}', or it has come back"
+    text = f"receipt: not valid for queue '{queue}'; the message may already have been requeued"
     return NotFound(text)
 
 

@@ -25,7 +25,7 @@ LOOKUPS_MAX: Final = 4
 """Maximum number of concurrent message and result lookups. Further requests wait."""
 SEARCHES_MAX: Final = 2
 """Maximum number of concurrent task history searches. Further requests wait."""
-ONE_TIME: Final = "Send eta, countdown or none of them."
+ONE_TIME: Final = "Send at most one of eta and countdown."
 
 
 class SentTask(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -69,7 +69,7 @@ def set_security(client: PageClient, body: SecurityChange) -> DoneView:
     Unless `force` is set, turning it on fails if that would lock out a client or node.
     """
     if body.on and not body.force and (faults := not_ready(client.security())):
-        text = f"{faults} would be cut off: GET /security lists them, and `force` does it anyway"
+        text = f"{faults} would be locked out: see GET /security, or set `force` to continue"
         raise Refused(text, Code.PRECONDITION_FAILED)
     try:
         client.set_security(body.on)
