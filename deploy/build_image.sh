@@ -10,7 +10,7 @@
 set -eu
 
 usage() {
-  echo "usage: $0 [--push] NAME [OPTION OF podman build]..." >&2
+  echo "usage: $0 [--push] NAME [PODMAN_BUILD_OPTION]..." >&2
   exit 2
 }
 push=
@@ -21,8 +21,8 @@ fi
 case ${1:-} in '' | -*) usage ;; esac
 image=$1
 shift
-case $push$image in 1*/*) ;; 1*) echo "$0: '$image' names no registry" >&2; exit 2 ;; esac
-command -v podman >/dev/null || { echo "$0 needs Podman" >&2; exit 1; }
+case $push$image in 1*/*) ;; 1*) echo "$0: '$image' does not include a registry" >&2; exit 2 ;; esac
+command -v podman >/dev/null || { echo "$0 requires Podman" >&2; exit 1; }
 cd "$(dirname "$0")/.."
 
 version=$(python3 -c 'import broker.version as v; print(v.__version__)')

@@ -15,8 +15,8 @@
 set -eu
 
 usage() {
-  [ $# -eq 0 ] || echo "$0: '$1' is no name or address" >&2
-  echo "usage: $0 NAME[,ADDRESS...]..., as in n1,192.0.2.1 n2,192.0.2.2" >&2
+  [ $# -eq 0 ] || echo "$0: '$1' is not a valid name or address" >&2
+  echo "usage: $0 NAME[,ADDRESS...]..., for example n1,192.0.2.1 n2,192.0.2.2" >&2
   exit 2
 }
 
@@ -46,7 +46,7 @@ done
 [ -n "${nodes# }" ] || usage
 case $(openssl version 2>&1) in
   "OpenSSL "[3-9]*) ;;
-  *) echo "$0 needs OpenSSL 3 or newer; here is: $(openssl version 2>&1)" >&2; exit 1 ;;
+  *) echo "$0 requires OpenSSL 3 or newer; found: $(openssl version 2>&1)" >&2; exit 1 ;;
 esac
 umask 077
 
@@ -69,7 +69,7 @@ elif openssl x509 -in ca.crt -noout -subject | grep -q "CN *= *RaftMQ CA$" &&
   authority -key ca.key -out ca.new
   sed '1,/-----END CERTIFICATE-----/d' ca.crt >>ca.new
   mv ca.new ca.crt
-  echo "ca.crt is new: give it to programs with Python 3.13 or newer; others may keep the old one"
+  echo "ca.crt was reissued: copy it to clients on Python 3.13 or newer; others can keep the old one"
 fi
 [ -e cluster.secret ] || openssl rand -base64 24 >cluster.secret
 [ -e admin.password ] || openssl rand -hex 12 >admin.password
@@ -84,7 +84,7 @@ for node in $nodes; do
       *) names=$names,IP:$name ;;
     esac
   done
-  made="made $folder/"
+  made="created $folder/"
   [ ! -e "$folder/tls.crt" ] || made="renewed $folder/tls.crt and $folder/tls.key"
   mkdir -p "$folder"
   certificate $new -CA ca.crt -CAkey ca.key -days 365 -subj "/CN=$folder" \

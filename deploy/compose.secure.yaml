@@ -32,7 +32,7 @@ x-node-environment: &node-environment
   RAFTMQ_CLUSTER_NAME: ${RAFTMQ_CLUSTER_NAME:-raftmq}
   RAFTMQ_CLUSTER_NODES: n1:n1:7651,n2:n2:7651,n3:n3:7651
   RAFTMQ_SHARDS: ${RAFTMQ_SHARDS:-8}
-  RAFTMQ_ADVERTISE_HOST: ${PUBLIC_HOST:?set it to the name by which clients reach this machine}
+  RAFTMQ_ADVERTISE_HOST: ${PUBLIC_HOST:?set it to the host name that clients use for this machine}
   # Refuse to start unless the following security settings are present.
   RAFTMQ_REQUIRE_SECURITY: "1"
   RAFTMQ_TLS_CERT: /etc/raftmq/tls.crt

@@ -30,31 +30,31 @@ def main() -> None:
     """Build, verify and smoke-test the release, then print the next step."""
     parser = argparse.ArgumentParser(prog="make release", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("--home-page", default="", help="where the source can be read")
+    parser.add_argument("--home-page", default="", help="URL of the source repository")
     parser.add_argument("--into", type=Path, default=ROOT / "dist")
     given = parser.parse_args()
     number = version_to_release()
     home = given.home_page or home_page(git("config", "--get", "remote.origin.url", missing=""))
-    print(f"version {number}, source at {home or 'no address: links in the README are left out'}")
+    print(f"version {number}, source at {home or 'an unknown URL, so README links are omitted'}")
     with tempfile.TemporaryDirectory(prefix="raftmq-release-") as name:
         folder = Path(name)
         tools = environment(folder / "tools", "build", "twine")
         first = build(tools, folder / "first", home, umask=0o022)
         second = build(tools, folder / "elsewhere" / "second", home, umask=0o077)
         if hashes(first) != hashes(second):
-            sys.exit(f"two builds differ: {hashes(first)} and {hashes(second)}")
-        print("two builds have the same bytes", flush=True)
+            sys.exit(f"the two builds differ: {hashes(first)} and {hashes(second)}")
+        print("the two builds are identical", flush=True)
         run(tools / "twine", "check", "--strict", *first.iterdir())
         for file in sorted(first.iterdir()):
-            print(f"{file.name}: install it and run the demo", flush=True)
+            print(f"{file.name}: installing and running the demo", flush=True)
             run(environment(folder / f"with-{file.suffix[1:]}", str(file)) / "raftmq", "demo")
         shutil.rmtree(given.into, ignore_errors=True)
         shutil.copytree(first, given.into)
-    print(f"\nin {given.into}, with their SHA-256:")
+    print(f"\nfiles in {given.into} (SHA-256):")
     for name, sum in hashes(given.into).items():
         print(f"{sum}  {name}")
     if ".dev" in number:
-        print("This was a trial: set NUMBER in broker/version.py for a release.")
+        print("This was a dry run: set NUMBER in broker/version.py for a release.")
     else:
         print(f"Next: git tag v{number} && git push origin v{number}")
 
@@ -62,7 +62,7 @@ def main() -> None:
 def version_to_release() -> str:
     """Return the version, or exit if the tree is dirty or the changelog lacks an entry."""
     if changed := git("status", "--porcelain"):
-        sys.exit(f"commit or remove these first:\n{changed}")
+        sys.exit(f"commit or remove these changes first:\n{changed}")
     number: str = runpy.run_path(str(ROOT / "broker" / "version.py"))["NUMBER"]
     heading = rf"^## {re.escape(number)} \(\d{{4}}-\d\d-\d\d\)$"
     if ".dev" not in number and not re.search(

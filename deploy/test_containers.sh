@@ -64,7 +64,7 @@ wait_for() {
   local what=$1 end=$((SECONDS + LIMIT_S))
   shift
   until "$@"; do
-    [ "$SECONDS" -lt "$end" ] || fail "not within $LIMIT_S s: $what"
+    [ "$SECONDS" -lt "$end" ] || fail "timed out after $LIMIT_S s waiting for: $what"
     sleep 0.3
   done
 }
@@ -145,11 +145,11 @@ engine_runs_containers() {
 
 find_engine() {
   if docker info >/dev/null 2>&1; then
-    say "a container engine runs already"
-    engine_runs_containers || skip "the engine runs and cannot start a container: $(tail -n 1 "$WORK/try.log")"
+    say "a container engine is already running"
+    engine_runs_containers || skip "the engine is running but cannot start a container: $(tail -n 1 "$WORK/try.log")"
     return
   fi
-  [ "$(id -u)" = 0 ] || skip "no container engine runs, and only root can start one."
+  [ "$(id -u)" = 0 ] || skip "no container engine is running, and only root can start one."
   if ! command -v dockerd >/dev/null; then
     install docker.io iptables iproute2 || skip "no container engine is installed; INSTALL=yes installs docker.io."
   fi
@@ -164,7 +164,7 @@ find_engine() {
       fi
       stop_engine
     fi
-    echo "not with: ${options:-its own choice}"
+    echo "failed with: ${options:-default options}"
   done <<'OPTIONS'
 
 --storage-driver=vfs
@@ -178,7 +178,7 @@ find_compose() {
     COMPOSE="docker compose"
   else
     command -v docker-compose >/dev/null || install docker-compose || install docker-compose-plugin ||
-      skip "the engine runs, and there is no Compose; INSTALL=yes installs it."
+      skip "Docker Compose is not installed; INSTALL=yes installs it."
     COMPOSE=docker-compose
     docker compose version >/dev/null 2>&1 && COMPOSE="docker compose"
   fi
@@ -205,7 +205,7 @@ make_base_image() {
   [ "$BASE_IMAGE" = "$OWN_BASE" ] || { echo "no image $BASE_IMAGE" >"$WORK/try.log"; return 1; }
   local tar="$KEPT/base-bookworm.tar"
   if [ ! -s "$tar" ]; then
-    say "making a base image of the distribution's packages"
+    say "building a base image from Debian packages"
     command -v debootstrap >/dev/null || install debootstrap || {
       echo "debootstrap is missing; INSTALL=yes installs it" >"$WORK/try.log"
       return 1
@@ -237,7 +237,7 @@ make_context() {
   fi
   version=$(docker run --rm --network none "$BASE_IMAGE" python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
   "$python" -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$wheels" "$context" \
-    >"$WORK/pip.log" 2>&1 || { tail -n 5 "$WORK/pip.log"; fail "no wheel of this package"; }
+    >"$WORK/pip.log" 2>&1 || { tail -n 5 "$WORK/pip.log"; fail "could not build the raftmq wheel"; }
   rm -rf "$context/build" "$context"/*.egg-info
   local machine platform=()
   machine=$(uname -m)
@@ -247,7 +247,7 @@ make_context() {
   "$python" -m pip download --quiet --disable-pip-version-check --only-binary=:all: \
     --python-version "$version" "${platform[@]}" --find-links "$KEPT/wheels" \
     --dest "$wheels" "$wheels"/raftmq-*.whl \
-    >"$WORK/pip.log" 2>&1 || { tail -n 5 "$WORK/pip.log"; fail "no wheels of what this package needs"; }
+    >"$WORK/pip.log" 2>&1 || { tail -n 5 "$WORK/pip.log"; fail "could not download the dependencies"; }
   find "$wheels" -name '*.whl' ! -name 'raftmq-*' -exec cp {} "$KEPT/wheels/" \;
   echo "wheels: $(find "$wheels" -name '*.whl' | wc -l), for Python $version"
 }
@@ -257,7 +257,7 @@ build_image() {
   ! docker buildx version >/dev/null 2>&1 || builder=1
   DOCKER_BUILDKIT=$builder docker build --network none --file "$WORK/context/deploy/Dockerfile" \
     --build-arg "BASE_IMAGE=$BASE_IMAGE" --tag "$IMAGE" "$WORK/context" >"$WORK/build.log" 2>&1 ||
-    { tail -n 30 "$WORK/build.log"; fail "the image was not built"; }
+    { tail -n 30 "$WORK/build.log"; fail "the image build failed"; }
   IMAGE_BUILT=1
   docker image inspect --format '{{.Config.User}} {{.Config.Entrypoint}}' "$IMAGE"
   [ "$(docker run --rm --network none --entrypoint id "$IMAGE" -u)" = 10001 ] || fail "the image does not run as uid 10001"
@@ -331,7 +331,7 @@ runs() { docker exec "$worker" sh -c 'cat /var/lib/raftmq/tally 2>/dev/null | wc
 at_least() { # at_least COUNT: check for at least COUNT runs, failing early if the producer died
   if ! kill -0 "$sender" 2>/dev/null && ! wait "$sender"; then
     tail -n 20 "$WORK/send.log"
-    fail "the producer ended with an error"
+    fail "the producer exited with an error"
   fi
   [ "$(runs)" -ge "$1" ]
 }
@@ -391,7 +391,7 @@ worker=$(container worker)
 wait_for "a running worker" worker_runs
 echo "healthy and ready: n1 n2 n3"
 
-say "sending $TASKS tasks, and killing the leader of their queue in the middle"
+say "sending $TASKS tasks, and killing the leader of their queue midway"
 docker exec "$worker" python -m examples.tally send "$TASKS" --pause-ms "$PAUSE_MS" >"$WORK/send.log" 2>&1 &
 sender=$!
 wait_for "a third of the tasks run" at_least $((TASKS / 3))
@@ -400,22 +400,22 @@ victim=$leader
 docker kill "$(container "$victim")" >/dev/null
 others=$(printf '%s\n' n1 n2 n3 | grep -v "^$victim$" | tr '\n' ' ')
 at_kill=$(runs)
-kill -0 "$sender" 2>/dev/null || fail "all tasks were sent before the leader was killed; give more TASKS"
+kill -0 "$sender" 2>/dev/null || fail "all tasks were sent before the leader was killed; increase TASKS"
 echo "killed $victim after $at_kill runs"
-wait_for "tasks run again without $victim" at_least $((at_kill + TASKS / 10))
+wait_for "tasks resume without $victim" at_least $((at_kill + TASKS / 10))
 # shellcheck disable=SC2086  # two words
 echo "the queue's leader is now $(leader_of_queue $others)"
 
-wait "$sender" || { cat "$WORK/send.log"; fail "the producer ended with an error"; }
+wait "$sender" || { cat "$WORK/send.log"; fail "the producer exited with an error"; }
 tail -n 1 "$WORK/send.log"
 docker exec "$worker" python -m examples.tally count "$TASKS" --timeout-s 60 || fail "not every task ran exactly once"
 
-say "bringing $victim back"
+say "restarting $victim"
 docker start "$(container "$victim")" >/dev/null
 wait_for "$victim healthy" is_healthy "$victim"
 wait_for "$victim ready" is_ready "$victim"
-wait_for "$victim level with the others" level
-echo "$victim has applied what the others have"
+wait_for "$victim caught up" level
+echo "$victim has caught up with the other nodes"
 
 say "Prometheus"
 if make_prometheus_image; then
@@ -423,14 +423,14 @@ if make_prometheus_image; then
   compose_files+=("$WORK/monitoring.yaml")
   compose up --no-build --detach --no-deps prometheus >"$WORK/up.log" 2>&1 || { cat "$WORK/up.log"; fail "compose up"; }
   wait_for "Prometheus sees three nodes" prometheus_says "query?query=raftmq_ready==1" 'len(data["result"]) == 3'
-  wait_for "all alarms are evaluated" prometheus_says rules \
+  wait_for "all alerts are evaluated" prometheus_says rules \
     'data["groups"] and all(r["health"] == "ok" for g in data["groups"] for r in g["rules"])'
-  echo "it sees three nodes that are ready, and evaluates all alarms"
+  echo "Prometheus scrapes three ready nodes and evaluates all alerts"
 else
-  echo "left out: its package cannot be fetched"
+  echo "skipped: the Prometheus package could not be downloaded"
 fi
 
-say "a clean stop"
+say "clean shutdown"
 compose stop --timeout 20 >"$WORK/stop.log" 2>&1 || { cat "$WORK/stop.log"; fail "compose stop"; }
 for node in n1 n2 n3; do
   code=$(docker inspect --format '{{.State.ExitCode}}' "$(compose ps -a -q "$node" 2>/dev/null || container "$node")")
@@ -472,14 +472,14 @@ docker exec "$program" python -m examples.tally count 300 --timeout-s 60 || { do
 
 refused() { # refused URL TEXT: check that a client with this URL fails with an error containing TEXT
   ! docker exec --env "RAFTMQ_URL=$1" "$program" timeout 60 python -m examples.tally send 1 >"$WORK/refused.log" 2>&1 &&
-    grep --quiet "$2" "$WORK/refused.log" || { tail -n 5 "$WORK/refused.log"; fail "$1 was not refused"; }
+    grep --quiet "$2" "$WORK/refused.log" || { tail -n 5 "$WORK/refused.log"; fail "$1 was not rejected"; }
 }
 refused "raftmq://$nodes//" "TLS alone"
 refused "raftmqs://$nodes//?ca=/ca.crt" "asks for a user"
 refused "raftmqs://shop:wrong@$nodes//?ca=/ca.crt" "password is wrong"
-echo "refused: a program without TLS, one without a user, one with a wrong password"
+echo "rejected clients: without TLS, without a user, with an incorrect password"
 remove_containers
 own_secrets "$(id -u)"
 
 good=1
-say "PASSED: $TASKS tasks through three containers, each ran once, with a leader killed; and with TLS and users"
+say "PASSED: $TASKS tasks each ran once across a leader failure, and the secured cluster works"

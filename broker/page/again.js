@@ -8,10 +8,10 @@ import { taskLink } from "./scope.js";
 
 const LISTED = 5; // maximum number of causes listed in the dialog
 const LEFT_OUT = {
-  already: "sent again before",
-  succeeded: "that succeeded later",
-  without_message: "without a message in the history: too large, or the body of a failed chord",
-  without_queue: "whose queue does not exist any more",
+  already: "already retried",
+  succeeded: "that later succeeded",
+  without_message: "with no stored message (too large, or the callback of a failed chord)",
+  without_queue: "whose queue no longer exists",
 };
 
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
@@ -20,8 +20,8 @@ export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count
 export function FailureButtons({ causes, filters, decide, main }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
   return html`<span class="buttons">
-    <a class="button" href=${taskLink(filters.vhost, causes[0].example_id)}>See one</a>
-    ${decide && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Run ${exact(countOf(causes))} again…</button>`}
+    <a class="button" href=${taskLink(filters.vhost, causes[0].example_id)}>View example</a>
+    ${decide && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Retry ${exact(countOf(causes))}…</button>`}
   </span>`;
 }
 
@@ -46,29 +46,29 @@ export function RunAgain({ filters, close }) {
     return () => end.abort();
   }, []);
   const leftOut = html`<div>${Object.entries(LEFT_OUT).map(([field, why]) => seen?.[field] > 0 && html`<p key=${field}>
-    Left out: ${exact(seen[field])} ${why}.
+    Skipped: ${exact(seen[field])} ${why}.
   </p>`)}</div>`;
   if (!seen?.sent)
-    return html`<${Dialog} title="Run again" close=${close}>
-      ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to send.${filters.state === "lost" && !seen.causes.length && " A lost task can run again once a worker of its queue has ended it."}</p>` : html`<progress aria-label="Counting"></progress><p>Counting …</p>`}
+    return html`<${Dialog} title="Retry" close=${close}>
+      ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to retry.${filters.state === "lost" && !seen.causes.length && " A lost task can be retried once a worker on its queue has finalized it."}</p>` : html`<progress aria-label="Counting"></progress><p>Counting…</p>`}
       ${leftOut}
       <div class="buttons"><button onClick=${close}>Close</button></div>
     <//>`;
   const { causes, sent } = seen;
   const work = async () => {
     const told = await ask("history/again", { method: "POST", body: seen.body, within: LONG_MS });
-    return { text: `${plural(told.sent, "task")} ${told.sent === 1 ? "was" : "were"} sent again.` };
+    return { text: `${plural(told.sent, "task")} ${told.sent === 1 ? "was" : "were"} retried.` };
   };
-  return html`<${Confirm} title=${`Run ${plural(sent, "task")} again?`} button=${`Run ${exact(sent)} again`} atOnce work=${work} close=${close}>
-    <p>These runs failed from <${Time} ms=${seen.first} /> to <${Time} ms=${seen.last} />:</p>
+  return html`<${Confirm} title=${`Retry ${plural(sent, "task")}?`} button=${`Retry ${exact(sent)}`} atOnce work=${work} close=${close}>
+    <p>These runs failed between <${Time} ms=${seen.first} /> and <${Time} ms=${seen.last} />:</p>
     <ul>
       ${causes.slice(0, LISTED).map((each) => html`<li key=${`${each.task} ${each.cause}`}>
-        ${exact(each.count)} of <b><bdi>${each.task}</bdi></b> with <bdi>${each.cause}</bdi>
+        ${exact(each.count)} × <b><bdi>${each.task}</bdi></b> with <bdi>${each.cause}</bdi>
       </li>`)}
       ${causes.length > LISTED && html`<li key="more">${exact(countOf(causes.slice(LISTED)))} with other causes</li>`}
     </ul>
     ${leftOut}
-    ${seen.lost > 0 && html`<p class="warning note">Lost with a worker, and perhaps done in part: ${exact(seen.lost)}.</p>`}
-    <p>Each runs with a new id and the same arguments, and repeats what it did before it failed. Mend the cause first.</p>
+    ${seen.lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(seen.lost)}.</p>`}
+    <p>Each task runs from the start with a new ID and the same arguments. Fix the error before retrying.</p>
   <//>`;
 }

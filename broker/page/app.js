@@ -31,7 +31,7 @@ function Page({ parts }) {
   if (first === "queues" && id) return html`<${Message} key=${parts.join()} vhost=${vhost} name=${name} id=${id} />`;
   if (first === "queues" && name) return html`<${Queue} key=${parts.join()} vhost=${vhost} name=${name} />`;
   const page = PAGES.find(([path]) => path === first);
-  return page ? html`<${page[2]} key=${first} />` : html`<${Heading} title="There is no such page" />`;
+  return page ? html`<${page[2]} key=${first} />` : html`<${Heading} title="Page not found" />`;
 }
 
 const VHOSTS_MS = 1500; // maximum time to delay rendering for the list of virtual hosts
@@ -91,7 +91,7 @@ function App() {
     ${said && html`<p class="said" role="status">${said}</p>`}
     <footer>
       ${cluster && html`Cluster <bdi>${cluster.cluster}</bdi>. `}
-      ${link.me?.security === false && "Security is off: anyone who can reach this address can change everything. "}
+      ${link.me?.security === false && "Security is off: anyone who can reach this address has full access. "}
       <span class="keys">Press <kbd>?</kbd> for keyboard shortcuts.</span>
     </footer>
     ${keys && html`<${Keys} close=${() => setKeys(false)} />`}
@@ -147,24 +147,24 @@ function Lost({ since, nodes }) {
     return () => clearInterval(timer);
   }, [since]);
   return html`<p class="bar" role="alert">
-    This node has not answered since <${Time} ms=${since} /> (${ago(since)} ago). The page shows the state at that time.
-    ${others.length > 0 && html` Continue with ${others.map((node) => html`${" "}<a key=${node.node} href=${address(node)}>${node.node}</a>`)}`}
+    This node has been unreachable since <${Time} ms=${since} /> (${ago(since)} ago). The data shown may be out of date.
+    ${others.length > 0 && html` Switch to ${others.map((node) => html`${" "}<a key=${node.node} href=${address(node)}>${node.node}</a>`)}`}
   </p>`;
 }
 
 // --- Keyboard shortcuts ----------------------------------------------------------------------
 
 const KEYS = [
-  ["/", "go to the filter"],
+  ["/", "focus the filter"],
   ["j k", "next and previous row"],
   ["Enter", "open the row"],
   ["x", "select the row"],
   ["Esc", "go back"],
-  ["?", "show this list"],
+  ["?", "show keyboard shortcuts"],
 ];
 
 function Keys({ close }) {
-  return html`<${Dialog} title="Keys" close=${close}>
+  return html`<${Dialog} title="Keyboard shortcuts" close=${close}>
     <dl class="pairs">${KEYS.map(([key, text]) => html`<dt key=${key}><kbd>${key}</kbd></dt><dd>${text}</dd>`)}</dl>
     <div class="buttons"><button onClick=${close}>Close</button></div>
   <//>`;

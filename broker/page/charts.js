@@ -117,7 +117,7 @@ function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, de
     <figcaption>${title}${keys.map(([kind, word]) => html`<span key=${word} class=${`key ${kind}`}>${word}</span>`)}</figcaption>
     <div
       class=${`plot ${open ? "opens" : ""}`} style=${{ height: `${height - 24}px` }} tabindex="0" role="group"
-      aria-label=${`${title}: arrow keys show values`}
+      aria-label=${`${title}: use the arrow keys to see values`}
       onPointerMove=${follow} onPointerDown=${follow} onPointerLeave=${(event) => isMouse(event) && setAt(null)}
       onPointerUp=${(event) => isDrawn && isMouse(event) && !event.button && open?.(indexAt(timeAt(event)))}
       onKeyDown=${press} onBlur=${() => setAt(null)}
@@ -139,7 +139,7 @@ function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, de
       <div class="layer">${isDrawn && html`<${Deploys} of=${marks} left=${left} />`}</div>
       ${shown >= 0 && html`<div class="moment" style=${{ left: `${middle(shown)}%` }}>
         <output class=${middle(shown) > 50 ? "before" : ""}>
-          ${when(times[shown])}${step > 0 && (isOpen(shown) ? " until now, not finished" : ` to ${when(times[shown] + step)}`)}
+          ${when(times[shown])}${step > 0 && (isOpen(shown) ? " to now (in progress)" : ` to ${when(times[shown] + step)}`)}
           ${tell(shown).map(([word, text]) => html`<span key=${word}>${word} <b>${text}</b></span>`)}
           ${marks.filter(({ at_ms }) => indexAt(at_ms / 1000 + 1e-4) === shown).slice(0, 5).map(({ name, at_ms }) => html`<span key=${at_ms}>
             deploy <b><bdi>${name}</bdi></b> at ${CLOCK.format(at_ms)}
@@ -157,7 +157,7 @@ const valueText = (value) => (value < 1 ? shortText(value) : exact(Math.round(10
  * A line chart. lines: [[label, values]]; the tooltip shows `gap` for null values.
  * format: formats a value with its unit. least: the minimum y-axis range. Other props go to `Plot`.
  */
-export function Chart({ times, lines, format, least, gap = "not known", step = 0, height = 150, ...more }) {
+export function Chart({ times, lines, format, least, gap = "no data", step = 0, height = 150, ...more }) {
   const top = topOf(lines, least);
   const path = (values, left) =>
     values.map((value, i) => {
@@ -168,7 +168,7 @@ export function Chart({ times, lines, format, least, gap = "not known", step = 0
       return pen === "M" && (values[i + 1] ?? null) === null ? `M${place}m-.3 0h.6` : `${pen}${place}`;
     }).join("");
   return html`<${Plot}
-    empty=${times.length < 2 && "Waiting for the second value."} ...${more}
+    empty=${times.length < 2 && "Collecting data…"} ...${more}
     times=${times} step=${step} height=${height} top=${top} label=${format ?? shortText} bursts=${burstsOf(lines, top)}
     keys=${lines.length > 1 ? lines.map(([word], i) => [`line${i}`, word]) : []}
     draw=${(left) => lines.map(([word, values], i) => html`<path key=${word} class=${`line${i}`} d=${path(values, left)} />`)}
@@ -201,7 +201,7 @@ export function Bars({ parts, height = 170, ...more }) {
   const top = topOf(sums);
   return html`<${Plot}
     ...${more} height=${height} top=${top} whole label=${shortText} bursts=${burstsOf(sums, top)}
-    keys=${[...parts.map(([kind, word]) => [`bars ${kind}`, word]), ["unfinished", "not finished"]]}
+    keys=${[...parts.map(([kind, word]) => [`bars ${kind}`, word]), ["unfinished", "in progress"]]}
     draw=${() => barsOf(parts, top)}
   />`;
 }

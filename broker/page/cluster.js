@@ -42,20 +42,20 @@ function Nodes() {
   const lacks = (node, shard) => seen.nodes[seen.leaders[shard]]?.behind[shard]?.[node.node] ?? 0;
   const late = (node) => shards.reduce((most, [shard]) => Math.max(most, lacks(node, shard)), 0);
   const role = (node, shard, leader) => {
-    if (leader === node.node) return ["leads", "●"];
-    if (node.votes.includes(Number(shard))) return ["follows", "○"];
-    return node.learns.includes(Number(shard)) ? ["receives a copy", "…"] : ["has no copy", ""];
+    if (leader === node.node) return ["is the leader", "●"];
+    if (node.votes.includes(Number(shard))) return ["is a follower", "○"];
+    return node.learns.includes(Number(shard)) ? ["is receiving a replica", "…"] : ["has no replica", ""];
   };
   const cells = (node) => html`<span class="shards">
     ${shards.slice(0, SHARDS_DRAWN).map(([shard, leader]) => {
       const [word, sign] = role(node, shard, leader);
       const behind = sign && lacks(node, shard);
-      const text = `Shard ${shard}: ${node.node} ${word}${behind ? `, and lacks ${exact(behind)} ${behind === 1 ? "entry" : "entries"}` : ""}`;
+      const text = `Shard ${shard}: ${node.node} ${word}${behind ? `, ${exact(behind)} ${behind === 1 ? "entry" : "entries"} behind` : ""}`;
       return html`<span key=${shard} class=${behind > LATE ? "warning" : ""} title=${text}>${sign}</span>`;
     })}
   </span>`;
   const state = (node) => {
-    if (node.state !== "removed" && !node.connected) return html`<span class="word critical">not connected</span>`;
+    if (node.state !== "removed" && !node.connected) return html`<span class="word critical">disconnected</span>`;
     return html`<span class=${`word ${node.state === "member" ? "good" : "warning"}`}>${node.state}</span>`;
   };
   const columns = [
@@ -65,14 +65,14 @@ function Nodes() {
     { name: "Version", cell: (node) => signs(node).version || "–", rank: 3 },
     { name: "Disk free", cell: (node) => percent(signs(node).disk_free), number: true, rank: 2 },
     { name: "Certificate expires in", cell: (node) => span(signs(node).certificate_left_s), number: true, rank: 3 },
-    { name: "Leads", cell: leads, number: true },
-    { name: "Behind", cell: (node) => html`<${Count} of=${late(node)} />`, number: true, rank: 2 },
-    { name: "Shards: ● leads, ○ follows", cell: cells, rank: 2 },
+    { name: "Shards led", cell: leads, number: true },
+    { name: "Lag", cell: (node) => html`<${Count} of=${late(node)} />`, number: true, rank: 2 },
+    { name: "Shards: ● leader, ○ follower", cell: cells, rank: 2 },
     {
       name: "", number: true,
       cell: (node) => hasRole("*", "admin") && html`
         ${node.state === "joining" && html`<button onClick=${() => setChange(["promote", node])}>Promote…</button>${" "}`}
-        ${node.state === "member" && html`<button onClick=${() => setChange([node.drained ? "undrain" : "drain", node])}>${node.drained ? "Let it lead…" : "Drain…"}</button>${" "}`}
+        ${node.state === "member" && html`<button onClick=${() => setChange([node.drained ? "undrain" : "drain", node])}>${node.drained ? "Undrain…" : "Drain…"}</button>${" "}`}
         ${node.state !== "removed" && html`<button onClick=${() => setChange(["remove", node])}>Remove…</button>`}
       `,
     },
@@ -80,26 +80,26 @@ function Nodes() {
   const leaderless = shards.filter(([, leader]) => !leader).map(([shard]) => shard);
   // Transient notices go below the buttons, so that the buttons do not shift.
   return html`
-    <${Table} label="Nodes" columns=${columns} rows=${data.nodes} id=${(node) => node.node} empty="The list of nodes is not known yet." />
+    <${Table} label="Nodes" columns=${columns} rows=${data.nodes} id=${(node) => node.node} empty="The member list is not available yet." />
     ${hasRole("*", "admin") && html`<button onClick=${() => setChange(["add", { node: "" }])}>Add a node…</button>`}
     ${leaderless.length > 0 && html`<p class="fault">
-      No node leads ${leaderless.length === 1 ? "shard" : "shards"} ${leaderless.join(", ")}: their queues stand still.
+      There is no leader for ${leaderless.length === 1 ? "shard" : "shards"} ${leaderless.join(", ")}. The affected queues are unavailable.
     </p>`}
     ${data.moving.length > 0 && html`<p class="note">
-      ${data.moving.length === 1 ? "A shard moves" : `${data.moving.length} shards move`} to other nodes: ${data.moving.join(", ")}.
+      ${data.moving.length === 1 ? "A shard is" : `${data.moving.length} shards are`} moving to other nodes: ${data.moving.join(", ")}.
     </p>`}
     ${change && html`<${ChangeNode} kind=${change[0]} node=${change[1]} close=${() => setChange(null)} />`}
   `;
 }
 
-const percent = (share) => (share == null ? "–" : `${Math.round(100 * share)} %`);
+const percent = (share) => (share == null ? "–" : `${Math.round(100 * share)}%`);
 
 const CHANGES = {
-  add: ["Add a node?", "Add", "Start the node with --join first. It receives copies of shards, and votes after you promote it."],
-  promote: ["Promote this node to a member?", "Promote", "It then votes and keeps copies like the other members."],
-  drain: ["Drain this node?", "Drain", "Other nodes take over the shards that it leads. After that you can stop it without a pause for clients. It leads no shard until you allow it again."],
-  undrain: ["Let this node lead again?", "Let it lead", "It takes over its share of the shards."],
-  remove: ["Remove this node?", "Remove node", "Its shards move to other nodes. A removed node cannot return, and its name cannot be used again. To use its machine again, add a node with a new name and an empty data directory."],
+  add: ["Add a node?", "Add", "Start the node with --join first. It receives shard replicas and can vote once you promote it."],
+  promote: ["Promote this node to a member?", "Promote", "The node will vote and host replicas like the other members."],
+  drain: ["Drain this node?", "Drain", "Other nodes take over the shards that it leads. You can then stop it without interrupting clients. It will not lead any shard until you undrain it."],
+  undrain: ["Undrain this node?", "Undrain", "The node will resume leading its share of the shards."],
+  remove: ["Remove this node?", "Remove node", "Its shards move to other nodes. A removed node cannot rejoin, and its name cannot be reused. To reuse the machine, add a node with a new name and an empty data directory."],
 };
 
 function ChangeNode({ kind, node, close }) {
@@ -117,7 +117,7 @@ function ChangeNode({ kind, node, close }) {
     <p>${text}</p>
     ${kind === "add"
       ? html`<${Entry} label="Name" value=${wish.node} change=${(node) => setWish({ ...wish, node })} />
-          <${Entry} label="Address for the other nodes, as in 192.0.2.4:7651" value=${wish.address} change=${(address) => setWish({ ...wish, address })} />`
+          <${Entry} label="Peer address, such as 192.0.2.4:7651" value=${wish.address} change=${(address) => setWish({ ...wish, address })} />`
       : html`<p>Node <b><bdi>${node.node}</bdi></b></p>`}
   <//>`;
 }
@@ -139,7 +139,7 @@ function Policies() {
     {
       name: "", number: true,
       cell: (policy) => hasRole(policy.vhost, "operator") && html`<span class="buttons">
-        <button onClick=${() => setChanging(policy)}>Change…</button>
+        <button onClick=${() => setChanging(policy)}>Edit…</button>
         <button class="danger" onClick=${() => setChanging({ ...policy, gone: true })}>Delete…</button>
       </span>`,
     },
@@ -147,7 +147,7 @@ function Policies() {
   return html`
     <${Table}
       label="Policies" columns=${columns} rows=${data} id=${(policy) => JSON.stringify([policy.vhost, policy.name])}
-      empty="There are no policies. A policy gives settings to all queues whose names match."
+      empty="No policies. A policy applies settings to all queues whose names match a pattern."
     />
     <button onClick=${() => setChanging(NEW)}>New policy…</button>
     ${changing && html`<${ChangePolicy} policy=${changing} close=${() => setChanging(null)} />`}
@@ -165,15 +165,15 @@ function ChangePolicy({ policy, close }) {
     }
     const body = { pattern, apply_to, priority: Number(wish.priority), settings: JSON.parse(wish.settings) };
     const { conflicts = [], warnings = [] } = await ask(path, { method: "PUT", body });
-    if (conflicts.length) return { text: `Policy ${wish.name} is set.`, warnings };
-    return { text: warnings[0] ?? `Policy ${wish.name} is in force.` };
+    if (conflicts.length) return { text: `Policy ${wish.name} was saved.`, warnings };
+    return { text: warnings[0] ?? `Policy ${wish.name} is now in effect.` };
   };
   if (policy.gone)
     return html`<${Confirm} title="Delete this policy?" button="Delete policy" danger name=${policy.name} work=${work} close=${close}>
-      <p>The policy's settings end at once for all queues that have it.</p>
+      <p>The policy's settings immediately stop applying to all matching queues.</p>
     <//>`;
-  return html`<${Confirm} title="Set a policy?" button="Set policy" ready=${wish.name} work=${work} close=${close}>
-    ${[["name", "Name"], ["vhost", "Virtual host"], ["pattern", "Pattern for names (a regular expression)"], ["priority", "Priority"], ["settings", "Settings, as JSON"]].map(
+  return html`<${Confirm} title="Save this policy?" button="Save policy" ready=${wish.name} work=${work} close=${close}>
+    ${[["name", "Name"], ["vhost", "Virtual host"], ["pattern", "Name pattern (regular expression)"], ["priority", "Priority"], ["settings", "Settings (JSON)"]].map(
       ([of, label]) => html`<${Entry}
         key=${of} label=${label} value=${wish[of]} change=${(text) => setWish({ ...wish, [of]: text })}
         disabled=${of === "name" && policy.name}
@@ -190,7 +190,7 @@ function Exchanges() {
   const columns = [
     { name: "Exchange", cell: (exchange) => html`<${Name} of=${exchange.name || "(default)"} />` },
     { name: "Virtual host", cell: (exchange) => html`<${Name} of=${exchange.vhost} />`, rank: 3 },
-    { name: "Kind", cell: (exchange) => exchange.kind, rank: 2 },
+    { name: "Type", cell: (exchange) => exchange.kind, rank: 2 },
     {
       name: "Bound to",
       cell: (exchange) =>
@@ -199,9 +199,9 @@ function Exchanges() {
               ${each.queue
                 ? html`<${Name} of=${each.queue} href=${linkTo(["queues", each.vhost, each.queue])} />`
                 : html`exchange <${Name} of=${each.destination} />`}
-              ${each.routing_key && html` <span class="faint">with key <${Name} of=${each.routing_key} /></span>`}
+              ${each.routing_key && html` <span class="faint">with routing key <${Name} of=${each.routing_key} /></span>`}
             </div>`)
-          : html`<span class="faint">each queue, by its name as routing key</span>`,
+          : html`<span class="faint">every queue, with its name as the routing key</span>`,
     },
   ];
   return html`<${Table} label="Exchanges" columns=${columns} rows=${data} id=${(each) => JSON.stringify([each.vhost, each.name])} />`;

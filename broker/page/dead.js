@@ -35,8 +35,8 @@ export function Dead() {
       />`,
     },
     { name: "Messages", cell: (group) => html`<${Count} of=${group.count} />`, number: true },
-    { name: "Died because", cell: (group) => html`<span title=${reasonText(group.reason)}>${group.reason}</span>`, rank: 2 },
-    { name: "Died in", cell: (group) => html`<${Name} of=${group.origin || group.queue} />`, rank: 2 },
+    { name: "Reason", cell: (group) => html`<span title=${reasonText(group.reason)}>${group.reason}</span>`, rank: 2 },
+    { name: "Original queue", cell: (group) => html`<${Name} of=${group.origin || group.queue} />`, rank: 2 },
     { name: "Queue", cell: (group) => html`<${Name} of=${group.queue} />`, rank: 3 },
     { name: "Newest", cell: (group) => html`<${Time} ms=${group.newest_ms} />`, rank: 2 },
     { name: "", cell: buttons, number: true },
@@ -53,16 +53,16 @@ export function Dead() {
       columns=${columns}
       rows=${data.groups}
       id=${(group) => JSON.stringify([group.queue, group.state, group.task, group.reason, group.origin])}
-      empty=${`There are no dead letters in virtual host ${vhost}.`}
+      empty=${`No dead letters in virtual host ${vhost}.`}
     />`}
-    ${data?.next && html`<p class="more">The table counts only the first ${exact(data.looked)} dead letters. There are more.</p>`}
+    ${data?.next && html`<p class="more">Only the first ${exact(data.looked)} dead letters are counted.</p>`}
     ${decision && html`<${Decide}
       queue=${{ vhost, name: decision.group.queue }}
       state=${decision.group.state}
       filter=${{ task: decision.group.task }}
       ids=${[]}
       change=${decision.change}
-      note=${alike.get(place(decision.group)) > 1 && "Messages of this task died there for several reasons. The change concerns all of them."}
+      note=${alike.get(place(decision.group)) > 1 && "This task's messages were dead-lettered for several reasons. The action applies to all of them."}
       close=${() => setDecision(null)}
     />`}
   `;

@@ -59,12 +59,12 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
   if (at.stage === "working")
     return html`<${Dialog} title=${title} close=${() => close(true)}>
       <progress ...${total ? { max: total, value: at.done } : {}}></progress>
-      <p role="status">${total ? `${exact(at.done)} of ${exact(total)} are done.` : "Asking the node …"}</p>
+      <p role="status">${total ? `${exact(at.done)} of ${exact(total)} done.` : "Working…"}</p>
       ${!atOnce && html`<div class="buttons"><button onClick=${() => (stopped.current = true)}>Stop</button></div>`}
     <//>`;
   const lines = at.warnings ?? Object.entries(at.skipped).map(([why, count]) => `${exact(count)}: ${why}`);
   return html`<${Dialog} title=${title} close=${() => close(true)}>
-    <p>${at.text} ${at.warnings ? "Warnings:" : "Not changed:"}</p>
+    <p>${at.text} ${at.warnings ? "Warnings:" : "Skipped:"}</p>
     <ul>${lines.map((line) => html`<li key=${line}>${line}</li>`)}</ul>
     <div class="buttons"><button class="main" onClick=${() => close(true)}>Close</button></div>
   <//>`;
@@ -76,9 +76,9 @@ const STATES = { ready: "ready ", scheduled: "scheduled ", parked: "dead " };
 
 /** Actions by message state: [route verb, button label with % for the messages, past participle]. */
 const CHANGES = {
-  ready: [["redrive", "Send % back", "sent back"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
-  scheduled: [["requeue", "Run % now", "made ready"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
-  parked: [["requeue", "Run % again", "made ready"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
+  ready: [["redrive", "Redrive %", "redriven"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
+  scheduled: [["requeue", "Run % now", "queued for immediate delivery"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
+  parked: [["requeue", "Retry %", "requeued"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
 };
 
 export const phrase = (button, what) => button.replace(" %", what && ` ${what}`);
@@ -143,11 +143,11 @@ export function Decide({ queue, state, filter, ids, change, note, close }) {
 
   if (fault || counted?.matched === 0)
     return html`<${Dialog} title=${title} close=${() => close(false)}>
-      <p class=${fault ? "fault" : ""}>${fault?.message ?? "No message matches any more."}</p>
+      <p class=${fault ? "fault" : ""}>${fault?.message ?? "No matching messages remain."}</p>
       <div class="buttons"><button onClick=${() => close(false)}>Close</button></div>
     <//>`;
   if (!counted)
-    return html`<${Dialog} title=${title} close=${() => close(false)}><p class="faint">Counting …</p><//>`;
+    return html`<${Dialog} title=${title} close=${() => close(false)}><p class="faint">Counting…</p><//>`;
 
   const { matched, more } = counted;
   const which = `${more ? "more than " : ""}${exact(matched)} ${STATES[state]}message${matched === 1 ? "" : "s"}`;
@@ -177,14 +177,14 @@ export function Decide({ queue, state, filter, ids, change, note, close }) {
     close=${close}
   >
     <p>
-      From queue <b><bdi>${queue.name}</bdi></b>${filter.task && html`, of task <b><bdi>${filter.task}</bdi></b>`}.
-      ${verb === "redrive" && " Each goes to the queue where it died."}
-      ${verb === "delete" && " They cannot be brought back."}
+      From queue <b><bdi>${queue.name}</bdi></b>${filter.task && html`, task <b><bdi>${filter.task}</bdi></b>`}.
+      ${verb === "redrive" && " Each message returns to the queue that dead-lettered it."}
+      ${verb === "delete" && " This cannot be undone."}
     </p>
     ${note && html`<p class="warning note">${note}</p>`}
     ${verb === "move" && html`<${Target} vhost=${queue.vhost} value=${to} change=${setTo} />`}
     ${verb !== "delete" && matched >= RATED_FROM && html`<${Entry}
-      label="Most messages per second, so that workers can keep up" type="number" min="1" placeholder="no limit"
+      label="Rate limit (messages per second), to avoid overloading workers" type="number" min="1" placeholder="no limit"
       value=${rate} change=${setRate}
     />`}
   <//>`;
@@ -193,7 +193,7 @@ export function Decide({ queue, state, filter, ids, change, note, close }) {
 function Target({ vhost, value, change }) {
   const { data } = useLive("queues");
   const names = (data ?? []).filter((queue) => queue.vhost === vhost && !queue.exclusive);
-  return html`<${Entry} label="To the queue" list="targets" value=${value} change=${change} />
+  return html`<${Entry} label="Destination queue" list="targets" value=${value} change=${change} />
     <datalist id="targets">${names.map((queue) => html`<option key=${queue.name} value=${queue.name} />`)}</datalist>`;
 }
 
@@ -209,8 +209,8 @@ export function DeleteQueue({ queue, close }) {
   };
   return html`<${Confirm} title="Delete this queue?" button="Delete queue" danger name=${name} work=${work} close=${close}>
     <p>
-      ${within ? `${plural(within, "message")} in it will be lost.` : "It is empty."}
-      ${queue.consumers > 0 && ` ${plural(queue.consumers, "consumer")} will be cancelled.`}
+      ${within ? `${plural(within, "message")} in it will be lost.` : "The queue is empty."}
+      ${queue.consumers > 0 && ` ${plural(queue.consumers, "consumer")} will be canceled.`}
     </p>
   <//>`;
 }
@@ -221,9 +221,10 @@ export function PauseQueue({ queue, close }) {
   const verb = settings.paused ? "resume" : "pause";
   const work = async () => {
     await ask(pathOf(["queues", vhost, name, verb]), { method: "POST", body: {} });
-    return { text: `Queue ${name} ${settings.paused ? "delivers again" : "is paused"}.` };
+    return { text: `Queue ${name} ${settings.paused ? "was resumed" : "was paused"}.` };
   };
-  return html`<${Confirm} title=${`Do you want to ${verb} this queue?`} button=${`Yes, ${verb} it`} work=${work} close=${close}>
-    <p>A paused queue accepts messages, but does not deliver them. Workers finish the tasks that they have.</p>
+  const label = settings.paused ? "Resume" : "Pause";
+  return html`<${Confirm} title=${`${label} this queue?`} button=${`${label} queue`} work=${work} close=${close}>
+    <p>A paused queue accepts messages but does not deliver them. Workers finish the tasks they have already received.</p>
   <//>`;
 }

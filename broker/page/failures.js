@@ -34,9 +34,9 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
         <div class="narrow">${buttons(each)}</div>
       </div>`,
     },
-    { name: "Times", number: true, by: (each) => each.count, cell: (each) => html`<${Count} of=${each.count} />` },
-    time("First", "first_ms", 3),
-    time("Last", "last_ms", 2),
+    { name: "Count", number: true, by: (each) => each.count, cell: (each) => html`<${Count} of=${each.count} />` },
+    time("First seen", "first_ms", 3),
+    time("Last seen", "last_ms", 2),
     { name: "", number: true, rank: 2, cell: buttons },
   ];
   return html`<div>
@@ -68,11 +68,11 @@ function ByCause({ query, vhost }) {
     <div class="buttons summary">
       ${count > 0 && html`<span>${plural(count, "run")} failed, with ${asked.data.some((each) => each.folded) ? "too many causes to list them all" : plural(asked.data.length, "cause")}.</span>`}
       ${task && html`<button onClick=${() => setFields({ task: "" })} title="Remove this filter">Task <${Name} of=${task} /> ×</button>`}
-      ${asked.data?.length > 1 && html`<button onClick=${() => setAgain(filters)}>Run all again…</button>`}
+      ${asked.data?.length > 1 && html`<button onClick=${() => setAgain(filters)}>Retry all…</button>`}
     </div>
     <${Causes}
-      asked=${asked} filters=${filters} empty="The history has no failed run in this time."
-      sort=${query.get("sort") ?? "-Times"} onSort=${(sort) => setFields({ sort })}
+      asked=${asked} filters=${filters} empty="No failed runs in this time range."
+      sort=${query.get("sort") ?? "-Count"} onSort=${(sort) => setFields({ sort })}
     />
     <${Kept} vhost=${vhost} />
     ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
@@ -86,7 +86,7 @@ function ByName({ since, vhost }) {
     <${Fault} fault=${fault} data=${data} />
     <div>${data && html`<${NameTable}
       numbers=${data} tasks=${data.tasks.filter((each) => each.failed)} vhost=${vhost} since=${since}
-      empty=${`No run failed ${SPANS[since].words}.`}
+      empty=${`No failed runs ${SPANS[since].words}.`}
     />`}</div>
     <${NumbersOnly} />
   `;

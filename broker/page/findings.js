@@ -60,7 +60,7 @@ function TaskFinding({ finding, hasButtons, decide }) {
   return html`<li class=${`headline ${isWarning ? severity : "critical"}`}>
     <a href=${linkOf(finding)}><bdi>${text}</bdi></a>
     ${!filters || data?.length === 0
-      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>See ${about?.task ? "its numbers" : "the workers"}</a></span>`
+      ? html`<span class="buttons"><a class="button" href=${linkOf(finding)}>View ${about?.task ? "statistics" : "workers"}</a></span>`
       : html`<${FailureButtons} causes=${data} filters=${filters} decide=${decide} main />`}
   </li>`;
 }
@@ -69,7 +69,7 @@ function TaskFinding({ finding, hasButtons, decide }) {
 function Summary({ numbers: { total }, causes, filters, since, decide }) {
   const where = link.vhosts.length > 1 && html` in virtual host <bdi>${filters.vhost}</bdi>`;
   const { words } = SPANS[since];
-  if (!total.failed) return html`<li class="headline good"><span>${plural(total.runs, "run")} ended ${words}${where}, and none failed.</span></li>`;
+  if (!total.failed) return html`<li class="headline good"><span>${plural(total.runs, "run")} finished ${words}${where}, with no failures.</span></li>`;
   const first = causes?.[0];
   return html`<li class="headline warning">
     <a href=${linkTo(["failures"], { vhost: filters.vhost, since })}>
@@ -89,10 +89,10 @@ export function Findings({ of, ...summary }) {
   const hasRuns = summary.numbers?.total.runs > 0;
   const isWell = !all.length && !summary.numbers?.total.failed;
   const sentence = critical
-    ? `${plural(critical, "critical problem")}: act now.`
+    ? `${plural(critical, "critical problem")} ${critical === 1 ? "needs" : "need"} immediate attention.`
     : others.length
-      ? `The cluster works, but there ${others.length === 1 ? "is 1 warning" : `are ${others.length} warnings`}.`
-      : isWell ? "The cluster has no problems." : "Nodes and queues work.";
+      ? `The cluster is running with ${plural(others.length, "warning")}.`
+      : isWell ? "The cluster is healthy." : "Nodes and queues are healthy.";
   const isExplained = ofTasks.some((each) => each.name === "RaftMQTasksFail" && each.about?.vhost === summary.filters.vhost);
   const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
   const tasks = html`<ul key="tasks" class="findings" hidden=${!ofTasks.length && !hasSummary}>
@@ -107,7 +107,7 @@ export function Findings({ of, ...summary }) {
       </li>`)}
     </ul>`}
   </div>`;
-  return html`<section class="card news" aria-label="Findings">
+  return html`<section class="card news" aria-label="Health checks">
     ${critical ? [cluster, tasks] : [tasks, cluster]}
     ${again && html`<${RunAgain} key="again" filters=${again} close=${() => setAgain(null)} />`}
   </section>`;

@@ -17,32 +17,32 @@ export function GoneWorkers({ vhost, wanted }) {
   // A restarted worker reuses its name, so also filter by time. Lost tasks are finalized after the loss.
   const lostOf = ({ worker, at_ms }) => ({ vhost, worker, state: "lost", since: at_ms - 1000 });
   const how = (each) => html`<span class=${`word ${each.goodbye ? "plain" : "critical"}`} title=${each.reason}>
-    ${each.goodbye ? "shut down" : "killed or cut off"}
+    ${each.goodbye ? "shut down" : "killed or disconnected"}
   </span>`;
   const lost = ({ queue, task, task_id }) =>
     html`<${Name} of=${task || `a task in queue ${queue}`} href=${may && task_id && taskLink(vhost, task_id)} />`;
   const tasks = (each) => html`<div class="lines">
     <span class=${each.lost ? "error" : "faint"}>
-      ${[each.lost && `${plural(each.lost, "task")} lost`, each.returned && `${exact(each.returned)} went back`].filter(Boolean).join(", ") || "none"}
+      ${[each.lost && `${plural(each.lost, "task")} lost`, each.returned && `${exact(each.returned)} requeued`].filter(Boolean).join(", ") || "none"}
     </span>
     ${each.tasks.slice(0, TASKS).map(lost)}
     ${each.lost > TASKS && may && html`<a href=${linkTo(["tasks"], lostOf(each))}>all lost tasks</a>`}
-    ${each.went_back.slice(0, TASKS).map((task) => html`<div><span class="faint">went back: </span>${lost(task)}</div>`)}
+    ${each.went_back.slice(0, TASKS).map((task) => html`<div><span class="faint">requeued: </span>${lost(task)}</div>`)}
     <div class="narrow">${buttons(each)}</div>
   </div>`;
   const buttons = (each) => may && html`<span class="buttons">
-    <a class="button" href=${linkTo(["tasks"], { vhost, worker: each.worker, since: each.since_ms, until: each.at_ms + 1 })}>Last runs</a>
-    ${each.tasks.some((task) => task.task_id) && html`<button onClick=${() => setAgain(lostOf(each))}>Run lost again…</button>`}
+    <a class="button" href=${linkTo(["tasks"], { vhost, worker: each.worker, since: each.since_ms, until: each.at_ms + 1 })}>Recent runs</a>
+    ${each.tasks.some((task) => task.task_id) && html`<button onClick=${() => setAgain(lostOf(each))}>Retry lost tasks…</button>`}
   </span>`;
   const columns = [
     {
       name: "Worker",
       cell: (each) => html`<b><${Name} of=${each.worker} /></b><div class="narrow"><${Time} ms=${each.at_ms} /><br />${how(each)}</div>`,
     },
-    { name: "Went", rank: 2, cell: (each) => html`<${Time} ms=${each.at_ms} />` },
-    { name: "How", rank: 2, cell: how },
-    { name: "Its tasks", wraps: true, cell: tasks },
-    { name: "Worked for", number: true, rank: 3, cell: (each) => span((each.at_ms - each.since_ms) / 1000) },
+    { name: "Disconnected", rank: 2, cell: (each) => html`<${Time} ms=${each.at_ms} />` },
+    { name: "Reason", rank: 2, cell: how },
+    { name: "Tasks", wraps: true, cell: tasks },
+    { name: "Uptime", number: true, rank: 3, cell: (each) => span((each.at_ms - each.since_ms) / 1000) },
     { name: "Process", rank: 3, cell: (each) => html`<${Name} of=${`${each.host}:${each.pid}`} />` },
     { name: "", number: true, rank: 2, cell: buttons },
   ];
@@ -50,11 +50,11 @@ export function GoneWorkers({ vhost, wanted }) {
   const isBad = (each) => Number(!each.goodbye || each.lost > 0);
   const rows = (data ?? []).filter((each) => `${each.worker} ${each.host}:${each.pid}`.toLowerCase().includes(wanted));
   return html`<section>
-    <div class="heading"><h2>Workers that went in the last day</h2><${Vhosts} vhost=${vhost} /></div>
+    <div class="heading"><h2>Workers stopped or lost in the last day</h2><${Vhosts} vhost=${vhost} /></div>
     <${Fault} fault=${fault} data=${data} />
     <div>${data && html`<${Table}
-      label="Gone workers" columns=${columns} rows=${rows.sort((a, b) => isBad(b) - isBad(a))} id=${(each) => each.session} first=${10}
-      empty=${wanted ? "No such worker went." : "No worker went."}
+      label="Stopped and lost workers" columns=${columns} rows=${rows.sort((a, b) => isBad(b) - isBad(a))} id=${(each) => each.session} first=${10}
+      empty=${wanted ? "No matching workers." : "No workers stopped or were lost."}
     />`}</div>
     ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
   </section>`;

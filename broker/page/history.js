@@ -57,7 +57,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
   const { runs, next, left, most, isBusy, fault, at_ms, more, stop, anew } = useSearch(filters, rows);
   const { vhost } = filters;
   const columns = [
-    { name: "Ended", rank: 2, cell: (run) => html`<${Time} ms=${run.ended_ms} />` },
+    { name: "Finished", rank: 2, cell: (run) => html`<${Time} ms=${run.ended_ms} />` },
     {
       name: "Task",
       wraps: true,
@@ -68,20 +68,20 @@ export function Runs({ filters, rows = 50, empty, children }) {
       </div>`,
     },
     { name: "State", cell: (run) => html`${stateOf(run)}<div class="narrow faint"><${Time} ms=${run.ended_ms} /></div>` },
-    { name: "Waited", number: true, rank: 3, cell: (run) => duration(run.waited_s) },
-    { name: "Ran", number: true, rank: 2, cell: (run) => duration(run.ran_s) },
+    { name: "Wait time", number: true, rank: 3, cell: (run) => duration(run.waited_s) },
+    { name: "Run time", number: true, rank: 2, cell: (run) => duration(run.ran_s) },
     { name: "Queue", rank: 4, cell: (run) => html`<${Name} of=${run.queue} />` },
     { name: "Worker", rank: 3, cell: (run) => run.worker && html`<${Name} of=${run.worker} />` },
   ];
   const places = new Map(runs.map((run, i) => [run, i]));
-  const goOn = next && !isBusy && html`<button onClick=${more}>${fault ? "Try again" : runs.length ? "Show older runs" : "Search on"}</button>`;
+  const goOn = next && !isBusy && html`<button onClick=${more}>${fault ? "Try again" : runs.length ? "Show older runs" : "Continue searching"}</button>`;
   return html`<div class="runs">
     <div class="buttons summary" hidden=${Boolean(fault) && !runs.length}>
       ${isBusy
         ? html`<progress key="bar" aria-label="Searching" ...${most > left ? { max: most, value: most - left } : {}}></progress>
-            <span key="text" class=${left ? "" : "waiting"}>Searching${left > 0 ? `: ${plural(left, "run")} left` : " …"}</span>
+            <span key="text" class=${left ? "" : "waiting"}>Searching${left > 0 ? `: ${plural(left, "run")} left` : "…"}</span>
             <button key="stop" onClick=${stop}>Stop</button>`
-        : html`<span key="found">${next ? "The newest " : ""}${plural(runs.length, "run")}, as of <${Time} ms=${at_ms} />.</span>
+        : html`<span key="found">${next ? "Latest " : ""}${plural(runs.length, "run")}, as of <${Time} ms=${at_ms} />.</span>
             <button key="anew" onClick=${anew}>Refresh</button>`}
       <span key="more" class="buttons">${runs.length > 0 && children}</span>
     </div>
@@ -95,12 +95,12 @@ export function Runs({ filters, rows = 50, empty, children }) {
 
 const FIELDS = { task: "Task", queue: "Queue", worker: "Worker", error: "Error" };
 /** Filters that are set only by links from other pages. */
-const LINKED = { exact_task: "Task", cause: "Cause", key: "Key", task_id: "Id", root_id: "Workflow", group_id: "Group" };
+const LINKED = { exact_task: "Task", cause: "Cause", key: "Fairness key", task_id: "ID", root_id: "Workflow", group_id: "Group" };
 const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES).map(([id, [, word]]) => [id, word])];
 const FAILED = /^((failed|failure|rejected|lost),?)+$/;
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
-export const SEARCH = { label: "Find a task by argument, name, error or id", placeholder: "4711, KeyError, …", maxlength: 500 };
+export const SEARCH = { label: "Search tasks by argument, name, error or ID", placeholder: "4711, KeyError, …", maxlength: 500 };
 
 export function History() {
   const { query } = useHere();
@@ -119,11 +119,11 @@ export function History() {
   const isKnown = byId && byId.state !== "UNKNOWN";
   const words = [...new Set(text.split(/\s+/))];
   const empty = text
-    ? html`No run has ${words.length > 1 ? "all these words" : "this word"}. The search finds whole words, in tasks that have ended.
+    ? html`No runs contain ${words.length > 1 ? "all these words" : "this word"}. The search matches whole words in finished tasks.
         ${words.length > 1 && html`<span class="buttons">${words.slice(0, 6).map((word) => html`<button key=${word} onClick=${() => setFields({ text: word })}>
           Search for <${Name} of=${word} />
         </button>`)}</span>`}`
-    : "The history has no such run.";
+    : "No matching runs.";
   const choices = CHOICES.some(([id]) => id === state) ? CHOICES : [...CHOICES, [state, state]];
   return html`
     <${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} until=${filters.until} deploy=${deploy} all /><//>
@@ -143,10 +143,10 @@ export function History() {
       >${label} <${Name} of=${filters[name]} /> ×</button>`)}
     </div>
     <p class="note" hidden=${!isKnown && !(byId && UUID.test(text))}>
-      ${isKnown ? "A task has this id" : "This may be the id of a group, or of a task that is not sent yet"}: <a href=${taskLink(vhost, text)}>open it</a>.
+      ${isKnown ? "Found a task with this ID" : "This may be the ID of a group, or of a task that has not been sent yet"}: <a href=${taskLink(vhost, text)}>open it</a>.
     </p>
     <${Runs} filters=${filters} empty=${empty}>
-      ${FAILED.test(state) && html`<button onClick=${() => setAgain(filters)}>Run all again…</button>`}
+      ${FAILED.test(state) && html`<button onClick=${() => setAgain(filters)}>Retry all…</button>`}
     <//>
     <${Kept} vhost=${vhost} />
     ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
@@ -161,6 +161,6 @@ export function Search({ vhost }) {
   };
   return html`<form class="find" role="search" onSubmit=${find}>
     <input type="search" name="text" aria-label=${SEARCH.label} placeholder=${SEARCH.label} maxlength=${SEARCH.maxlength} data-main="form" autocomplete="off" />
-    <button>Find</button>
+    <button>Search</button>
   </form>`;
 }

@@ -6,15 +6,15 @@ import { Count, Fault, Field, Name, Time, span } from "./parts.js";
 import { Table } from "./tables.js";
 
 const LIMITS = {
-  "running-per-key": "its running tasks",
-  "rate-per-key": "its rate",
-  running: "the queue's running tasks",
-  rate: "the queue's rate",
+  "running-per-key": "key concurrency limit",
+  "rate-per-key": "key rate limit",
+  running: "queue concurrency limit",
+  rate: "queue rate limit",
 };
 
 const waitsFor = (key) =>
   key.held_until_ms
-    ? html`<span class="word warning">held until <${Time} ms=${key.held_until_ms} /></span>`
+    ? html`<span class="word warning">on hold until <${Time} ms=${key.held_until_ms} /></span>`
     : (LIMITS[key.waits_for] ?? "");
 
 const COLUMNS = [
@@ -22,10 +22,10 @@ const COLUMNS = [
   { name: "Ready", cell: (k) => html`<${Count} of=${k.ready} />`, by: (k) => k.ready, number: true },
   { name: "Running", cell: (k) => html`<${Count} of=${k.running} />`, by: (k) => k.running, number: true },
   { name: "Oldest", cell: (k) => span(k.oldest_age_s), by: (k) => k.oldest_age_s, number: true, rank: 2 },
-  { name: "Waits for", cell: waitsFor, by: (k) => k.waits_for },
+  { name: "Blocked by", cell: waitsFor, by: (k) => k.waits_for },
   { name: "Weight", cell: (k) => k.weight, by: (k) => k.weight, number: true, rank: 2 },
-  { name: "May run", cell: (k) => k.running_max ?? "", by: (k) => k.running_max, number: true, rank: 3 },
-  { name: "Rate", cell: (k) => k.rate, by: (k) => k.rate, rank: 3 },
+  { name: "Concurrency limit", cell: (k) => k.running_max ?? "", by: (k) => k.running_max, number: true, rank: 3 },
+  { name: "Rate limit", cell: (k) => k.rate, by: (k) => k.rate, rank: 3 },
 ];
 
 export function Keys({ queue }) {
@@ -40,12 +40,12 @@ export function Keys({ queue }) {
     <${Fault} fault=${fault} data=${data} />
     ${data &&
     html`<${Table}
-      label="Keys"
+      label="Fairness keys"
       columns=${COLUMNS}
       rows=${data.keys}
       id=${(k) => k.key}
-      empty=${key ? "The queue has no messages and no settings of this key." : "No message has a key now. The header x-key gives it one."}
+      empty=${key ? "This key has no messages or settings in this queue." : "No messages have a fairness key. Set one with the x-key header."}
     />`}
-    ${more && html`<p class="empty">These are the ${data.keys.length} of <${Count} of=${data.total} /> keys with the most ready messages.</p>`}
+    ${more && html`<p class="empty">Showing the ${data.keys.length} of <${Count} of=${data.total} /> keys with the most ready messages.</p>`}
   `;
 }

@@ -38,7 +38,7 @@ let aheadMs = 0; // how far the node's clock is ahead of the browser's
 export function clusterClock() {
   if (Math.abs(aheadMs) < 60000) return "";
   const text = new Date(Date.now() + aheadMs).toLocaleTimeString(undefined, { timeStyle: "medium", hourCycle: "h23" });
-  return ` (the cluster has ${text})`;
+  return ` (cluster time: ${text})`;
 }
 
 const watchers = new Set();
@@ -126,7 +126,7 @@ async function fetched(path, { method = "GET", body, signal, within = ANSWER_MS 
   } catch (fault) {
     if (signal?.aborted) throw fault;
     if (!link.since) changeLink({ since: Date.now() });
-    throw new Refusal(0, "The node does not answer.");
+    throw new Refusal(0, "The node is not responding.");
   }
   const date = Date.parse(answer.headers.get("Date")); // in whole seconds
   if (date) aheadMs = date - Date.now();

@@ -6,7 +6,7 @@ import { Count, Facts, Fault, Field, Heading, Name, Tabs, Time, plural, span } f
 import { Table } from "./tables.js";
 import { Confirm } from "./decide.js";
 
-const TABS = [["locks", "Locks"], ["waits", "Who waits for whom"], ["deadlocks", "Deadlocks"], ["caches", "Caches"]];
+const TABS = [["locks", "Locks"], ["waits", "Wait graph"], ["deadlocks", "Deadlocks"], ["caches", "Caches"]];
 
 export function Locks() {
   const { query } = useHere();
@@ -37,11 +37,11 @@ function Held({ vhost, query }) {
   const holders = (lock) =>
     lock.holders.length
       ? html`<${Name} of=${partyText(lock.holders[0].by)} />${lock.held > 1 && ` and ${lock.held - 1} more`}`
-      : html`<span class="faint">nobody</span>`;
+      : html`<span class="faint">none</span>`;
   const columns = [
     { name: "Lock", cell: (lock) => html`<${Name} of=${lockText(lock)} />` },
     { name: "Held by", cell: holders },
-    { name: "For", cell: (lock) => lock.holders[0] && span(lock.holders[0].held_ms / 1000), number: true },
+    { name: "Held for", cell: (lock) => lock.holders[0] && span(lock.holders[0].held_ms / 1000), number: true },
     { name: "Waiting", cell: (lock) => html`<${Count} of=${lock.waiting} />`, by: (lock) => lock.waiting, number: true },
     {
       name: "Longest wait",
@@ -54,7 +54,7 @@ function Held({ vhost, query }) {
   ];
   return html`
     <div class="filters">
-      <${Field} rest=${300} label="Begins with" value=${prefix} change=${(text) => setFields({ prefix: text })} main />
+      <${Field} rest=${300} label="Name prefix" value=${prefix} change=${(text) => setFields({ prefix: text })} main />
       <label class="check">
         <input type="checkbox" checked=${waiting} onClick=${() => setFields({ waiting: waiting ? "" : 1 })} />
         only locks with waiters
@@ -64,9 +64,9 @@ function Held({ vhost, query }) {
     ${data && html`<${Table}
       label="Locks" columns=${columns} rows=${data.locks}
       id=${(lock) => JSON.stringify([lock.domain, lock.name])}
-      empty="Nobody holds such a lock, or waits for one."
+      empty="No matching locks."
     />`}
-    ${data?.next && html`<p class="more">These are the first 200. Filter to see others.</p>`}
+    ${data?.next && html`<p class="more">Showing the first 200 locks. Use the filter to see others.</p>`}
     ${breaking && html`<${Break} lock=${breaking} close=${() => setBreaking(null)} />`}
   `;
 }
@@ -79,8 +79,8 @@ function Break({ lock, close }) {
   };
   return html`<${Confirm} title="Break this lock?" button="Break lock" danger name=${lock.name} work=${work} close=${close}>
     <p>
-      ${plural(lock.held, "holder")} will lose the lock, and may continue the work for a moment.
-      ${lock.waiting > 0 && ` The next of ${plural(lock.waiting, "waiter")} gets the lock.`}
+      ${plural(lock.held, "holder")} will lose the lock but may keep working briefly.
+      ${lock.waiting > 0 && ` The next of ${plural(lock.waiting, "waiter")} will acquire it.`}
     </p>
   <//>`;
 }
@@ -107,16 +107,16 @@ function Graph({ vhost }) {
     edges.forEach((edge) => shown.add(partyKey(edge.waiter)));
     return edges.length > 0 && html`<ul class="tree">
       ${edges.map((edge) => html`<li key=${partyKey(edge.waiter)}>
-        <${Name} of=${partyText(edge.waiter)} /> waits for <b><${Name} of=${lockText(edge)} /></b>${" "}
-        <span class="faint">for ${span(edge.waited_ms / 1000)}</span>
+        <${Name} of=${partyText(edge.waiter)} /> is waiting for <b><${Name} of=${lockText(edge)} /></b>${" "}
+        <span class="faint">(${span(edge.waited_ms / 1000)})</span>
         ${below(edge.waiter)}
       </li>`)}
     </ul>`;
   };
-  if (!roots.length) return html`<p class="empty">Nobody waits for a lock.</p>`;
+  if (!roots.length) return html`<p class="empty">No clients are waiting for a lock.</p>`;
   return html`
     ${roots.map((party) => html`<div class="card" key=${partyKey(party)}>
-      <b><${Name} of=${partyText(party)} /></b> does not wait. ${below(party)}
+      <b><${Name} of=${partyText(party)} /></b> is blocking: ${below(party)}
     </div>`)}
     ${data.cut && html`<p class="more">There are more waiters than this page shows.</p>`}
   `;
@@ -125,7 +125,7 @@ function Graph({ vhost }) {
 function Deadlocks({ vhost }) {
   const { data, fault } = useLive(pathOf(["locks", "deadlocks"], { vhost }));
   if (!data) return html`<${Fault} fault=${fault} />`;
-  if (!data.deadlocks.length) return html`<p class="empty">No deadlock has occurred since the leaders of the shards started.</p>`;
+  if (!data.deadlocks.length) return html`<p class="empty">No deadlocks since the current shard leaders took over.</p>`;
   return data.deadlocks.map((found) => html`<div class="card" key=${`${found.at_ms}.${partyKey(found.victim)}`}>
     <h2><${Time} ms=${found.at_ms} /></h2>
     <ol>
@@ -133,7 +133,7 @@ function Deadlocks({ vhost }) {
         <${Name} of=${partyText(step.by)} /> waited for <b><${Name} of=${lockText(step)} /></b>
       </li>`)}
     </ol>
-    <p>The wait of <${Name} of=${partyText(found.victim)} /> was refused, so the others could continue.</p>
+    <p>The request from <${Name} of=${partyText(found.victim)} /> was rejected to break the deadlock.</p>
   </div>`);
 }
 
@@ -151,12 +151,12 @@ function Caches({ vhost }) {
   ];
   return html`
     <div class="card"><${Facts} of=${[
-      ["Read from memory", hits + misses > 0 && `${((100 * hits) / (hits + misses)).toFixed(1)} %`],
+      ["Local hit rate", hits + misses > 0 && `${((100 * hits) / (hits + misses)).toFixed(1)}%`],
       ["Writes", html`<${Count} of=${data.totals.writes} />`],
-      ["Copies in clients", html`<${Count} of=${data.totals.copies} />`],
+      ["Client copies", html`<${Count} of=${data.totals.copies} />`],
       ["Clients", html`<${Count} of=${data.totals.sessions} />`],
     ]} /></div>
-    <${Table} label="Caches" columns=${columns} rows=${data.caches} id=${(each) => each.cache} empty="There is no cache with keys here." />
+    <${Table} label="Caches" columns=${columns} rows=${data.caches} id=${(each) => each.cache} empty="No cached keys in this virtual host." />
     ${flushing && html`<${Flush} vhost=${vhost} cache=${flushing} close=${() => setFlushing(null)} />`}
   `;
 }
@@ -164,11 +164,11 @@ function Caches({ vhost }) {
 function Flush({ vhost, cache, close }) {
   const work = async () => {
     const { done } = await ask(pathOf(["caches", vhost, cache.cache]), { method: "DELETE" });
-    return { text: `${plural(done, "key")} of ${cache.cache} ${done === 1 ? "was" : "were"} deleted.` };
+    return { text: `${plural(done, "key")} in ${cache.cache} ${done === 1 ? "was" : "were"} deleted.` };
   };
   return html`<${Confirm}
-    title="Delete all keys of this cache?" button="Delete keys" danger name=${cache.cache} work=${work} close=${close}
+    title="Delete all keys in this cache?" button="Delete keys" danger name=${cache.cache} work=${work} close=${close}
   >
-    <p>Programs will have to compute or load the values again.</p>
+    <p>Applications will have to recompute or reload the values.</p>
   <//>`;
 }

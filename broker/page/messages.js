@@ -17,10 +17,10 @@ export const tasksWith = (names, typed) =>
   names.includes(typed) ? [typed] : names.filter((name) => name.toLowerCase().includes(typed.toLowerCase()));
 
 const REASONS = {
-  expired: "Its time to live was over.",
-  rejected: "Its consumer rejected it, or its task failed for good.",
+  expired: "Its TTL expired.",
+  rejected: "Its consumer rejected it, or its task failed permanently.",
   maxlen: "Its queue was full.",
-  delivery_limit: "It was delivered too often without an acknowledgement. It may have crashed its workers.",
+  delivery_limit: "It exceeded the delivery limit and may be a poison task that crashes its workers.",
   moved: "An operator moved it.",
 };
 export const reasonText = (reason) => REASONS[reason] ?? reason;
@@ -29,9 +29,9 @@ export const reasonText = (reason) => REASONS[reason] ?? reason;
 export const STATES = [
   ["ready", "Ready"],
   ["scheduled", "Scheduled"],
-  ["checked_out", "Held"],
+  ["checked_out", "In flight"],
   ["parked", "Dead"],
-  ["departing", "Leaving"],
+  ["departing", "In transit"],
 ];
 const wordOf = (state) => (STATES.find(([id]) => id === state)?.[1] ?? state).toLowerCase();
 
@@ -44,14 +44,14 @@ export function contentOf(message) {
 }
 
 const ofState = (holderText) => ({
-  ready: { name: "Waits for", cell: (m) => span(m.age_ms / 1000) },
+  ready: { name: "Age", cell: (m) => span(m.age_ms / 1000) },
   scheduled: { get name() { return `Due${clusterClock()}`; }, cell: (m) => html`<${Time} ms=${m.due_ms} />` },
   checked_out: {
-    name: "Held by",
+    name: "Consumer",
     cell: (m) => m.holder && html`<${Name} of=${holderText(m.holder)} /> for ${ago(m.holder.since_ms)}`,
   },
-  parked: { name: "Died because", cell: (m) => html`<span title=${reasonText(m.reason)}>${m.reason}</span>` },
-  departing: { name: "Leaves because", cell: (m) => m.reason },
+  parked: { name: "Reason", cell: (m) => html`<span title=${reasonText(m.reason)}>${m.reason}</span>` },
+  departing: { name: "Reason", cell: (m) => m.reason },
 });
 
 const columns = (queue, state, holderText) => [
@@ -66,7 +66,7 @@ const columns = (queue, state, holderText) => [
   ofState(holderText)[state],
   { name: "Published", cell: (m) => html`<${Time} ms=${m.published_ms} />`, rank: 2 },
   { name: "Deliveries", cell: (m) => exact(m.deliveries), number: true, rank: 3 },
-  { name: "Task id", cell: (m) => html`<code class="faint">${m.task_id.slice(0, 8)}</code>`, rank: 3 },
+  { name: "Task ID", cell: (m) => html`<code class="faint">${m.task_id.slice(0, 8)}</code>`, rank: 3 },
 ];
 
 const AGES = [["", "any"], ["60", "over 1 min"], ["3600", "over 1 h"], ["86400", "over 1 d"], ["604800", "over 7 d"]];
@@ -102,7 +102,7 @@ export function Messages({ queue, state }) {
   return html`
     <div class="filters">
       <${Field} rest=${300} label="Task" value=${typed} change=${(task) => set({ task })} main />
-      <${Field} rest=${300} label="Task id" value=${filter.task_id} change=${(task_id) => set({ task_id })} />
+      <${Field} rest=${300} label="Task ID" value=${filter.task_id} change=${(task_id) => set({ task_id })} />
       <label class="field">
         <span>Age</span>
         <select value=${filter.older_than} onChange=${(event) => set({ older_than: event.target.value })}>
@@ -127,10 +127,10 @@ export function Messages({ queue, state }) {
       view=${path}
       chosen=${state === "checked_out" || state === "departing" ? undefined : chosen}
       choose=${setChosen}
-      empty=${alike.length > 1 && typed ? "The names of several tasks contain this text: choose one above." : isFiltered ? "No message here matches." : "No messages in this state."}
+      empty=${alike.length > 1 && typed ? "Several task names match. Select one above." : isFiltered ? "No matching messages." : "No messages in this state."}
     />`}
     ${(places.length > 0 || data?.next) && html`<p class="buttons">
-      <button disabled=${!places.length} onClick=${() => setPlaces(places.slice(0, -1))}>Back</button>
+      <button disabled=${!places.length} onClick=${() => setPlaces(places.slice(0, -1))}>Previous</button>
       <button disabled=${!data?.next} onClick=${() => setPlaces([...places, data.next])}>Next ${PAGE}</button>
       ${isFiltered && data && html`<span class="faint">${exact(data.looked)} messages searched</span>`}
     </p>`}
@@ -142,20 +142,20 @@ export function Messages({ queue, state }) {
 function stateText(message, holderText) {
   const [death] = message.deaths;
   if (message.state === "ready" && death)
-    return html`It died in queue <bdi>${death.queue}</bdi>. ${reasonText(death.reason)} It stays here until a consumer takes it, or you change it.`;
+    return html`This message was dead-lettered from queue <bdi>${death.queue}</bdi>. ${reasonText(death.reason)} It stays here until it is consumed, moved or deleted.`;
   switch (message.state) {
     case "ready":
-      return `It has waited for a worker for ${span(message.age_ms / 1000)}.`;
+      return `This message has been waiting for a worker for ${span(message.age_ms / 1000)}.`;
     case "scheduled":
-      return html`It waits until <${Time} ms=${message.due_ms} />${clusterClock()}.`;
+      return html`This message is scheduled for <${Time} ms=${message.due_ms} />${clusterClock()}.`;
     case "checked_out":
       return message.holder
-        ? html`<bdi>${holderText(message.holder)}</bdi> has had it for ${ago(message.holder.since_ms)}.`
-        : "A consumer has it.";
+        ? html`This message was delivered to <bdi>${holderText(message.holder)}</bdi> ${ago(message.holder.since_ms)} ago and is unacknowledged.`
+        : "This message is in flight.";
     case "parked":
-      return `It is dead. ${reasonText(message.reason)} It stays here until you move, delete or run it again.`;
+      return `This message is a dead letter. ${reasonText(message.reason)} It stays here until you retry, move or delete it.`;
     default:
-      return "It is on its way to another queue.";
+      return "This message is in transit to another queue.";
   }
 }
 
@@ -189,13 +189,13 @@ export function Message({ vhost, name, id }) {
       />`}
     <//>
     ${gone
-      ? html`<p class="fault warning">This message is not in the queue any more. The page shows its last state.</p>`
+      ? html`<p class="fault warning">This message is no longer in the queue. Showing its last known state.</p>`
       : html`<p class=${state === "parked" || message.deaths.length ? "fault" : "note"}>${stateText(message, holderText)}</p>`}
     <div class="card">
       <${Facts}
         of=${[
           ["Queue", html`<${Name} of=${name} href=${linkTo(["queues", vhost, name], { state })} />`],
-          ["Task id", message.task_id && html`<a class="mono" href=${linkTo(["tasks"], { id: message.task_id, vhost })}>${message.task_id}</a>`],
+          ["Task ID", message.task_id && html`<a class="mono" href=${linkTo(["tasks"], { id: message.task_id, vhost })}>${message.task_id}</a>`],
           ["Deliveries", exact(message.deliveries)],
           ["Priority", message.priority],
           ["Size", bytes(message.bytes)],
@@ -220,7 +220,7 @@ export function Message({ vhost, name, id }) {
       </div>
       <div class="card">
       ${message.deaths.length > 0 && html`<details>
-        <summary>Deaths</summary>
+        <summary>Dead-letter history</summary>
         ${message.deaths.map((death, i) => html`<${Pairs} key=${i} of=${death} />`)}
       </details>`}
       <details><summary>Headers</summary><${Pairs} of=${message.headers} /></details>

@@ -49,14 +49,14 @@ export function RunsChart({ numbers, since, deploys, vhost, task }) {
   const tell = (i) =>
     steps[i]
       ? Object.entries(steps[i].states).map(([state, count]) => [STATES[state]?.[1] ?? state, exact(count)])
-      : [["runs", "none counted"]];
+      : [["runs", "none"]];
   const open = (i) => {
     const begin = numbers.since_ms + i * numbers.step_ms;
     if (steps[i]) location.hash = linkTo(["tasks"], { vhost, task, since: begin, until: begin + numbers.step_ms });
   };
   return html`<div class="card"><${Bars}
     title=${`Runs per ${SPANS[since].per}`} ...${frame} parts=${parts} deploys=${deploys} tell=${tell}
-    open=${hasRole(vhost, "app") ? open : undefined} empty=${!numbers.total.runs && `No run was counted ${SPANS[since].words}.`}
+    open=${hasRole(vhost, "app") ? open : undefined} empty=${!numbers.total.runs && `No runs ${SPANS[since].words}.`}
   /></div>`;
 }
 
@@ -65,8 +65,8 @@ export function TimesChart({ title, of, numbers, deploys }) {
   const { steps, frame } = stepsOf(numbers);
   const line = (field) => steps.map((each) => each?.[`${of}_${field}_s`] ?? null);
   return html`<div class="card"><${Chart}
-    title=${title} ...${frame} lines=${[["median", line("median")], ["95 %", line("p95")]]} deploys=${deploys}
-    format=${duration} least=${0.003} gap="no run" empty=${numbers.total[`${of}_median_s`] === null && "Nothing ran."}
+    title=${title} ...${frame} lines=${[["median", line("median")], ["p95", line("p95")]]} deploys=${deploys}
+    format=${duration} least=${0.003} gap="no runs" empty=${numbers.total[`${of}_median_s`] === null && "No runs."}
   /></div>`;
 }
 
@@ -100,13 +100,13 @@ export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty 
   </span>`;
   const columns = [
     { name: "Task", by: (each) => each.task, cell: ({ task }) => html`<${Name} of=${task} href=${task && nameLink(vhost, task, since)} />` },
-    { name: "Over time", rank: 4, cell: (each) => html`<${Spark} steps=${each.steps} starts=${starts} />` },
+    { name: "Trend", rank: 4, cell: (each) => html`<${Spark} steps=${each.steps} starts=${starts} />` },
     { name: "Runs", number: true, rank: 2, by: (each) => each.runs, cell: (each) => html`<${Count} of=${each.runs} />` },
     { name: "Failed", number: true, by: (each) => each.failed, cell: (each) => html`<${Failed} of=${each} />` },
-    time("Run time", "ran_median_s", 1, "The median"),
-    time("95 %", "ran_p95_s", 2, "95 % of the runs took at most so long"),
-    time("Total", "ran_total_s", 3, "For so long all runs together kept workers busy"),
-    time("Waiting", "waited_median_s", 2, "The median time from the publish, or the ETA, until a worker began"),
+    time("Run time", "ran_median_s", 1, "Median run time"),
+    time("p95", "ran_p95_s", 2, "95th percentile of the run time"),
+    time("Total", "ran_total_s", 3, "Total worker time across all runs"),
+    time("Wait time", "waited_median_s", 2, "Median time from publishing, or the ETA, until a worker started the task"),
     { name: "Last error", rank: 3, wraps: true, by: (each) => each.last_failure?.at_ms, cell: lastError },
   ];
   return html`<div class="names"><${Table}

@@ -37,8 +37,8 @@ export function Overview() {
     <${Fault} fault=${noNumbers} data=${numbers} />
     <div class="stack">
       ${numbers?.total.runs === 0 && html`<p class="empty">
-        No run of a Celery task was counted ${SPANS[since].words}${link.vhosts.length > 1 && html` in virtual host <bdi>${vhost}</bdi>`}.
-        ${data.sums.workers > 0 && " Workers with an older version of RaftMQ do not report their runs."}
+        No Celery task runs were recorded ${SPANS[since].words}${link.vhosts.length > 1 && html` in virtual host <bdi>${vhost}</bdi>`}.
+        ${data.sums.workers > 0 && " Workers on an older version of RaftMQ do not report their runs."}
       </p>`}
       ${numbers?.total.runs > 0 && html`
         <${RunsChart} numbers=${numbers} since=${since} deploys=${deploys} vhost=${vhost} />
@@ -47,7 +47,7 @@ export function Overview() {
     </div>
     <section hidden=${!hasCauses}>
       ${hasCauses && html`<h2>Failures by cause</h2>
-        <${Causes} asked=${causes} filters=${filters} most=${CAUSES} empty="The history does not have these failures." />
+        <${Causes} asked=${causes} filters=${filters} most=${CAUSES} empty="These failures are not in the task history." />
         <${Kept} vhost=${vhost} />`}
     </section>
     <${Messages} data=${data} deploys=${deploys} />
@@ -64,7 +64,7 @@ function Messages({ data: { sums, hour, oldest }, deploys }) {
       of=${[
         ["Ready", html`<${Count} of=${sums.ready} />`],
         ["Scheduled", html`<${Count} of=${sums.scheduled} />`],
-        ["Held", html`<${Count} of=${sums.checked_out} />`],
+        ["In flight", html`<${Count} of=${sums.checked_out} />`],
         ["Dead", html`<a href="#/dead"><${Count} of=${sums.parked} /></a>`],
         ["In/s", html`<${Rate} of=${sums.publish_rate} />`],
         ["Out/s", html`<${Rate} of=${sums.ack_rate} />`],

@@ -59,7 +59,7 @@ export function duration(seconds) {
 /** Format a percentage, never rounding to 0% or 100%. */
 export function share(part, whole) {
   const percent = Math.round((100 * part) / whole);
-  return part && !percent ? "< 1 %" : part < whole && percent === 100 ? "> 99 %" : `${percent} %`;
+  return part && !percent ? "< 1%" : part < whole && percent === 100 ? "> 99%" : `${percent}%`;
 }
 
 export const errorText = ({ error, message }) => [error, message].filter(Boolean).join(": ");
@@ -89,10 +89,10 @@ export function Name({ of, href }) {
 
 /** Show the loading state or error of a request. data: the last data received, if any. */
 export function Fault({ fault, data }) {
-  if (!fault && !data) return html`<p class="faint waiting">Asking the node …</p>`;
+  if (!fault && !data) return html`<p class="faint waiting">Loading…</p>`;
   if (!fault?.status) return html`<p hidden></p>`; // the banner already reports the lost connection
-  if (fault.isOfOldCluster) return html`<p class="note">${fault.message.replace(/^the/, "The")}. Tasks are counted when all nodes are upgraded.</p>`;
-  return html`<p class="fault">${fault.isOfOldNode && "The version of this node is too old for this page. "}${fault.message}</p>`;
+  if (fault.isOfOldCluster) return html`<p class="note">${fault.message.replace(/^the/, "The")}. Task statistics become available once all nodes are upgraded.</p>`;
+  return html`<p class="fault">${fault.isOfOldNode && "This page requires a newer version of the node. "}${fault.message}</p>`;
 }
 
 export function Heading({ title, children }) {

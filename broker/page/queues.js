@@ -25,7 +25,7 @@ const columns = (vhosts) =>
     },
     count("Ready", "ready"),
     count("Scheduled", "scheduled", 2),
-    count("Held", "checked_out", 2),
+    count("In flight", "checked_out", 2),
     {
       name: "Dead",
       cell: (q) =>
@@ -74,9 +74,9 @@ export function Queues() {
     <${Heading} title="Queues">
       <div class="filters">
         <${Field} label="Name" value=${filter} change=${(text) => setFields({ filter: text })} main />
-        <label class="check" title="Queues that exist only while a client is connected">
+        <label class="check" title="Reply, event and remote control queues, which exist only while a client is connected">
           <input type="checkbox" checked=${all} onClick=${() => setFields({ all: all ? "" : 1 })} />
-          replies, events, remote control (${passing})
+          show temporary queues (${passing})
         </label>
       </div>
     <//>
@@ -86,7 +86,7 @@ export function Queues() {
       queues=${shown}
       sort=${query.get("sort") ?? "Queue"}
       onSort=${(sort) => setFields({ sort })}
-      empty=${filter ? "No queue has this text in its name." : "There are no queues. The first worker or task creates one."}
+      empty=${filter ? "No matching queues." : "No queues yet. Start a worker or send a task to create one."}
     />`}
   `;
 }
@@ -131,14 +131,14 @@ export function Queue({ vhost, name }) {
     <div class="split charts">
       <div class="card"><${Chart} title="Ready messages" times=${trail.times} deploys=${deploys} lines=${[["ready", values(0)]]} height=${110} /></div>
       <div class="card">
-        <${Chart} title="Per second" times=${trail.times} deploys=${deploys} lines=${[["in", values(1)], ["out", values(2)]]} height=${110} />
+        <${Chart} title="Messages per second" times=${trail.times} deploys=${deploys} lines=${[["in", values(1)], ["out", values(2)]]} height=${110} />
       </div>
     </div>
     <${Tabs}
       label="Messages by state"
       of=${[
         ...STATES.filter(([id]) => id !== "departing" || queue[id] || state === id).map(([id, text]) => [id, text, queue[id]]),
-        ...(queue.keys != null || state === "keys" ? [["keys", "Keys", queue.keys ?? 0]] : []),
+        ...(queue.keys != null || state === "keys" ? [["keys", "Fairness keys", queue.keys ?? 0]] : []),
       ]}
       chosen=${state}
       choose=${(id) => setFields({ state: id })}
@@ -147,7 +147,7 @@ export function Queue({ vhost, name }) {
       ? html`<${Keys} queue=${queue} />`
       : hasRole(vhost, "app")
       ? html`<${Messages} key=${state} queue=${queue} state=${state} />`
-      : html`<p class="empty">Your role allows you to see only the numbers of messages. To see the messages you need the role app.</p>`}
+      : html`<p class="empty">Your role can see only message counts. Viewing messages requires the app role.</p>`}
     ${Change && html`<${Change} queue=${queue} close=${() => setChange([])} />`}
   `;
 }

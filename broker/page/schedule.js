@@ -22,16 +22,16 @@ export function Schedule({ vhost }) {
       <${Table}
         label="Periodic tasks" columns=${entryColumns(data, vhost)} rows=${data.entries} id=${(entry) => `${entry.scheduler} ${entry.name}`}
         sort=${sort} onSort=${setSort}
-        empty=${schedulers.length ? "No entries are known." : html`No RaftMQ scheduler is known; <code>celery -A app beat -S raftmq</code> starts one. The periodic tasks of other schedulers, such as django-celery-beat, are not shown here.`}
+        empty=${schedulers.length ? "No periodic tasks." : html`No RaftMQ scheduler found. Start one with <code>celery -A app beat -S raftmq</code>. Periodic tasks from other schedulers, such as django-celery-beat, are not shown here.`}
       />
     </section>
     <section>
       <h2>Tasks with an ETA</h2>
       <${Table}
         label="Scheduled tasks" columns=${etaColumns(data, vhost)} rows=${scheduled} id=${(line) => `${line.queue} ${line.message_id}`}
-        empty="No task with an ETA waits in a queue."
+        empty="No tasks with an ETA."
       />
-      ${count > scheduled.length && html`<p class="more">These are the next ${exact(scheduled.length)} of ${exact(count)}. The page of a queue shows all of its scheduled tasks.</p>`}
+      ${count > scheduled.length && html`<p class="more">Showing the next ${exact(scheduled.length)} of ${exact(count)}. Open a queue to see all of its scheduled tasks.</p>`}
     </section>
   </div>`;
 }

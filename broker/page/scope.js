@@ -41,7 +41,7 @@ export function Spans({ since, until, deploy, all }) {
   if (all) choices.push(["all", "All"]);
   const time = (text) => (/^\d{13}$/.test(text) ? html`<${Time} ms=${Number(text)} />` : text);
   const isOwn = Boolean(until) || !choices.some(([id]) => id === since);
-  return html`<div class="buttons" role="group" aria-label="Time">
+  return html`<div class="buttons" role="group" aria-label="Time range">
     ${isOwn && html`<span key="own" class="word chosen">${until ? "From" : "Since"} ${time(since)}${until && html` to ${time(until)}`}</span>`}
     ${choices.map(([id, text]) => html`<button
       key=${id} aria-pressed=${!isOwn && id === since} onClick=${() => setFields({ since: id, until: "" })}
@@ -53,9 +53,9 @@ export function Spans({ since, until, deploy, all }) {
 export function Kept({ vhost }) {
   const { data } = useLive(pathOf(["history", "size"], { vhost }), 30000);
   if (data?.keep_ms === 0)
-    return html`<p class="warning note">The history is switched off, so the cluster only counts runs, and keeps none.</p>`;
-  return html`<p class="more kept">${data?.oldest_ms && html`The history reaches back to <${Time} ms=${data.oldest_ms} />.`}</p>`;
+    return html`<p class="warning note">The task history is disabled, so runs are counted but not stored.</p>`;
+  return html`<p class="more kept">${data?.oldest_ms && html`The task history goes back to <${Time} ms=${data.oldest_ms} />.`}</p>`;
 }
 
 export const NumbersOnly = () =>
-  html`<p class="empty">Your role allows you to see only the numbers of tasks. To see their runs and errors you need the role app.</p>`;
+  html`<p class="empty">Your role can see only task statistics. Viewing runs and errors requires the app role.</p>`;

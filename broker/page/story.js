@@ -34,9 +34,9 @@ export function Story({ vhost, id, children }) {
   const traceback = [task, ...data.runs.toReversed()].find((run) => run?.traceback)?.traceback;
   return html`<div class="story">
     <${Fault} fault=${fault} data=${data} />
-    <section class="card" aria-label="Now">
+    <section class="card" aria-label="Current state">
       <p class="sentence">${data.sentence}</p>
-      ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parents, the root first">
+      ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parent tasks, root first">
         ${data.parents.map((parent) => html`<li key=${parent.task_id}>
           <${Name} of=${parent.task || parent.task_id} href=${taskLink(parent.task_id, vhost)} /> <${State} of=${parent.state} />
         </li>`)}
@@ -53,8 +53,8 @@ export function Story({ vhost, id, children }) {
       ${children}
     </section>
     <${Gaps} of=${data.gaps} />
-    ${data.events.length > 0 && html`<section class="card" aria-label="What has happened">
-      <h2>What has happened</h2>
+    ${data.events.length > 0 && html`<section class="card" aria-label="Timeline">
+      <h2>Timeline</h2>
       <${Axis} lines=${data.runs} now=${now} />
       <ol class="moments">
         ${data.events.map((event, at) => html`<li key=${at} class=${`is-${colourOf(event.state)}`}>
@@ -63,11 +63,11 @@ export function Story({ vhost, id, children }) {
       </ol>
     </section>`}
     ${traceback && html`<section class="card"><${Traceback} of=${traceback} /></section>`}
-    <${Lines} title="It follows" tasks=${data.before} ...${shared} />
-    ${header && html`<${Group} title="Parts of the chord" group=${header} said=${data.sentence} ...${shared} />`}
-    <${Lines} title="It has sent" ...${data.children} ...${shared} />
-    <${Lines} title="After it come" tasks=${data.after} ...${shared} />
-    ${group && html`<${Group} title=${task ? "Its group" : "Parts"} group=${group} said=${data.sentence} ...${shared} />`}
+    <${Lines} title="Preceded by" tasks=${data.before} ...${shared} />
+    ${header && html`<${Group} title="Chord header" group=${header} said=${data.sentence} ...${shared} />`}
+    <${Lines} title="Child tasks" ...${data.children} ...${shared} />
+    <${Lines} title="Followed by" tasks=${data.after} ...${shared} />
+    ${group && html`<${Group} title=${task ? "Group" : "Group members"} group=${group} said=${data.sentence} ...${shared} />`}
   </div>`;
 }
 
@@ -76,10 +76,10 @@ function Group({ title, group, said, ...shared }) {
   const { body } = group;
   return html`<${Lines} title=${title} ...${group.parts} ...${shared} numbered>
     ${!said.includes(group.sentence) && html`<p>${group.sentence}</p>`}
-    <progress max=${group.size} value=${group.ended} aria-label="Parts that have ended"></progress>
+    <progress max=${group.size} value=${group.ended} aria-label="Finished tasks"></progress>
     <${Facts} of=${[
       group.group_id !== id && ["Group", html`<${Name} of=${group.group_id} href=${taskLink(group.group_id, vhost)} />`],
-      body && body.task_id !== id && ["Body", html`<${Name} of=${body.task || body.task_id} href=${taskLink(body.task_id, vhost)} /> <${State} of=${body.state} />`],
+      body && body.task_id !== id && ["Callback", html`<${Name} of=${body.task || body.task_id} href=${taskLink(body.task_id, vhost)} /> <${State} of=${body.state} />`],
     ]} />
   <//>`;
 }
@@ -90,7 +90,7 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
   const all = Object.values(states).reduce((sum, count) => sum + count, 0);
   const range = rangeOf(tasks, now);
   const columns = [
-    numbered && { name: "Part", number: true, rank: 2, cell: (line) => (line.group_index === null ? "" : line.group_index + 1) },
+    numbered && { name: "#", number: true, rank: 2, cell: (line) => (line.group_index === null ? "" : line.group_index + 1) },
     {
       name: "Task",
       cell: (line) => html`<div class="doing">
@@ -99,9 +99,9 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
       </div>`,
     },
     { name: "State", cell: (line) => html`<${State} of=${line.state} />` },
-    { name: "Where", rank: 2, cell: (line) => (line.worker || line.queue) && html`<${Name} of=${line.worker || `queue ${line.queue}`} />` },
-    { name: "Waited and ran", rank: 3, cell: (line) => html`<${Bar} line=${line} range=${range} now=${now} />` },
-    { name: "Ran", number: true, rank: 3, cell: (line) => (line.begun_ms && line.state !== "held" ? duration(((line.ended_ms ?? now) - line.begun_ms) / 1000) : "") },
+    { name: "Location", rank: 2, cell: (line) => (line.worker || line.queue) && html`<${Name} of=${line.worker || `queue ${line.queue}`} />` },
+    { name: "Wait and run", rank: 3, cell: (line) => html`<${Bar} line=${line} range=${range} now=${now} />` },
+    { name: "Run time", number: true, rank: 3, cell: (line) => (line.begun_ms && line.state !== "held" ? duration(((line.ended_ms ?? now) - line.begun_ms) / 1000) : "") },
     tasks.some(noteOf) && { name: "Note", rank: 2, cell: (line) => noteOf(line) && html`<${Name} of=${noteOf(line)} />` },
   ].filter(Boolean);
   return html`<section aria-label=${title}>
@@ -110,9 +110,9 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
       <span>${Object.entries(states).map(([state, count]) => html`${" "}<span key=${state} class=${`word ${colourOf(state)}`}>${exact(count)} ${wordOf(state)}</span>`)}</span>
     </div>
     ${children}
-    <${Table} label=${title} columns=${columns} rows=${tasks} id=${(line) => line.task_id} empty="No part was found." />
+    <${Table} label=${title} columns=${columns} rows=${tasks} id=${(line) => line.task_id} empty="No tasks found." />
     ${all > tasks.length && html`<p class="more">
-      ${exact(all - tasks.length)} more are not listed. ${more && html`<button onClick=${more}>List more</button>`}
+      ${exact(all - tasks.length)} more not shown. ${more && html`<button onClick=${more}>Show more</button>`}
     </p>`}
   </section>`;
 }

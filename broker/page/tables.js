@@ -89,7 +89,7 @@ export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, 
         <thead>
           <tr>
             ${chosen && html`<th class="choose">
-              <input type="checkbox" checked=${all} onClick=${chooseAll} aria-label="Choose all" />
+              <input type="checkbox" checked=${all} onClick=${chooseAll} aria-label="Select all" />
             </th>`}
             ${columns.map(head)}
           </tr>
@@ -103,7 +103,7 @@ export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, 
                   type="checkbox"
                   checked=${chosen.has(key)}
                   onClick=${() => chooseOne(key)}
-                  aria-label="Choose"
+                  aria-label="Select"
                 />
               </td>`}
               ${columns.map((each) => html`<td key=${each.name} class=${classOf(each)}>${each.cell(row)}</td>`)}
@@ -122,7 +122,7 @@ function More({ shown, of, byItself, show }) {
     seen.observe(place.current);
     return () => seen.disconnect();
   }, []);
-  return html`<p class="more" ref=${place}>${exact(shown)} of ${exact(of)} are shown. <button onClick=${show}>Show more</button></p>`;
+  return html`<p class="more" ref=${place}>Showing ${exact(shown)} of ${exact(of)}. <button onClick=${show}>Show more</button></p>`;
 }
 
 const classOf = (column) => `${column.number ? "number" : column.wraps ? "wraps" : ""} rank${column.rank ?? 1}`;

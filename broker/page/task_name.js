@@ -27,32 +27,32 @@ export function TaskName({ vhost, name, since }) {
         ["Failed", html`<${Failed} of=${total} />`],
         ["Retried", html`<${Count} of=${total.states.retry ?? 0} />`],
         ["Lost", html`<${Count} of=${total.states.lost ?? 0} />`],
-        ["Run time, median", duration(total.ran_median_s)],
-        ["Run time, 95 %", duration(total.ran_p95_s)],
-        ["Waiting, median", duration(total.waited_median_s)],
-        ["Waiting, 95 %", duration(total.waited_p95_s)],
+        ["Median run time", duration(total.ran_median_s)],
+        ["p95 run time", duration(total.ran_p95_s)],
+        ["Median wait time", duration(total.waited_median_s)],
+        ["p95 wait time", duration(total.waited_p95_s)],
       ]}
     /></section>
     <${RunsChart} numbers=${data} since=${since} deploys=${deploys} vhost=${vhost} task=${name} />
     <div class="split charts">
       <${TimesChart} title="Run time" of="ran" numbers=${data} deploys=${deploys} />
-      <${TimesChart} title="Waiting time" of="waited" numbers=${data} deploys=${deploys} />
+      <${TimesChart} title="Wait time" of="waited" numbers=${data} deploys=${deploys} />
     </div>
     <section hidden=${data.tasks.every((each) => each.task === name)}>
-      <h2>This page adds up all task names that end like this one</h2>
+      <h2>This page combines all tasks with this short name</h2>
       ${data.tasks.some((each) => each.task !== name) && html`<${NameTable} numbers=${data} vhost=${vhost} since=${since} />`}
     </section>
     ${name === OTHER_TASKS
-      ? html`<p class="note">The cluster has more task names than it counts one by one. The history has these runs under their own names.</p>`
+      ? html`<p class="note">There are too many task names to track individually. The task history lists these runs under their real names.</p>`
       : may
         ? html`<section>
             <h2>Failures by cause</h2>
-            <${Causes} asked=${causes} filters=${filters} most=${5} empty=${`The history has no failed run ${SPANS[since].words}.`} />
+            <${Causes} asked=${causes} filters=${filters} most=${5} empty=${`No failed runs ${SPANS[since].words}.`} />
           </section>
           <section>
-            <h2>Last runs</h2>
-            <${Runs} filters=${{ vhost, task: name }} rows=${10} empty="The history has no run of this task.">
-              <a href=${linkTo(["tasks"], { vhost, task: name })}>Search them</a>
+            <h2>Recent runs</h2>
+            <${Runs} filters=${{ vhost, task: name }} rows=${10} empty="No runs of this task in the history.">
+              <a href=${linkTo(["tasks"], { vhost, task: name })}>Search all runs</a>
             <//>
             <${Kept} vhost=${vhost} />
           </section>`

@@ -25,7 +25,7 @@ export function Scheduled() {
     <${Heading} title="Schedule"><${Vhosts} vhost=${vhost} /><//>
     ${hasRole(vhost, "app")
       ? html`<${Schedule} key=${vhost} vhost=${vhost} />`
-      : html`<p class="empty">To see the schedule you need the role app. The page Queues has the numbers of scheduled messages.</p>`}
+      : html`<p class="empty">Viewing the schedule requires the app role. The Queues page shows scheduled message counts.</p>`}
   `;
 }
 
@@ -46,14 +46,14 @@ function OneTask({ id, vhost }) {
       <div class="buttons summary">
         <code class="faint id">${id}</code>
         <${Vhosts} vhost=${vhost} />
-        ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All with this name</a>`}
-        ${ended && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Run again…</button>`}
+        ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
+        ${ended && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Retry…</button>`}
         ${data?.found.length > 0 && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
       </div>
     <//>
     ${may
       ? html`<${Story} vhost=${vhost} id=${id}>
-          <p class="note" hidden=${!data?.again_id}>It was sent again, as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
+          <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
           <div class="result">${data?.result && !data.result.traceback && html`<${Result} result=${data.result} ended=${ended} />`}</div>
         <//>`
       : html`<${NumbersOnly} />`}
@@ -70,9 +70,9 @@ export function StoredResult({ asked: { data, fault } }) {
   return html`<div><section class="card">
     <${Facts}
       of=${[
-        ["State of the task", result.status],
+        ["Task state", result.status],
         ["Worker", worker && html`<${Name} of=${worker} href=${linkTo(["workers"], { filter: worker })} />`],
-        ["Ended", result.date_done && html`<${Time} ms=${Date.parse(result.date_done)} />`],
+        ["Finished", result.date_done && html`<${Time} ms=${Date.parse(result.date_done)} />`],
         ["Retries", result.retries],
       ]}
     />
@@ -90,11 +90,11 @@ function Again({ task, vhost, close }) {
       throw why;
     });
     location.hash = taskLink(vhost, sent.task_id);
-    return { text: `The task was ${sent.already ? "already " : ""}sent again, with a new id. This is its page.` };
+    return { text: `The task was ${sent.already ? "already " : ""}retried with a new ID. Showing the new task.` };
   };
-  return html`<${Confirm} title="Run this task again?" button=${force ? "Run it anyway" : "Run again"} atOnce work=${work} close=${close}>
-    ${wasSent && html`<p class="warning note">It was sent again before.</p>`}
-    <p>The new task has the same name and arguments, and repeats everything that this task has done.</p>
+  return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} atOnce work=${work} close=${close}>
+    ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
+    <p>The new task runs from the start with the same name and arguments, so any side effects are repeated.</p>
   <//>`;
 }
 
@@ -102,10 +102,10 @@ function Revoke({ id, vhost, close }) {
   const work = async () => {
     const body = { task_ids: [id], vhost };
     const { removed, marked } = await ask("tasks/revoke", { method: "POST", body });
-    const text = removed ? "The task was revoked." : marked ? "A worker has the task. It will not be delivered again." : "The task had already ended.";
+    const text = removed ? "The task was revoked." : marked ? "A worker has already received the task. It will not be redelivered." : "The task had already finished.";
     return { text };
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
-    <p>This removes its message. A worker that already runs the task finishes it.</p>
+    <p>This removes the task's message from its queue. If a worker is already running the task, it will finish.</p>
   <//>`;
 }

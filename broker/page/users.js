@@ -19,21 +19,21 @@ export function Users() {
         ${role} <span class="faint">${vhost === "*" ? "in all virtual hosts" : html`in <bdi>${vhost}</bdi>`}</span>
       </div>`),
     },
-    { name: "Old password until", cell: (each) => html`<${Time} ms=${each.old_until_ms} />`, rank: 3 },
+    { name: "Old password valid until", cell: (each) => html`<${Time} ms=${each.old_until_ms} />`, rank: 3 },
     {
       name: "", number: true,
       cell: (each) => html`<span class="buttons">
-        <button onClick=${() => setChange([ChangeUser, each])}>Change…</button>
+        <button onClick=${() => setChange([ChangeUser, each])}>Edit…</button>
         <button class="danger" onClick=${() => setChange([DeleteUser, each])}>Delete…</button>
       </span>`,
     },
   ];
   return html`
     <div class=${`heading note ${security.on ? "" : "warning"}`}>
-      <span>${security.on ? "Clients must log in." : "Logins are off: anyone who can reach a node can use it."}</span>
-      <button onClick=${() => setChange([Security])}>Switch logins ${security.on ? "off" : "on"}…</button>
+      <span>${security.on ? "Security is on: clients must log in." : "Security is off: anyone who can reach a node can use it."}</span>
+      <button onClick=${() => setChange([Security])}>Turn security ${security.on ? "off" : "on"}…</button>
     </div>
-    <${Table} label="Users" columns=${columns} rows=${data} id=${(each) => each.name} empty="There are no users." />
+    <${Table} label="Users" columns=${columns} rows=${data} id=${(each) => each.name} empty="No users." />
     <button onClick=${() => setChange([ChangeUser])}>Add a user…</button>
     ${Change && html`<${Change} user=${user} security=${security} close=${() => setChange([])} />`}
   `;
@@ -49,22 +49,22 @@ function ChangeUser({ user, close }) {
     const body = { grants, password: password || undefined };
     if (user) await ask(pathOf(["users", name]), { method: "PUT", body });
     else await ask("users", { method: "POST", body: { ...body, name } });
-    return { text: `User ${name} ${user ? "was changed" : "was added"}.` };
+    return { text: `User ${name} ${user ? "was updated" : "was added"}.` };
   };
   const rows = [...roles, ["", "app"]]; // the blank last row adds a virtual host
   const put = (i, pair) => setRoles(Object.assign([...roles], { [i]: pair }));
   return html`<${Confirm}
-    title=${user ? "Change this user?" : "Add a user?"} button=${user ? "Change user" : "Add user"}
+    title=${user ? "Update this user?" : "Add a user?"} button=${user ? "Update user" : "Add user"}
     ready=${name && (user || password)} work=${work} close=${close}
   >
     <${Entry} label="Name" value=${name} change=${setName} disabled=${Boolean(user)} />
     <${Entry}
-      label=${user ? "New password (empty: no change)" : "Password"}
+      label=${user ? "New password (leave blank to keep)" : "Password"}
       type="password" autocomplete="new-password" value=${password} change=${setPassword}
     />
     ${rows.map(([vhost, role], i) => html`<div class="filters" key=${i}>
       <${Entry} label="Virtual host, or * for all" value=${vhost} change=${(text) => put(i, [text, role])} />
-      <label class="field"><span>Role there</span>
+      <label class="field"><span>Role</span>
         <select value=${role} onChange=${(event) => put(i, [vhost, event.target.value])}>
           ${["", ...ROLES].map((each) => html`<option key=${each} value=${each}>${each || "none"}</option>`)}
         </select>
@@ -79,7 +79,7 @@ function DeleteUser({ user, close }) {
     return { text: `User ${user.name} was deleted.` };
   };
   return html`<${Confirm} title="Delete this user?" button="Delete user" danger name=${user.name} work=${work} close=${close}>
-    <p>Programs that have logged in as this user are disconnected at once.</p>
+    <p>Clients logged in as this user will be disconnected immediately.</p>
   <//>`;
 }
 
@@ -92,25 +92,25 @@ function Security({ security: { on, sessions, nodes }, close }) {
   const work = async () => {
     await ask("security", { method: "POST", body: { on: !on, force: !isReady } });
     await loadUser().catch(() => {}); // shows the login form if one is now required
-    return { text: `Logins are ${on ? "off" : "on"}.` };
+    return { text: `Security is ${on ? "off" : "on"}.` };
   };
   return html`<${Confirm}
-    title=${`Switch logins ${on ? "off" : "on"}?`} button=${isReady ? `Switch ${on ? "off" : "on"}` : "Switch on, and disconnect them"}
+    title=${`Turn security ${on ? "off" : "on"}?`} button=${isReady ? `Turn ${on ? "off" : "on"}` : "Turn on and disconnect them"}
     danger=${on || !isReady} work=${work} close=${close}
   >
     <p>${on
-      ? "Anyone who can reach a node can use it then."
+      ? "Anyone who can reach a node will have full access."
       : isReady
-        ? "All clients and nodes are ready. You may have to log in next."
-        : "These clients and nodes are not ready, and would be disconnected:"}</p>
+        ? "All clients and nodes are ready. You may be asked to log in."
+        : "These clients and nodes are not ready and would be disconnected:"}</p>
     ${!isReady && html`<ul>
       ${lacking.map(([node, lacks]) => html`<li key=${node}>
-        Node <b>${node}</b> ${lacks ? `lacks ${lacks.join(", ")}` : "has not answered"}
+        Node <b>${node}</b> ${lacks ? `is missing ${lacks.join(", ")}` : "did not respond"}
       </li>`)}
       ${sessions.slice(0, SHOWN).map(({ id, client, user, why }) => html`<li key=${id}>
         <bdi>${client.name || `${client.hostname}:${client.pid}`}</bdi>, user <bdi>${user}</bdi>: ${why}
       </li>`)}
-      ${sessions.length > SHOWN && html`<li>and ${plural(sessions.length - SHOWN, "client")} more</li>`}
+      ${sessions.length > SHOWN && html`<li>and ${plural(sessions.length - SHOWN, "more client")}</li>`}
     </ul>`}
   <//>`;
 }
@@ -121,17 +121,17 @@ export function Audit() {
   const columns = [
     { name: "Time", cell: (each) => html`<${Time} ms=${Date.parse(each.at)} />` },
     { name: "User", cell: (each) => html`<${Name} of=${each.user} />` },
-    { name: "Change", cell: (each) => each.did },
+    { name: "Action", cell: (each) => each.did },
     { name: "Details", cell: (each) => html`<code><${Name} of=${JSON.stringify(each.what)} /></code>`, rank: 2 },
     { name: "Outcome", cell: (each) => html`<${Name} of=${each.outcome} />`, rank: 2 },
     { name: "From", cell: (each) => each.address, rank: 3 },
     { name: "Node", cell: (each) => each.node, rank: 3 },
   ];
   return html`
-    <p class="faint">The last ${exact(data.length)} changes and refused changes, from all nodes.</p>
+    <p class="faint">The last ${exact(data.length)} changes across all nodes, including rejected attempts.</p>
     <${Table}
       label="Audit log" columns=${columns} rows=${data.map((each, i) => ({ ...each, key: data.length - i }))}
-      id=${(each) => each.key} empty="There are no records yet."
+      id=${(each) => each.key} empty="No audit records yet."
     />
   `;
 }

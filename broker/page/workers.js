@@ -23,12 +23,12 @@ export function Workers() {
   const state = (each) =>
     each.connected
       ? html`<span class="word good">connected</span>`
-      : html`<span class="word warning" title="Its messages return to their queues if it does not reconnect within its grace period.">away</span>`;
+      : html`<span class="word warning" title="Its messages are requeued if it does not reconnect within its grace period.">disconnected</span>`;
   const process = { name: "Process", cell: ({ place }) => html`<${Name} of=${place} />`, rank: 2 };
   const vhosts = { name: "Virtual host", cell: (each) => html`<${Name} of=${each.vhosts.join(", ")} />`, rank: 3 };
   const end = {
     name: "", number: true,
-    cell: (each) => each.vhosts.every((vhost) => hasRole(vhost, "operator")) && html`<button onClick=${() => setEnding(each)}>End…</button>`,
+    cell: (each) => each.vhosts.every((vhost) => hasRole(vhost, "operator")) && html`<button onClick=${() => setEnding(each)}>Disconnect…</button>`,
   };
   // Reserve space for the worker's full concurrency, so that the rows below do not shift.
   const running = ({ vhosts: [vhost], info }) => info.worker
@@ -37,20 +37,20 @@ export function Workers() {
           <${Name} of=${name} href=${linkTo(["tasks"], { id, vhost })} /> <span class="faint">for ${ago(since)}</span>
         </div>`)}
         ${info.running > TASKS && html`<span class="faint">and ${exact(info.running - TASKS)} more</span>`}
-        ${!info.running && html`<span class="faint">nothing</span>`}
+        ${!info.running && html`<span class="faint">idle</span>`}
       </div>`
-    : html`<span class="faint" title="It has an older version of RaftMQ, or has just started.">not reported</span>`;
+    : html`<span class="faint" title="The worker has just started or runs an older version of RaftMQ.">not reported</span>`;
   const ofWorkers = [
     { name: "Worker", cell: (each) => html`<b><${Name} of=${each.name} /></b>` },
     { name: "State", cell: state, rank: 2 },
-    { name: "Runs", cell: running },
+    { name: "Running", cell: running },
     { name: "Busy", cell: ({ info }) => (info.worker ? `${info.running} of ${info.slots}` : "–"), number: true, rank: 2 },
     { name: "Reserved", cell: ({ info }) => exact(info.reserved ?? 0), number: true, rank: 3 },
     { ...process, rank: 3 },
     end,
   ];
   const ofOthers = [
-    { name: "Program", cell: (each) => html`<${Name} of=${each.name} />` },
+    { name: "Client", cell: (each) => html`<${Name} of=${each.name} />` },
     { name: "State", cell: state },
     process,
     vhosts,
@@ -66,12 +66,12 @@ export function Workers() {
     ${data && html`
       <${Table}
         label="Workers" columns=${ofWorkers} rows=${workers} id=${(each) => each.id}
-        empty=${wanted ? "No worker matches." : "No Celery worker is connected."}
+        empty=${wanted ? "No matching workers." : "No Celery workers are connected."}
       />
       <${GoneWorkers} vhost=${vhostIn(query)} wanted=${wanted} />
       <details open=${!workers.length}>
-        <summary>Other programs (${exact(others.length)})</summary>
-        <${Table} label="Other programs" columns=${ofOthers} rows=${others} id=${(each) => each.id} empty="There are no other programs." />
+        <summary>Other clients (${exact(others.length)})</summary>
+        <${Table} label="Other clients" columns=${ofOthers} rows=${others} id=${(each) => each.id} empty="No other clients." />
       </details>
     `}
     ${ending && html`<${End} process=${ending} close=${() => setEnding(null)} />`}
@@ -87,11 +87,11 @@ function End({ process, close }) {
       await ask(`sessions/${id}`, { method: "DELETE" });
       done += 1;
     }
-    return { text: `${plural(done, "session")} of ${name} ended.` };
+    return { text: `Closed ${plural(done, "session")} of ${name}.` };
   };
-  return html`<${Confirm} title="End this program's sessions?" button="End sessions" danger name=${name} work=${work} close=${close}>
+  return html`<${Confirm} title="Disconnect this client?" button="Disconnect" danger name=${name} work=${work} close=${close}>
     <p>
-      Its messages go to other consumers. If the program still runs, it connects again, and may finish the same tasks too.
+      Its unacknowledged messages are redelivered to other consumers. If the client is still running, it will reconnect, and those tasks may run twice.
     </p>
   <//>`;
 }

@@ -52,7 +52,7 @@ spec:
               rejections=0
               until raftmq user list >/tmp/users; do
                 if [ $? = 1 ] && [ $((rejections += 1)) = 4 ]; then
-                  echo "If the password of admin has changed, put the current one into the key" \
+                  echo "If the admin password has changed, store the current one in the key" \
                     "admin.password of the secret {{ .Values.secret | default .Release.Name }} and upgrade again." >&2
                   exit 1
                 fi
