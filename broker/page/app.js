@@ -1,13 +1,13 @@
 // The application shell: navigation, login, connection loss and keyboard shortcuts.
 
 import { html, render, useEffect, useState } from "./vendor/preact.js";
-import { ask, loadUser, changeLink, hasRole, here, learnVhosts, linkTo, useHere, useLink, useLive } from "./live.js";
+import { request, loadUser, updateConnection, hasRole, here, learnVhosts, linkTo, useRoute, useConnection, useLive } from "./live.js";
 import { revealBidiControls } from "./bidi.js";
 import { Dialog, Heading, Time, ago } from "./parts.js";
 import { Overview } from "./overview.js";
 import { Queue, Queues } from "./queues.js";
 import { Message } from "./messages.js";
-import { Dead } from "./dead.js";
+import { Dead } from "./dead_letters.js";
 import { Failures } from "./failures.js";
 import { Scheduled, Tasks } from "./tasks.js";
 import { Workers } from "./workers.js";
@@ -36,29 +36,29 @@ function Page({ parts }) {
 
 const VHOSTS_MS = 1500; // maximum time to delay rendering for the list of virtual hosts
 
-const loadVhosts = () => ask("overview").then(({ vhosts }) => learnVhosts(vhosts), () => {});
+const loadVhosts = () => request("overview").then(({ vhosts }) => learnVhosts(vhosts), () => {});
 
 function App() {
-  const { parts, query } = useHere();
+  const { parts, query } = useRoute();
   const vhost = query.get("vhost") ?? parts[1]; // preserved when navigating between pages
-  const link = useLink();
+  const link = useConnection();
   const [said, setSaid] = useState("");
   const [keys, setKeys] = useState(false);
   const [known, setKnown] = useState(false); // true once the user is loaded; pages depend on the roles
   useEffect(() => {
     let timer = 0;
-    const hear = (event) => {
+    const onToast = (event) => {
       setSaid(event.detail);
       clearTimeout(timer);
       timer = setTimeout(() => setSaid(""), 8000);
     };
     const press = (event) => onKey(event, () => setKeys(true));
-    window.addEventListener("said", hear);
+    window.addEventListener("said", onToast);
     document.addEventListener("keydown", press);
     const vhosts = () => Promise.race([loadVhosts(), new Promise((late) => setTimeout(late, VHOSTS_MS))]);
     loadUser().then(vhosts, () => {}).then(() => setKnown(true)); // older nodes do not support users
     return () => {
-      window.removeEventListener("said", hear);
+      window.removeEventListener("said", onToast);
       document.removeEventListener("keydown", press);
     };
   }, []);
@@ -66,8 +66,8 @@ function App() {
   useEffect(() => window.scrollTo(0, 0), [parts.join(), query.get("id"), query.get("name")]);
   const { data: cluster } = useLive(known && !link.login && hasRole("*", "monitor") ? "cluster/members" : null, 10000);
   const logOut = async () => {
-    await ask("logout", { method: "POST", body: {} });
-    changeLink({ me: null, login: true });
+    await request("logout", { method: "POST", body: {} });
+    updateConnection({ me: null, login: true });
   };
   return html`
     <header>

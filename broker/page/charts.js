@@ -33,14 +33,14 @@ function ticksOf(begin, end) {
 
 const BURST = 5; // a spike exceeds this multiple of the typical maximum
 const USUAL = 0.95; // the quantile that defines the typical maximum
-const JUDGED = 30; // minimum number of values needed to detect spikes
+const SPIKE_SAMPLES_MIN = 30; // minimum number of values needed to detect spikes
 
 /** Return the top of the y-axis, which covers all values except spikes. */
 export function topOf(lines, least = 1) {
   const most = lines.reduce((top, [, values]) => values.reduce((a, b) => Math.max(a, b), top), least);
   const usual = Math.max(...lines.map(([, values]) => {
     const known = values.filter(Boolean).sort((a, b) => a - b);
-    return known.length < JUDGED ? (known.at(-1) ?? 0) : known[Math.floor(USUAL * (known.length - 1))];
+    return known.length < SPIKE_SAMPLES_MIN ? (known.at(-1) ?? 0) : known[Math.floor(USUAL * (known.length - 1))];
   }));
   return usual > 0 && most > Math.max(least, BURST * usual) ? 2 * usual : 1.1 * most;
 }
@@ -85,9 +85,9 @@ function Deploys({ of, left }) {
  * times: the time of each value; with `step`, the start of each interval.
  * now: intervals that end after this are in progress. keys: the legend, as [[class, label]].
  * empty: placeholder text. draw(left): returns SVG content in coordinates from 0 to 100.
- * tell(i): returns tooltip rows as [[label, text]]. open(i): called on click or Enter.
+ * tooltipRows(i): returns tooltip rows as [[label, text]]. open(i): called on click or Enter.
  */
-function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, deploys = [], empty, draw, tell, open, height }) {
+function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, deploys = [], empty, draw, tooltipRows, open, height }) {
   const [at, setAt] = useState(null); // a time rather than an index, because the data scrolls left
   const isDrawn = times.length > 1;
   const [begin, end] = [times[0], times.at(-1) + step];
@@ -140,7 +140,7 @@ function Plot({ title, keys, times, step = 0, now, top, whole, label, bursts, de
       ${shown >= 0 && html`<div class="moment" style=${{ left: `${middle(shown)}%` }}>
         <output class=${middle(shown) > 50 ? "before" : ""}>
           ${when(times[shown])}${step > 0 && (isOpen(shown) ? " to now (in progress)" : ` to ${when(times[shown] + step)}`)}
-          ${tell(shown).map(([word, text]) => html`<span key=${word}>${word} <b>${text}</b></span>`)}
+          ${tooltipRows(shown).map(([word, text]) => html`<span key=${word}>${word} <b>${text}</b></span>`)}
           ${marks.filter(({ at_ms }) => indexAt(at_ms / 1000 + 1e-4) === shown).slice(0, 5).map(({ name, at_ms }) => html`<span key=${at_ms}>
             deploy <b><bdi>${name}</bdi></b> at ${CLOCK.format(at_ms)}
           </span>`)}
@@ -172,7 +172,7 @@ export function Chart({ times, lines, format, least, gap = "no data", step = 0, 
     times=${times} step=${step} height=${height} top=${top} label=${format ?? shortText} bursts=${burstsOf(lines, top)}
     keys=${lines.length > 1 ? lines.map(([word], i) => [`line${i}`, word]) : []}
     draw=${(left) => lines.map(([word, values], i) => html`<path key=${word} class=${`line${i}`} d=${path(values, left)} />`)}
-    tell=${(i) => lines.map(([word, values]) => [word, values[i] === null ? gap : (format ?? valueText)(values[i])])}
+    tooltipRows=${(i) => lines.map(([word, values]) => [word, values[i] === null ? gap : (format ?? valueText)(values[i])])}
   />`;
 }
 
@@ -218,7 +218,7 @@ const TRAIL_S = 2;
 const TRAIL = 1800; // number of samples kept
 
 /** Sample polled data for a chart and return {times, rows}. Values are null while polling is paused. */
-export function useTrail(data, pick) {
+export function useSamples(data, pick) {
   const trail = useRef({ times: [], rows: [] });
   const [, draw] = useReducer((count) => count + 1, 0); // redraw even if the data is unchanged
   const latest = useRef(null);

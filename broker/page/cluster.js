@@ -1,10 +1,10 @@
 // The Cluster page: nodes and their shards, and cluster-wide settings.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, linkTo, hasRole, pathOf, setFields, useHere, useLive } from "./live.js";
-import { Count, Entry, Fault, Heading, Name, Tabs, exact, span } from "./parts.js";
+import { request, linkTo, hasRole, pathOf, setFields, useRoute, useLive } from "./live.js";
+import { Count, Entry, RequestStatus, Heading, Name, Tabs, exact, span } from "./parts.js";
 import { Table } from "./tables.js";
-import { Confirm } from "./decide.js";
+import { Confirm } from "./confirm.js";
 import { Limits } from "./limits.js";
 import { Audit, Users } from "./users.js";
 
@@ -14,11 +14,11 @@ const TABS = {
   nodes: ["Nodes", Nodes], limits: ["Limits", Limits], policies: ["Policies", Policies], exchanges: ["Exchanges", Exchanges],
   users: ["Users", Users], audit: ["Audit log", Audit],
 };
-const OF_ADMINS = ["users", "audit"];
+const ADMIN_TABS = ["users", "audit"];
 
 export function Cluster() {
-  const { query } = useHere();
-  const tabs = Object.entries(TABS).filter(([id]) => !OF_ADMINS.includes(id) || hasRole("*", "admin"));
+  const { query } = useRoute();
+  const tabs = Object.entries(TABS).filter(([id]) => !ADMIN_TABS.includes(id) || hasRole("*", "admin"));
   const [tab, [, Shown]] = tabs.find(([id]) => id === query.get("tab")) ?? tabs[0];
   return html`
     <${Heading} title="Cluster" />
@@ -35,7 +35,7 @@ function Nodes() {
   const [change, setChange] = useState(null);
   const { data, fault } = useLive("cluster/members");
   const { data: seen } = useLive("cluster/nodes");
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const signs = (node) => seen?.nodes[node.node] ?? {};
   const shards = Object.entries(seen?.leaders ?? {});
   const leads = (node) => shards.filter(([, leader]) => leader === node.node).length;
@@ -106,7 +106,7 @@ function ChangeNode({ kind, node, close }) {
   const [wish, setWish] = useState({ node: node.node });
   const [title, button, text] = CHANGES[kind];
   const work = async () => {
-    const { done } = await ask(`cluster/${kind}`, { method: "POST", body: wish });
+    const { done } = await request(`cluster/${kind}`, { method: "POST", body: wish });
     return { text: done };
   };
   const removes = kind === "remove";
@@ -129,7 +129,7 @@ const NEW = { vhost: "/", name: "", pattern: "", apply_to: "queues", priority: 0
 function Policies() {
   const [changing, setChanging] = useState(null);
   const { data, fault } = useLive("policies", 10000);
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const columns = [
     { name: "Policy", cell: (policy) => html`<b><${Name} of=${policy.name} /></b>` },
     { name: "Virtual host", cell: (policy) => html`<${Name} of=${policy.vhost} />`, rank: 3 },
@@ -160,11 +160,11 @@ function ChangePolicy({ policy, close }) {
     const { pattern, apply_to } = wish;
     const path = pathOf(["policies", wish.vhost, wish.name]);
     if (policy.gone) {
-      await ask(path, { method: "DELETE" });
+      await request(path, { method: "DELETE" });
       return { text: `Policy ${wish.name} was deleted.` };
     }
     const body = { pattern, apply_to, priority: Number(wish.priority), settings: JSON.parse(wish.settings) };
-    const { conflicts = [], warnings = [] } = await ask(path, { method: "PUT", body });
+    const { conflicts = [], warnings = [] } = await request(path, { method: "PUT", body });
     if (conflicts.length) return { text: `Policy ${wish.name} was saved.`, warnings };
     return { text: warnings[0] ?? `Policy ${wish.name} is now in effect.` };
   };
@@ -185,7 +185,7 @@ function ChangePolicy({ policy, close }) {
 function Exchanges() {
   const { data, fault } = useLive("exchanges", 10000);
   const { data: bindings } = useLive("bindings", 10000);
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const leads = ({ vhost, name }) => (bindings ?? []).filter((each) => each.vhost === vhost && each.exchange === name);
   const columns = [
     { name: "Exchange", cell: (exchange) => html`<${Name} of=${exchange.name || "(default)"} />` },

@@ -1,11 +1,11 @@
 // The Failures page: failed runs grouped by task and cause.
 
 import { html, useState } from "./vendor/preact.js";
-import { LONG_MS, hasRole, linkTo, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
-import { Count, Fault, Heading, Name, Time, exact, plural } from "./parts.js";
-import { FailureButtons, RunAgain, countOf } from "./again.js";
-import { NameTable, useNumbers } from "./numbers.js";
-import { Kept, NumbersOnly, SPANS, Spans, Vhosts, nameLink, spanIn, useDeploys } from "./scope.js";
+import { LONG_MS, hasRole, linkTo, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
+import { Count, RequestStatus, Heading, Name, Time, exact, plural } from "./parts.js";
+import { FailureButtons, RetryFailuresDialog, countOf } from "./retry.js";
+import { NameTable, useTaskStats } from "./stats.js";
+import { HistoryRetention, StatsOnlyNotice, SPANS, TimeRangeSelector, Vhosts, nameLink, spanIn, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
 
 const OTHER_ERRORS = "(other errors)"; // the row that aggregates all remaining tasks
@@ -40,18 +40,18 @@ export function Causes({ asked: { data, fault }, filters, most, empty, ...more }
     { name: "", number: true, rank: 2, cell: buttons },
   ];
   return html`<div>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     <div>${data && html`<${Table}
       label="Failures by cause" columns=${columns} rows=${data.slice(0, most)} id=${(each) => JSON.stringify([each.task, each.cause])}
       empty=${empty} ...${more}
     />`}</div>
     ${data?.length > most && html`<p class="more"><a href=${linkTo(["failures"], filters)}>All ${exact(data.length)} causes</a></p>`}
-    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+    ${again && html`<${RetryFailuresDialog} filters=${again} close=${() => setAgain(null)} />`}
   </div>`;
 }
 
 export function Failures() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const vhost = vhostIn(query);
   return hasRole(vhost, "app") ? html`<${ByCause} query=${query} vhost=${vhost} />` : html`<${ByName} since=${spanIn(query)} vhost=${vhost} />`;
 }
@@ -64,7 +64,7 @@ function ByCause({ query, vhost }) {
   const asked = useCauses(filters);
   const count = countOf(asked.data ?? []);
   return html`
-    <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} until=${until} deploy=${deploy} all /><//>
+    <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${TimeRangeSelector} since=${since} until=${until} deploy=${deploy} all /><//>
     <div class="buttons summary">
       ${count > 0 && html`<span>${plural(count, "run")} failed, with ${asked.data.some((each) => each.folded) ? "too many causes to list them all" : plural(asked.data.length, "cause")}.</span>`}
       ${task && html`<button onClick=${() => setFields({ task: "" })} title="Remove this filter">Task <${Name} of=${task} /> ×</button>`}
@@ -74,20 +74,20 @@ function ByCause({ query, vhost }) {
       asked=${asked} filters=${filters} empty="No failed runs in this time range."
       sort=${query.get("sort") ?? "-Count"} onSort=${(sort) => setFields({ sort })}
     />
-    <${Kept} vhost=${vhost} />
-    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+    <${HistoryRetention} vhost=${vhost} />
+    ${again && html`<${RetryFailuresDialog} filters=${again} close=${() => setAgain(null)} />`}
   `;
 }
 
 function ByName({ since, vhost }) {
-  const { data, fault } = useNumbers(vhost, since);
+  const { data, fault } = useTaskStats(vhost, since);
   return html`
-    <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} /><//>
-    <${Fault} fault=${fault} data=${data} />
+    <${Heading} title="Failures"><${Vhosts} vhost=${vhost} /><${TimeRangeSelector} since=${since} /><//>
+    <${RequestStatus} fault=${fault} data=${data} />
     <div>${data && html`<${NameTable}
       numbers=${data} tasks=${data.tasks.filter((each) => each.failed)} vhost=${vhost} since=${since}
       empty=${`No failed runs ${SPANS[since].words}.`}
     />`}</div>
-    <${NumbersOnly} />
+    <${StatsOnlyNotice} />
   `;
 }

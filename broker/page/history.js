@@ -4,19 +4,19 @@
 // The page keeps requesting until it has a screenful of rows. The list does not refresh automatically.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask, hasRole, linkTo, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
-import { Fault, Field, Heading, Name, Time, duration, errorText, exact, plural } from "./parts.js";
-import { RunAgain } from "./again.js";
-import { STATES } from "./numbers.js";
-import { Kept, NumbersOnly, Spans, Vhosts, taskLink, useDeploys } from "./scope.js";
+import { request, hasRole, linkTo, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
+import { RequestStatus, Field, Heading, Name, Time, duration, errorText, exact, plural } from "./parts.js";
+import { RetryFailuresDialog } from "./retry.js";
+import { STATES } from "./stats.js";
+import { HistoryRetention, StatsOnlyNotice, TimeRangeSelector, Vhosts, taskLink, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
 
-const BEGUN = { runs: [], next: [], left: 0, most: 0, isBusy: true, fault: null };
+const INITIAL_SEARCH = { runs: [], next: [], left: 0, most: 0, isBusy: true, fault: null };
 
-/** Search the history. Returns {runs, next, left, most (peak of `left`), isBusy, fault, more, stop, anew}. */
+/** Search the history. Returns {runs, next, left, most (peak of `left`), isBusy, fault, more, stop, refresh}. */
 function useSearch(filters, rows) {
   const path = pathOf([], filters);
-  const [found, setFound] = useState({ ...BEGUN, path });
+  const [found, setFound] = useState({ ...INITIAL_SEARCH, path });
   const end = useRef(null);
   const search = async (from) => {
     end.current?.abort();
@@ -26,7 +26,7 @@ function useSearch(filters, rows) {
     try {
       while (now.next && now.runs.length < wanted) {
         setFound(now);
-        const page = await ask(pathOf(["history"], { ...filters, after: now.next.join(), limit: wanted - now.runs.length }), { signal });
+        const page = await request(pathOf(["history"], { ...filters, after: now.next.join(), limit: wanted - now.runs.length }), { signal });
         now = { ...now, runs: [...now.runs, ...page.runs], next: page.next, left: page.left, most: Math.max(now.most, page.left) };
         if (signal.aborted) return;
       }
@@ -35,26 +35,26 @@ function useSearch(filters, rows) {
       if (!signal.aborted) setFound({ ...now, isBusy: false, fault });
     }
   };
-  const anew = () => search({ ...BEGUN, at_ms: Date.now() });
+  const refresh = () => search({ ...INITIAL_SEARCH, at_ms: Date.now() });
   useEffect(() => {
-    anew();
+    refresh();
     return () => end.current.abort();
   }, [path]);
   const stop = () => {
     end.current.abort();
     setFound((before) => ({ ...before, isBusy: false }));
   };
-  return { ...(found.path === path ? found : BEGUN), more: () => search(found), stop, anew };
+  return { ...(found.path === path ? found : INITIAL_SEARCH), more: () => search(found), stop, refresh };
 }
 
 const stateOf = ({ state }) => {
-  const [colour, word] = STATES[state] ?? ["plain", state];
-  return html`<span class=${`word ${colour}`}>${word}</span>`;
+  const [color, word] = STATES[state] ?? ["plain", state];
+  return html`<span class=${`word ${color}`}>${word}</span>`;
 };
 
 /** A table of matching runs. rows: the page size. children: extra buttons. empty: text for no matches. */
 export function Runs({ filters, rows = 50, empty, children }) {
-  const { runs, next, left, most, isBusy, fault, at_ms, more, stop, anew } = useSearch(filters, rows);
+  const { runs, next, left, most, isBusy, fault, at_ms, more, stop, refresh } = useSearch(filters, rows);
   const { vhost } = filters;
   const columns = [
     { name: "Finished", rank: 2, cell: (run) => html`<${Time} ms=${run.ended_ms} />` },
@@ -74,7 +74,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
     { name: "Worker", rank: 3, cell: (run) => run.worker && html`<${Name} of=${run.worker} />` },
   ];
   const places = new Map(runs.map((run, i) => [run, i]));
-  const goOn = next && !isBusy && html`<button onClick=${more}>${fault ? "Try again" : runs.length ? "Show older runs" : "Continue searching"}</button>`;
+  const continueButton = next && !isBusy && html`<button onClick=${more}>${fault ? "Try again" : runs.length ? "Show older runs" : "Continue searching"}</button>`;
   return html`<div class="runs">
     <div class="buttons summary" hidden=${Boolean(fault) && !runs.length}>
       ${isBusy
@@ -82,14 +82,14 @@ export function Runs({ filters, rows = 50, empty, children }) {
             <span key="text" class=${left ? "" : "waiting"}>Searching${left > 0 ? `: ${plural(left, "run")} left` : "…"}</span>
             <button key="stop" onClick=${stop}>Stop</button>`
         : html`<span key="found">${next ? "Latest " : ""}${plural(runs.length, "run")}, as of <${Time} ms=${at_ms} />.</span>
-            <button key="anew" onClick=${anew}>Refresh</button>`}
+            <button key="refresh" onClick=${refresh}>Refresh</button>`}
       <span key="more" class="buttons">${runs.length > 0 && children}</span>
     </div>
-    <${Fault} fault=${fault} data=${runs} />
+    <${RequestStatus} fault=${fault} data=${runs} />
     <div>${(runs.length > 0 || !next) && html`<${Table}
       label="Runs" columns=${columns} rows=${runs} id=${(run) => places.get(run)} view=${`${at_ms} ${runs.length}`} empty=${empty}
     />`}</div>
-    <p class="more">${goOn} ${goOn && left > 0 && runs.length < rows && `${exact(left)} older runs have not been searched.`}</p>
+    <p class="more">${continueButton} ${continueButton && left > 0 && runs.length < rows && `${exact(left)} older runs have not been searched.`}</p>
   </div>`;
 }
 
@@ -103,7 +103,7 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 export const SEARCH = { label: "Search tasks by argument, name, error or ID", placeholder: "4711, KeyError, …", maxlength: 500 };
 
 export function History() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const [again, setAgain] = useState(null);
   const vhost = vhostIn(query);
   const [deploy] = useDeploys(vhost);
@@ -115,7 +115,7 @@ export function History() {
   const may = hasRole(vhost, "app");
   // Unfinished tasks are not in the history, so also look the text up as a task ID.
   const byId = useLive(may && /^\S{8,255}$/.test(text) ? pathOf(["tasks", text], { vhost }) : null, 10000).data;
-  if (!may) return html`<${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><//><${NumbersOnly} />`;
+  if (!may) return html`<${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><//><${StatsOnlyNotice} />`;
   const isKnown = byId && byId.state !== "UNKNOWN";
   const words = [...new Set(text.split(/\s+/))];
   const empty = text
@@ -126,7 +126,7 @@ export function History() {
     : "No matching runs.";
   const choices = CHOICES.some(([id]) => id === state) ? CHOICES : [...CHOICES, [state, state]];
   return html`
-    <${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><${Spans} since=${since} until=${filters.until} deploy=${deploy} all /><//>
+    <${Heading} title="Tasks"><${Vhosts} vhost=${vhost} /><${TimeRangeSelector} since=${since} until=${filters.until} deploy=${deploy} all /><//>
     <div class="filters search">
       <${Field} ...${SEARCH} rest=${300} value=${value("text")} change=${(next) => setFields({ text: next })} main />
       <label class="field">
@@ -148,8 +148,8 @@ export function History() {
     <${Runs} filters=${filters} empty=${empty}>
       ${FAILED.test(state) && html`<button onClick=${() => setAgain(filters)}>Retry all…</button>`}
     <//>
-    <${Kept} vhost=${vhost} />
-    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+    <${HistoryRetention} vhost=${vhost} />
+    ${again && html`<${RetryFailuresDialog} filters=${again} close=${() => setAgain(null)} />`}
   `;
 }
 

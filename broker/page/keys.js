@@ -1,8 +1,8 @@
 // The fairness keys of a queue: their backlog, their running tasks and the limits that block them.
 
 import { html } from "./vendor/preact.js";
-import { pathOf, setFields, useHere, useLive } from "./live.js";
-import { Count, Fault, Field, Name, Time, span } from "./parts.js";
+import { pathOf, setFields, useRoute, useLive } from "./live.js";
+import { Count, RequestStatus, Field, Name, Time, span } from "./parts.js";
 import { Table } from "./tables.js";
 
 const LIMITS = {
@@ -29,7 +29,7 @@ const COLUMNS = [
 ];
 
 export function Keys({ queue }) {
-  const { query } = useHere();
+  const { query } = useRoute();
   const key = query.get("key") ?? "";
   const { data, fault } = useLive(pathOf(["queues", queue.vhost, queue.name, "keys"], { key }));
   const more = !key && data?.total > data?.keys.length;
@@ -37,7 +37,7 @@ export function Keys({ queue }) {
     <div class="filters">
       <${Field} label="Key" value=${key} change=${(text) => setFields({ key: text })} rest=${300} />
     </div>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     ${data &&
     html`<${Table}
       label="Fairness keys"

@@ -1,10 +1,10 @@
 // Cluster limits: their descriptions and current usage, and a dialog for changing them.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, hasRole, useLive } from "./live.js";
-import { Entry, Fault, exact } from "./parts.js";
+import { request, hasRole, useLive } from "./live.js";
+import { Entry, RequestStatus, exact } from "./parts.js";
 import { Table } from "./tables.js";
-import { Confirm } from "./decide.js";
+import { Confirm } from "./confirm.js";
 
 const MEANINGS = {
   queues_max: "Queues",
@@ -32,7 +32,7 @@ export function Limits() {
   const [changing, setChanging] = useState(null);
   const { data, fault } = useLive("cluster/limits", 10000);
   const { data: seen } = useLive("cluster/nodes", 10000);
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const used = (name) => seen?.used?.[name]; // older nodes do not report usage
   const columns = [
     { name: "Resource", cell: ([name]) => MEANINGS[name] ?? name },
@@ -51,7 +51,7 @@ export function Limits() {
 function ChangeLimit({ name, value, close }) {
   const [next, setNext] = useState(String(value));
   const work = async () => {
-    await ask("cluster/limits", { method: "POST", body: { [name]: Number(next) } });
+    await request("cluster/limits", { method: "POST", body: { [name]: Number(next) } });
     return { text: `${name} is now ${exact(Number(next))}.` };
   };
   return html`<${Confirm} title="Change this limit?" button="Change" ready=${/^\d+$/.test(next)} work=${work} close=${close}>

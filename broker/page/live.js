@@ -10,17 +10,17 @@ const ANSWER_MS = 20000;
 export const LONG_MS = 600000; // timeout for requests that scan the whole history
 
 /** A request that was rejected, failed, or got no response (status 0). */
-export class Refusal extends Error {
+export class RequestError extends Error {
   constructor(status, text) {
     super(text);
     this.status = status;
   }
   /** Whether the node runs an older version that lacks this route. */
-  get isOfOldNode() {
+  get isUnsupportedByNode() {
     return this.status === 405 || (this.status === 404 && this.message.startsWith("Not Found: "));
   }
   /** Whether some node runs a version that predates the task history. */
-  get isOfOldCluster() {
+  get isUnsupportedByCluster() {
     return this.message.includes("keeps no history of tasks yet");
   }
 }
@@ -43,13 +43,13 @@ export function clusterClock() {
 
 const watchers = new Set();
 
-export function changeLink(changes) {
+export function updateConnection(changes) {
   if (Object.entries(changes).every(([name, value]) => link[name] === value)) return;
   Object.assign(link, changes);
   watchers.forEach((watcher) => watcher());
 }
 
-export function useLink() {
+export function useConnection() {
   const [, again] = useReducer((count) => count + 1, 0);
   useEffect(() => {
     watchers.add(again);
@@ -70,7 +70,7 @@ export function hasRole(vhost, role) {
 /** Append newly seen virtual hosts, preserving the order so that the default does not change. */
 export function learnVhosts(names = []) {
   const vhosts = [...new Set([...link.vhosts, ...names])];
-  if (vhosts.length > link.vhosts.length) changeLink({ vhosts });
+  if (vhosts.length > link.vhosts.length) updateConnection({ vhosts });
 }
 
 /** Return the virtual host from the URL, else `preferred` or another in use, else one the user can see. */
@@ -82,8 +82,8 @@ export function vhostIn(query, preferred) {
 
 /** Log in with the given credentials, or fetch the current user if `login` is omitted. */
 export async function loadUser(login) {
-  const me = await (login ? ask("login", { method: "POST", body: login }) : ask("me"));
-  changeLink({ me, login: false });
+  const me = await (login ? request("login", { method: "POST", body: login }) : request("me"));
+  updateConnection({ me, login: false });
 }
 
 // Parse integers above 2^53 as strings, because JavaScript would round them.
@@ -110,7 +110,7 @@ export function pathOf(parts, fields = {}, encodePart = segment) {
   return parts.map(encodePart).join("/") + (query && `?${query}`);
 }
 
-async function fetched(path, { method = "GET", body, signal, within = ANSWER_MS } = {}) {
+async function fetchText(path, { method = "GET", body, signal, within = ANSWER_MS } = {}) {
   const limit = AbortSignal.timeout(within);
   const headers = { Accept: "application/json" };
   if (body !== undefined) headers["Content-Type"] = "application/json";
@@ -125,26 +125,26 @@ async function fetched(path, { method = "GET", body, signal, within = ANSWER_MS 
     text = await answer.text();
   } catch (fault) {
     if (signal?.aborted) throw fault;
-    if (!link.since) changeLink({ since: Date.now() });
-    throw new Refusal(0, "The node is not responding.");
+    if (!link.since) updateConnection({ since: Date.now() });
+    throw new RequestError(0, "The node is not responding.");
   }
   const date = Date.parse(answer.headers.get("Date")); // in whole seconds
   if (date) aheadMs = date - Date.now();
-  changeLink({ since: 0 });
+  updateConnection({ since: 0 });
   if (answer.ok) return text;
-  if (answer.status === 401) changeLink({ login: true });
-  let told = `${answer.status} ${answer.statusText}`;
+  if (answer.status === 401) updateConnection({ login: true });
+  let reply = `${answer.status} ${answer.statusText}`;
   try {
-    told = JSON.parse(text).error ?? told;
+    reply = JSON.parse(text).error ?? reply;
   } catch {
     // The body is not JSON, probably because it came from a proxy.
   }
-  throw new Refusal(answer.status, String(told));
+  throw new RequestError(answer.status, String(reply));
 }
 
-/** Send a request and return the decoded response. Throws a `Refusal` on failure. */
-export async function ask(path, how) {
-  return decode(await fetched(path, how));
+/** Send a request and return the decoded response. Throws a `RequestError` on failure. */
+export async function request(path, how) {
+  return decode(await fetchText(path, how));
 }
 
 const polled = new Set();
@@ -159,7 +159,7 @@ export const CHANGED = "changed";
 /** Refresh all polled data immediately, after the user has changed something. */
 export function pollNow() {
   window.dispatchEvent(new Event(CHANGED));
-  polled.forEach((turn) => turn());
+  polled.forEach((poll) => poll());
 }
 
 /**
@@ -175,13 +175,13 @@ export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
     let timer = 0;
     let last = null;
     let under_way = false;
-    const turn = async () => {
+    const poll = async () => {
       clearTimeout(timer);
       if (under_way || document.hidden) return;
       under_way = true;
       const began = performance.now();
       try {
-        const text = await fetched(path, { signal: end.signal, within });
+        const text = await fetchText(path, { signal: end.signal, within });
         if (text !== last) setSeen({ view, data: decode(text), fault: null });
         last = text;
       } catch (fault) {
@@ -192,16 +192,16 @@ export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
         under_way = false;
       }
       if (!end.signal.aborted)
-        timer = setTimeout(turn, Math.max(every, SHARE * (performance.now() - began)));
+        timer = setTimeout(poll, Math.max(every, SHARE * (performance.now() - began)));
     };
-    polled.add(turn);
-    document.addEventListener("visibilitychange", turn);
-    turn();
+    polled.add(poll);
+    document.addEventListener("visibilitychange", poll);
+    poll();
     return () => {
       end.abort();
       clearTimeout(timer);
-      polled.delete(turn);
-      document.removeEventListener("visibilitychange", turn);
+      polled.delete(poll);
+      document.removeEventListener("visibilitychange", poll);
     };
   }, [path, every, view]);
   if (seen.fault && seen.data) outdated.add(seen.data);
@@ -236,7 +236,7 @@ export function setFields(changes) {
   window.dispatchEvent(new Event("hashchange"));
 }
 
-export function useHere() {
+export function useRoute() {
   const [place, setPlace] = useState(here);
   useEffect(() => {
     const moved = () => setPlace(here());

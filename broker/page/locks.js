@@ -1,18 +1,18 @@
 // The Locks and caches page: lock holders and waiters, deadlocks, and caches.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, hasRole, pathOf, setFields, useHere, useLive, vhostIn } from "./live.js";
-import { Count, Facts, Fault, Field, Heading, Name, Tabs, Time, plural, span } from "./parts.js";
+import { request, hasRole, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
+import { Count, Facts, RequestStatus, Field, Heading, Name, Tabs, Time, plural, span } from "./parts.js";
 import { Table } from "./tables.js";
-import { Confirm } from "./decide.js";
+import { Confirm } from "./confirm.js";
 
 const TABS = [["locks", "Locks"], ["waits", "Wait graph"], ["deadlocks", "Deadlocks"], ["caches", "Caches"]];
 
 export function Locks() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const tab = query.get("tab") ?? "locks";
   const vhost = vhostIn(query, "/");
-  const Shown = { locks: Held, waits: Graph, deadlocks: Deadlocks, caches: Caches }[tab] ?? Held;
+  const Shown = { locks: LockList, waits: Graph, deadlocks: Deadlocks, caches: Caches }[tab] ?? LockList;
   return html`
     <${Heading} title="Locks and caches">
       <${Field} rest=${300} label="Virtual host" value=${vhost} change=${(text) => setFields({ vhost: text })} size="12" />
@@ -29,7 +29,7 @@ const lockText = (lock) => (lock.domain ? `${lock.domain}: ${lock.name}` : lock.
 
 // --- Locks -----------------------------------------------------------------------------------
 
-function Held({ vhost, query }) {
+function LockList({ vhost, query }) {
   const [breaking, setBreaking] = useState(null);
   const prefix = query.get("prefix") ?? "";
   const waiting = query.get("waiting") ?? "";
@@ -60,7 +60,7 @@ function Held({ vhost, query }) {
         only locks with waiters
       </label>
     </div>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     ${data && html`<${Table}
       label="Locks" columns=${columns} rows=${data.locks}
       id=${(lock) => JSON.stringify([lock.domain, lock.name])}
@@ -74,7 +74,7 @@ function Held({ vhost, query }) {
 function Break({ lock, close }) {
   const work = async () => {
     const path = pathOf(["locks", lock.vhost, lock.name], { domain: lock.domain });
-    const { freed } = await ask(path, { method: "DELETE" });
+    const { freed } = await request(path, { method: "DELETE" });
     return { text: `${plural(freed, "holder")} lost the lock ${lockText(lock)}.` };
   };
   return html`<${Confirm} title="Break this lock?" button="Break lock" danger name=${lock.name} work=${work} close=${close}>
@@ -91,7 +91,7 @@ const partyKey = (party) => `${party.session}.${party.agent}`;
 
 function Graph({ vhost }) {
   const { data, fault } = useLive(pathOf(["locks", "waits"], { vhost }));
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const waiters = new Map(); // incoming edges, keyed by holder
   for (const edge of data.edges) {
     const key = partyKey(edge.blocker);
@@ -124,7 +124,7 @@ function Graph({ vhost }) {
 
 function Deadlocks({ vhost }) {
   const { data, fault } = useLive(pathOf(["locks", "deadlocks"], { vhost }));
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   if (!data.deadlocks.length) return html`<p class="empty">No deadlocks since the current shard leaders took over.</p>`;
   return data.deadlocks.map((found) => html`<div class="card" key=${`${found.at_ms}.${partyKey(found.victim)}`}>
     <h2><${Time} ms=${found.at_ms} /></h2>
@@ -142,7 +142,7 @@ function Deadlocks({ vhost }) {
 function Caches({ vhost }) {
   const [flushing, setFlushing] = useState(null);
   const { data, fault } = useLive(pathOf(["caches"], { vhost }));
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const { hits = 0, misses = 0 } = data.totals.clients;
   const columns = [
     { name: "Cache", cell: (each) => html`<${Name} of=${each.cache} />` },
@@ -163,7 +163,7 @@ function Caches({ vhost }) {
 
 function Flush({ vhost, cache, close }) {
   const work = async () => {
-    const { done } = await ask(pathOf(["caches", vhost, cache.cache]), { method: "DELETE" });
+    const { done } = await request(pathOf(["caches", vhost, cache.cache]), { method: "DELETE" });
     return { text: `${plural(done, "key")} in ${cache.cache} ${done === 1 ? "was" : "were"} deleted.` };
   };
   return html`<${Confirm}

@@ -1,12 +1,12 @@
 // The message list of a queue, and the detail page of a message with its task result.
 
 import { html, useState } from "./vendor/preact.js";
-import { clusterClock, linkTo, pathOf, setFields, useHere, useLive } from "./live.js";
-import { Count, Fault, Field, Facts, Heading, Name, Time, ago, bytes, exact, span } from "./parts.js";
+import { clusterClock, linkTo, pathOf, setFields, useRoute, useLive } from "./live.js";
+import { Count, RequestStatus, Field, Facts, Heading, Name, Time, ago, bytes, exact, span } from "./parts.js";
 import { useHolders } from "./processes.js";
 import { textOf } from "./results.js";
 import { Table } from "./tables.js";
-import { Decisions } from "./decide.js";
+import { MessageActions } from "./confirm.js";
 import { StoredResult } from "./tasks.js";
 
 const PAGE = 100;
@@ -74,7 +74,7 @@ const ages = (chosen) =>
   AGES.some(([seconds]) => seconds === chosen) ? AGES : [...AGES, [chosen, `over ${span(Number(chosen))}`]];
 
 export function Messages({ queue, state }) {
-  const { query } = useHere();
+  const { query } = useRoute();
   const [chosen, setChosen] = useState(new Set());
   const [places, setPlaces] = useState([]); // the `after` cursors of this page and the previous ones
   const holderText = useHolders(state === "checked_out");
@@ -109,7 +109,7 @@ export function Messages({ queue, state }) {
           ${ages(filter.older_than).map(([seconds, text]) => html`<option key=${seconds} value=${seconds}>${text}</option>`)}
         </select>
       </label>
-      <${Decisions} queue=${queue} state=${state} filter=${filter} chosen=${chosen} came_back=${messages.some((m) => m.deaths.length)} done=${() => setChosen(new Set())} />
+      <${MessageActions} queue=${queue} state=${state} filter=${filter} chosen=${chosen} came_back=${messages.some((m) => m.deaths.length)} done=${() => setChosen(new Set())} />
     </div>
     <p class="buttons line">
       ${tasks.filter(({ task }) => alike.includes(task)).slice(0, TASKS).map(({ task, count }) => html`<button
@@ -118,7 +118,7 @@ export function Messages({ queue, state }) {
         onClick=${() => set({ task: task === filter.task ? "" : task })}
       ><${Name} of=${task} /> <${Count} of=${count} /></button>`)}
     </p>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     ${data && html`<${Table}
       label="Messages"
       columns=${columns(queue, state, holderText)}
@@ -173,12 +173,12 @@ export function Message({ vhost, name, id }) {
   const title = message?.task || `Message ${id}`;
   // Wait for the result too, to avoid a layout shift when it arrives.
   if (!message || (message.task_id && !task.data && !task.fault))
-    return html`<${Heading} title=${title} /><${Fault} fault=${fault} />`;
+    return html`<${Heading} title=${title} /><${RequestStatus} fault=${fault} />`;
   const gone = fault?.status === 404;
   const { state } = message;
   return html`
     <${Heading} title=${title}>
-      ${!gone && html`<${Decisions}
+      ${!gone && html`<${MessageActions}
         queue=${{ vhost, name }}
         state=${state}
         filter=${{}}

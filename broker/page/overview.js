@@ -1,23 +1,23 @@
 // The Overview page: health warnings, task runs and failures, and message totals for all queues.
 
 import { html, useEffect } from "./vendor/preact.js";
-import { hasRole, learnVhosts, link, useHere, useLive, vhostIn } from "./live.js";
+import { hasRole, learnVhosts, link, useRoute, useLive, vhostIn } from "./live.js";
 import { Chart } from "./charts.js";
-import { Count, Facts, Fault, Heading, Rate, span } from "./parts.js";
+import { Count, Facts, RequestStatus, Heading, Rate, span } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
-import { Findings } from "./findings.js";
+import { HealthSummary } from "./health.js";
 import { Search } from "./history.js";
-import { NameTable, RunsChart, useNumbers } from "./numbers.js";
+import { NameTable, RunsChart, useTaskStats } from "./stats.js";
 import { QueueTable } from "./queues.js";
-import { Kept, SPANS, Spans, Vhosts, spanIn, useDeploys } from "./scope.js";
+import { HistoryRetention, SPANS, TimeRangeSelector, Vhosts, spanIn, useDeploys } from "./scope.js";
 
 const CAUSES = 5;
 
 export function Overview() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const [vhost, since] = [vhostIn(query), spanIn(query)];
   const { data, fault } = useLive("overview");
-  const { data: numbers, fault: noNumbers } = useNumbers(vhost, since);
+  const { data: numbers, fault: noNumbers } = useTaskStats(vhost, since);
   const deploys = useDeploys(vhost);
   const may = hasRole(vhost, "app");
   const filters = { vhost, since: numbers?.since_ms }; // same range as the statistics, so that totals match
@@ -25,16 +25,16 @@ export function Overview() {
   const causes = useCauses(hasCauses ? filters : null, `${vhost} ${since}`);
   useEffect(() => learnVhosts(data?.vhosts), [data]);
   const heading = html`<${Heading} title="Overview">
-    ${may && html`<${Search} vhost=${vhost} />`}<${Vhosts} vhost=${vhost} /><${Spans} since=${since} />
+    ${may && html`<${Search} vhost=${vhost} />`}<${Vhosts} vhost=${vhost} /><${TimeRangeSelector} since=${since} />
   <//>`;
   // Wait for the statistics to avoid a layout shift, unless a critical problem may prevent them from loading.
   const isCritical = data?.findings.some((each) => each.severity === "critical" && !each.about?.vhost);
-  if (!data || !(numbers || noNumbers || isCritical)) return html`${heading}<${Fault} fault=${fault} />`;
+  if (!data || !(numbers || noNumbers || isCritical)) return html`${heading}<${RequestStatus} fault=${fault} />`;
   return html`
     ${heading}
-    <${Fault} fault=${fault} data=${data} />
-    <${Findings} of=${data.findings} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
-    <${Fault} fault=${noNumbers} data=${numbers} />
+    <${RequestStatus} fault=${fault} data=${data} />
+    <${HealthSummary} of=${data.findings} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${RequestStatus} fault=${noNumbers} data=${numbers} />
     <div class="stack">
       ${numbers?.total.runs === 0 && html`<p class="empty">
         No Celery task runs were recorded ${SPANS[since].words}${link.vhosts.length > 1 && html` in virtual host <bdi>${vhost}</bdi>`}.
@@ -48,7 +48,7 @@ export function Overview() {
     <section hidden=${!hasCauses}>
       ${hasCauses && html`<h2>Failures by cause</h2>
         <${Causes} asked=${causes} filters=${filters} most=${CAUSES} empty="These failures are not in the task history." />
-        <${Kept} vhost=${vhost} />`}
+        <${HistoryRetention} vhost=${vhost} />`}
     </section>
     <${Messages} data=${data} deploys=${deploys} />
   `;

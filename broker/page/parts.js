@@ -88,11 +88,11 @@ export function Name({ of, href }) {
 // siblings of a component whose element disappears.
 
 /** Show the loading state or error of a request. data: the last data received, if any. */
-export function Fault({ fault, data }) {
+export function RequestStatus({ fault, data }) {
   if (!fault && !data) return html`<p class="faint waiting">Loading…</p>`;
   if (!fault?.status) return html`<p hidden></p>`; // the banner already reports the lost connection
-  if (fault.isOfOldCluster) return html`<p class="note">${fault.message.replace(/^the/, "The")}. Task statistics become available once all nodes are upgraded.</p>`;
-  return html`<p class="fault">${fault.isOfOldNode && "This page requires a newer version of the node. "}${fault.message}</p>`;
+  if (fault.isUnsupportedByCluster) return html`<p class="note">${fault.message.replace(/^the/, "The")}. Task statistics become available once all nodes are upgraded.</p>`;
+  return html`<p class="fault">${fault.isUnsupportedByNode && "This page requires a newer version of the node. "}${fault.message}</p>`;
 }
 
 export function Heading({ title, children }) {

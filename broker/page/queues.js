@@ -1,17 +1,17 @@
 // The queue list, and the detail page of a queue with its counts, settings and messages.
 
 import { html, useRef, useState } from "./vendor/preact.js";
-import { linkTo, hasRole, pathOf, setFields, useHere, useLive } from "./live.js";
-import { Chart, useTrail } from "./charts.js";
-import { Count, Facts, Fault, Field, Heading, Name, Rate, Tabs, span } from "./parts.js";
+import { linkTo, hasRole, pathOf, setFields, useRoute, useLive } from "./live.js";
+import { Chart, useSamples } from "./charts.js";
+import { Count, Facts, RequestStatus, Field, Heading, Name, Rate, Tabs, span } from "./parts.js";
 import { useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
-import { DeleteQueue, PauseQueue } from "./decide.js";
+import { DeleteQueue, PauseQueue } from "./confirm.js";
 import { Keys } from "./keys.js";
 import { Messages, STATES } from "./messages.js";
 
 /** Return whether a queue is temporary, like those for replies, events and remote control. */
-export const isPassing = (queue) => queue.exclusive || (queue.auto_delete && !queue.durable);
+export const isTemporary = (queue) => queue.exclusive || (queue.auto_delete && !queue.durable);
 
 const columns = (vhosts) =>
   [
@@ -61,15 +61,15 @@ export function QueueTable({ queues, ...more }) {
 }
 
 export function Queues() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const { data, fault } = useLive("queues");
   const filter = query.get("filter") ?? "";
   const all = query.has("all");
   const wanted = filter.toLowerCase();
   const shown = (data ?? []).filter(
-    (q) => (all || !isPassing(q)) && `${q.vhost} ${q.name}`.toLowerCase().includes(wanted),
+    (q) => (all || !isTemporary(q)) && `${q.vhost} ${q.name}`.toLowerCase().includes(wanted),
   );
-  const passing = (data ?? []).filter(isPassing).length;
+  const passing = (data ?? []).filter(isTemporary).length;
   return html`
     <${Heading} title="Queues">
       <div class="filters">
@@ -80,7 +80,7 @@ export function Queues() {
         </label>
       </div>
     <//>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     ${data &&
     html`<${QueueTable}
       queues=${shown}
@@ -92,15 +92,15 @@ export function Queues() {
 }
 
 export function Queue({ vhost, name }) {
-  const { query } = useHere();
+  const { query } = useRoute();
   const { data: queue, fault } = useLive(pathOf(["queues", vhost, name]));
   const [[Change], setChange] = useState([]); // wrapped in an array, because Preact would call a bare function
   const first = useRef(null); // the first non-empty state; its tab stays selected after it empties
-  const trail = useTrail(queue, (q) => [q.ready, q.publish_rate, q.ack_rate]);
+  const trail = useSamples(queue, (q) => [q.ready, q.publish_rate, q.ack_rate]);
   const deploys = useDeploys(vhost);
   const gone = fault?.status === 404;
   if (!queue || gone)
-    return html`<${Heading} title=${name} /><${Fault} fault=${fault} />`;
+    return html`<${Heading} title=${name} /><${RequestStatus} fault=${fault} />`;
   first.current ??= (STATES.find(([id]) => queue[id]) ?? STATES[0])[0];
   const state = query.get("state") ?? first.current;
   const values = (i) => trail.rows.map((row) => row[i]);
@@ -110,7 +110,7 @@ export function Queue({ vhost, name }) {
       ${hasRole(vhost, "operator") && html`<button onClick=${() => setChange([PauseQueue])}>${queue.settings.paused ? "Resume…" : "Pause…"}</button>`}
       ${hasRole(vhost, "app") && html`<button class="danger" onClick=${() => setChange([DeleteQueue])}>Delete queue…</button>`}
     <//>
-    <${Fault} fault=${fault} data=${queue} />
+    <${RequestStatus} fault=${fault} data=${queue} />
     <div class="card">
       <${Facts}
         of=${[

@@ -2,17 +2,17 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, useLive } from "./live.js";
-import { Fault, Name, Time, errorText, exact, span } from "./parts.js";
-import { Gaps, State, taskLink } from "./story.js";
+import { RequestStatus, Name, Time, errorText, exact, span } from "./parts.js";
+import { Gaps, State, taskLink } from "./timeline.js";
 import { Table } from "./tables.js";
 
 export function Schedule({ vhost }) {
   const [sort, setSort] = useState(null);
   const { data, fault } = useLive(pathOf(["schedule"], { vhost, limit: 100 }), 3000);
-  if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
+  if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const { schedulers, scheduled, scheduled_count: count } = data;
   return html`<div class="story">
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     <ul class="findings" hidden=${!schedulers.length}>
       ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${each.sentence}</li>`)}
     </ul>
@@ -36,12 +36,12 @@ export function Schedule({ vhost }) {
   </div>`;
 }
 
-const Soon = ({ ms, now }) => html`<span><${Time} ms=${ms} /> <span class="faint">${ms && `in ${span((ms - now) / 1000)}`}</span></span>`;
+const DueTime = ({ ms, now }) => html`<span><${Time} ms=${ms} /> <span class="faint">${ms && `in ${span((ms - now) / 1000)}`}</span></span>`;
 
 function entryColumns({ schedulers, now_ms: now }, vhost) {
   const next = (entry) => (entry.is_overdue
     ? html`<span class="word critical" title=${new Date(entry.next_ms).toString()}>overdue by ${span((now - entry.next_ms) / 1000)}</span>`
-    : html`<${Soon} ms=${entry.next_ms} now=${now} />`);
+    : html`<${DueTime} ms=${entry.next_ms} now=${now} />`);
   return [
     {
       name: "Entry",
@@ -67,7 +67,7 @@ function Result({ entry: { last, fault }, vhost }) {
 function etaColumns({ now_ms: now }, vhost) {
   const message = (line) => linkTo(["queues", vhost, line.queue, String(line.message_id)]);
   return [
-    { name: `Due${clusterClock()}`, cell: (line) => html`<${Soon} ms=${line.due_ms} now=${now} />` },
+    { name: `Due${clusterClock()}`, cell: (line) => html`<${DueTime} ms=${line.due_ms} now=${now} />` },
     { name: "Task", cell: (line) => html`<${Name} of=${line.task || `message ${line.message_id}`} href=${message(line)} />` },
     { name: "Arguments", rank: 3, cell: (line) => line.arguments && html`<code class="faint"><${Name} of=${line.arguments} /></code>` },
     { name: "Queue", rank: 2, cell: (line) => html`<${Name} of=${line.queue} href=${linkTo(["queues", vhost, line.queue])} />` },

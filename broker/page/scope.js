@@ -35,7 +35,7 @@ export function Vhosts({ vhost }) {
  * The time range selector. since: a key of SPANS, "deploy", "all" or Unix ms. until: Unix ms or "".
  * deploy: the latest deploy, to offer "Since deploy". all: whether to offer the whole history.
  */
-export function Spans({ since, until, deploy, all }) {
+export function TimeRangeSelector({ since, until, deploy, all }) {
   const choices = Object.entries(SPANS).map(([id, { button }]) => [id, button]);
   if (deploy) choices.unshift(["deploy", html`Since deploy <bdi class="name">${deploy.name}</bdi>`]);
   if (all) choices.push(["all", "All"]);
@@ -50,12 +50,12 @@ export function Spans({ since, until, deploy, all }) {
 }
 
 /** Show how far back the task history goes, or that it is disabled. */
-export function Kept({ vhost }) {
+export function HistoryRetention({ vhost }) {
   const { data } = useLive(pathOf(["history", "size"], { vhost }), 30000);
   if (data?.keep_ms === 0)
     return html`<p class="warning note">The task history is disabled, so runs are counted but not stored.</p>`;
   return html`<p class="more kept">${data?.oldest_ms && html`The task history goes back to <${Time} ms=${data.oldest_ms} />.`}</p>`;
 }
 
-export const NumbersOnly = () =>
+export const StatsOnlyNotice = () =>
   html`<p class="empty">Your role can see only task statistics. Viewing runs and errors requires the app role.</p>`;

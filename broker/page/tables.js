@@ -8,10 +8,10 @@ import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.j
 import { CHANGED } from "./live.js";
 import { exact } from "./parts.js";
 
-const AIMED_MS = 4000; // rows unfreeze this long after the last pointer movement
+const FREEZE_MS = 4000; // rows unfreeze this long after the last pointer movement
 
 /** Freeze rows under the pointer. Returns {rows, gone: a Set of removed rows, aim: event handlers}. */
-function useAim(rows, id, view) {
+function useFrozenRows(rows, id, view) {
   const [, again] = useReducer((count) => count + 1, 0);
   const held = useRef(null); // {view, rows} from when the pointer started moving
   const shown = useRef(rows);
@@ -32,7 +32,7 @@ function useAim(rows, id, view) {
     if (event.pointerType === "touch") return;
     held.current ??= { view, rows: shown.current };
     clearTimeout(timer.current);
-    timer.current = setTimeout(release, AIMED_MS);
+    timer.current = setTimeout(release, FREEZE_MS);
   };
   const gone = new Set();
   if (held.current && held.current.view !== view) held.current = null;
@@ -66,7 +66,7 @@ export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, 
   const name = sort?.replace(/^-/, "");
   const column = columns.find((each) => each.name === name && each.by);
   const ordered = column ? sorted(rows, column.by, sort[0] === "-") : rows;
-  const { rows: placed, gone, aim } = useAim(ordered, id, `${location.hash} ${view}`);
+  const { rows: placed, gone, aim } = useFrozenRows(ordered, id, `${location.hash} ${view}`);
   const shown = placed.slice(0, most);
   if (!placed.length) return html`<div><p class="empty">${empty}</p></div>`;
   const all = chosen && rows.every((row) => chosen.has(id(row)));

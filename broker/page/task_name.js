@@ -2,21 +2,21 @@
 
 import { html } from "./vendor/preact.js";
 import { hasRole, linkTo } from "./live.js";
-import { Count, Facts, Fault, Heading, duration } from "./parts.js";
+import { Count, Facts, RequestStatus, Heading, duration } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
 import { Runs } from "./history.js";
-import { Failed, NameTable, RunsChart, TimesChart, useNumbers } from "./numbers.js";
-import { Kept, NumbersOnly, SPANS, Spans, useDeploys } from "./scope.js";
+import { Failed, NameTable, RunsChart, TimesChart, useTaskStats } from "./stats.js";
+import { HistoryRetention, StatsOnlyNotice, SPANS, TimeRangeSelector, useDeploys } from "./scope.js";
 
 const OTHER_TASKS = "(other tasks)";
 
 export function TaskName({ vhost, name, since }) {
-  const { data, fault } = useNumbers(vhost, since, name);
+  const { data, fault } = useTaskStats(vhost, since, name);
   const deploys = useDeploys(vhost);
   const may = hasRole(vhost, "app");
   const filters = { vhost, task: name, since: data?.since_ms };
   const causes = useCauses(data && may ? filters : null, `${vhost} ${since}`);
-  const heading = html`<${Heading} title=${name}><${Spans} since=${since} /><//><${Fault} fault=${fault} data=${data} />`;
+  const heading = html`<${Heading} title=${name}><${TimeRangeSelector} since=${since} /><//><${RequestStatus} fault=${fault} data=${data} />`;
   if (!data) return heading;
   const { total } = data;
   return html`
@@ -54,8 +54,8 @@ export function TaskName({ vhost, name, since }) {
             <${Runs} filters=${{ vhost, task: name }} rows=${10} empty="No runs of this task in the history.">
               <a href=${linkTo(["tasks"], { vhost, task: name })}>Search all runs</a>
             <//>
-            <${Kept} vhost=${vhost} />
+            <${HistoryRetention} vhost=${vhost} />
           </section>`
-        : html`<${NumbersOnly} />`}
+        : html`<${StatsOnlyNotice} />`}
   `;
 }

@@ -1,18 +1,18 @@
 // Routing for the task pages (task by ID, task name, history and schedule), and the task detail page.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, hasRole, linkTo, pathOf, useHere, useLive, vhostIn } from "./live.js";
-import { Facts, Fault, Heading, Name, Time } from "./parts.js";
+import { request, hasRole, linkTo, pathOf, useRoute, useLive, vhostIn } from "./live.js";
+import { Facts, RequestStatus, Heading, Name, Time } from "./parts.js";
 import { Result } from "./results.js";
-import { Confirm } from "./decide.js";
+import { Confirm } from "./confirm.js";
 import { History } from "./history.js";
 import { Schedule } from "./schedule.js";
-import { NumbersOnly, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
-import { Story } from "./story.js";
+import { StatsOnlyNotice, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
+import { Timeline } from "./timeline.js";
 import { TaskName } from "./task_name.js";
 
 export function Tasks() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const [id, name, vhost] = [query.get("id")?.trim(), query.get("name"), vhostIn(query)];
   if (id) return html`<${OneTask} key=${`${vhost} ${id}`} id=${id} vhost=${vhost} />`;
   if (name) return html`<${TaskName} key=${`${vhost} ${name}`} name=${name} vhost=${vhost} since=${spanIn(query)} />`;
@@ -20,7 +20,7 @@ export function Tasks() {
 }
 
 export function Scheduled() {
-  const vhost = vhostIn(useHere().query);
+  const vhost = vhostIn(useRoute().query);
   return html`
     <${Heading} title="Schedule"><${Vhosts} vhost=${vhost} /><//>
     ${hasRole(vhost, "app")
@@ -52,19 +52,19 @@ function OneTask({ id, vhost }) {
       </div>
     <//>
     ${may
-      ? html`<${Story} vhost=${vhost} id=${id}>
+      ? html`<${Timeline} vhost=${vhost} id=${id}>
           <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
           <div class="result">${data?.result && !data.result.traceback && html`<${Result} result=${data.result} ended=${ended} />`}</div>
         <//>`
-      : html`<${NumbersOnly} />`}
-    ${decision === "again" && html`<${Again} task=${data} vhost=${vhost} close=${close} />`}
+      : html`<${StatsOnlyNotice} />`}
+    ${decision === "again" && html`<${RetryTaskDialog} task=${data} vhost=${vhost} close=${close} />`}
     ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${close} />`}
   `;
 }
 
 /** The stored result of a task, shown on its message's page. asked: the result of `useLive`. */
 export function StoredResult({ asked: { data, fault } }) {
-  if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
+  if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const { result, worker } = data;
   if (!result) return html`<div hidden></div>`;
   return html`<div><section class="card">
@@ -81,11 +81,11 @@ export function StoredResult({ asked: { data, fault } }) {
 }
 
 /** The Retry dialog. A failed run is retried only once unless the user confirms a warning. */
-function Again({ task, vhost, close }) {
+function RetryTaskDialog({ task, vhost, close }) {
   const [wasSent] = useState(Boolean(task.again_id));
   const [force, setForce] = useState(wasSent);
   const work = async () => {
-    const sent = await ask(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force } }).catch((why) => {
+    const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force } }).catch((why) => {
       if (why.status === 409 && why.message.includes("force")) setForce(true);
       throw why;
     });
@@ -101,7 +101,7 @@ function Again({ task, vhost, close }) {
 function Revoke({ id, vhost, close }) {
   const work = async () => {
     const body = { task_ids: [id], vhost };
-    const { removed, marked } = await ask("tasks/revoke", { method: "POST", body });
+    const { removed, marked } = await request("tasks/revoke", { method: "POST", body });
     const text = removed ? "The task was revoked." : marked ? "A worker has already received the task. It will not be redelivered." : "The task had already finished.";
     return { text };
   };

@@ -1,16 +1,16 @@
 // Admin pages: users and roles, the security switch, and the audit log.
 
 import { html, useState } from "./vendor/preact.js";
-import { ROLES, ask, loadUser, pathOf, useLive } from "./live.js";
-import { Entry, Fault, Name, Time, exact, plural } from "./parts.js";
+import { ROLES, request, loadUser, pathOf, useLive } from "./live.js";
+import { Entry, RequestStatus, Name, Time, exact, plural } from "./parts.js";
 import { Table } from "./tables.js";
-import { Confirm } from "./decide.js";
+import { Confirm } from "./confirm.js";
 
 export function Users() {
   const [[Change, user], setChange] = useState([]);
   const { data, fault } = useLive("users", 5000);
   const { data: security } = useLive("security", 5000);
-  if (!data || !security) return html`<${Fault} fault=${fault} />`;
+  if (!data || !security) return html`<${RequestStatus} fault=${fault} />`;
   const columns = [
     { name: "User", cell: (each) => html`<b><${Name} of=${each.name} /></b>` },
     {
@@ -47,8 +47,8 @@ function ChangeUser({ user, close }) {
     const grants = Object.fromEntries(roles.filter(([vhost, role]) => vhost && role));
     for (const vhost of Object.keys(user?.grants ?? {})) grants[vhost] ??= null;
     const body = { grants, password: password || undefined };
-    if (user) await ask(pathOf(["users", name]), { method: "PUT", body });
-    else await ask("users", { method: "POST", body: { ...body, name } });
+    if (user) await request(pathOf(["users", name]), { method: "PUT", body });
+    else await request("users", { method: "POST", body: { ...body, name } });
     return { text: `User ${name} ${user ? "was updated" : "was added"}.` };
   };
   const rows = [...roles, ["", "app"]]; // the blank last row adds a virtual host
@@ -75,7 +75,7 @@ function ChangeUser({ user, close }) {
 
 function DeleteUser({ user, close }) {
   const work = async () => {
-    await ask(pathOf(["users", user.name]), { method: "DELETE" });
+    await request(pathOf(["users", user.name]), { method: "DELETE" });
     return { text: `User ${user.name} was deleted.` };
   };
   return html`<${Confirm} title="Delete this user?" button="Delete user" danger name=${user.name} work=${work} close=${close}>
@@ -90,7 +90,7 @@ function Security({ security: { on, sessions, nodes }, close }) {
   const lacking = Object.entries(nodes).filter(([, lacks]) => lacks === null || lacks.length);
   const isReady = on || !(sessions.length + lacking.length);
   const work = async () => {
-    await ask("security", { method: "POST", body: { on: !on, force: !isReady } });
+    await request("security", { method: "POST", body: { on: !on, force: !isReady } });
     await loadUser().catch(() => {}); // shows the login form if one is now required
     return { text: `Security is ${on ? "off" : "on"}.` };
   };
@@ -117,7 +117,7 @@ function Security({ security: { on, sessions, nodes }, close }) {
 
 export function Audit() {
   const { data, fault } = useLive("audit", 10000);
-  if (!data) return html`<${Fault} fault=${fault} />`;
+  if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const columns = [
     { name: "Time", cell: (each) => html`<${Time} ms=${Date.parse(each.at)} />` },
     { name: "User", cell: (each) => html`<${Name} of=${each.user} />` },

@@ -1,17 +1,17 @@
 // The Workers page: Celery workers and their running tasks, former workers, and other clients.
 
 import { html, useState } from "./vendor/preact.js";
-import { ask, linkTo, hasRole, setFields, useHere, useLive, vhostIn } from "./live.js";
-import { Fault, Field, Heading, Name, ago, exact, plural } from "./parts.js";
-import { GoneWorkers } from "./gone_workers.js";
+import { request, linkTo, hasRole, setFields, useRoute, useLive, vhostIn } from "./live.js";
+import { RequestStatus, Field, Heading, Name, ago, exact, plural } from "./parts.js";
+import { LostWorkers } from "./lost_workers.js";
 import { processesOf } from "./processes.js";
 import { Table } from "./tables.js";
-import { Confirm } from "./decide.js";
+import { Confirm } from "./confirm.js";
 
 const TASKS = 3; // maximum number of running tasks listed per worker
 
 export function Workers() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const [ending, setEnding] = useState(null);
   const { data, fault } = useLive("sessions");
   const wanted = (query.get("filter") ?? "").toLowerCase();
@@ -62,13 +62,13 @@ export function Workers() {
     <${Heading} title="Workers">
       <${Field} label="Filter" value=${query.get("filter") ?? ""} change=${(text) => setFields({ filter: text })} main />
     <//>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     ${data && html`
       <${Table}
         label="Workers" columns=${ofWorkers} rows=${workers} id=${(each) => each.id}
         empty=${wanted ? "No matching workers." : "No Celery workers are connected."}
       />
-      <${GoneWorkers} vhost=${vhostIn(query)} wanted=${wanted} />
+      <${LostWorkers} vhost=${vhostIn(query)} wanted=${wanted} />
       <details open=${!workers.length}>
         <summary>Other clients (${exact(others.length)})</summary>
         <${Table} label="Other clients" columns=${ofOthers} rows=${others} id=${(each) => each.id} empty="No other clients." />
@@ -84,7 +84,7 @@ function End({ process, close }) {
     let done = 0;
     for (const { id } of sessions) {
       if (stopped()) break;
-      await ask(`sessions/${id}`, { method: "DELETE" });
+      await request(`sessions/${id}`, { method: "DELETE" });
       done += 1;
     }
     return { text: `Closed ${plural(done, "session")} of ${name}.` };

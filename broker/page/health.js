@@ -3,7 +3,7 @@
 import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.js";
 import { hasRole, link, linkTo } from "./live.js";
 import { exact, plural } from "./parts.js";
-import { FailureButtons, RunAgain } from "./again.js";
+import { FailureButtons, RetryFailuresDialog } from "./retry.js";
 import { useCauses } from "./failures.js";
 import { SPANS, nameLink } from "./scope.js";
 
@@ -27,7 +27,7 @@ const idOf = ({ name, text, about }) => (about?.vhost ? JSON.stringify([name, ab
 const REST_MS = 1500;
 
 /** Return the warnings, but keep their number fixed while the pointer moves, to avoid layout shifts. */
-function useSteady(findings) {
+function useStableFindings(findings) {
   const [, again] = useReducer((count) => count + 1, 0);
   const shown = useRef(findings);
   const timer = useRef(0);
@@ -80,19 +80,19 @@ function Summary({ numbers: { total }, causes, filters, since, decide }) {
 }
 
 /** The health summary. of: the warnings from /overview. Other props go to `Summary`. */
-export function Findings({ of, ...summary }) {
+export function HealthSummary({ of, ...summary }) {
   const [again, setAgain] = useState(null);
-  const all = useSteady(of);
+  const all = useStableFindings(of);
   const ofTasks = all.filter(isOfTasks);
   const others = all.filter((each) => !isOfTasks(each));
   const critical = others.filter((each) => each.severity === "critical").length;
   const hasRuns = summary.numbers?.total.runs > 0;
-  const isWell = !all.length && !summary.numbers?.total.failed;
+  const isHealthy = !all.length && !summary.numbers?.total.failed;
   const sentence = critical
     ? `${plural(critical, "critical problem")} ${critical === 1 ? "needs" : "need"} immediate attention.`
     : others.length
       ? `The cluster is running with ${plural(others.length, "warning")}.`
-      : isWell ? "The cluster is healthy." : "Nodes and queues are healthy.";
+      : isHealthy ? "The cluster is healthy." : "Nodes and queues are healthy.";
   const isExplained = ofTasks.some((each) => each.name === "RaftMQTasksFail" && each.about?.vhost === summary.filters.vhost);
   const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
   const tasks = html`<ul key="tasks" class="findings" hidden=${!ofTasks.length && !hasSummary}>
@@ -100,7 +100,7 @@ export function Findings({ of, ...summary }) {
     ${hasSummary && html`<${Summary} key="summary" ...${summary} decide=${setAgain} />`}
   </ul>`;
   const cluster = html`<div key="cluster">
-    <p class=${`${critical || !(hasRuns || ofTasks.length) ? "sentence" : "aside"} ${isWell ? "well" : ""}`} aria-live="polite">${sentence}</p>
+    <p class=${`${critical || !(hasRuns || ofTasks.length) ? "sentence" : "aside"} ${isHealthy ? "well" : ""}`} aria-live="polite">${sentence}</p>
     ${others.length > 0 && html`<ul class="findings">
       ${others.map((each) => html`<li key=${each.text} class=${each.severity}>
         <a href=${linkOf(each)}><bdi>${each.text}</bdi></a> ${each.advice}
@@ -109,6 +109,6 @@ export function Findings({ of, ...summary }) {
   </div>`;
   return html`<section class="card news" aria-label="Health checks">
     ${critical ? [cluster, tasks] : [tasks, cluster]}
-    ${again && html`<${RunAgain} key="again" filters=${again} close=${() => setAgain(null)} />`}
+    ${again && html`<${RetryFailuresDialog} key="again" filters=${again} close=${() => setAgain(null)} />`}
   </section>`;
 }

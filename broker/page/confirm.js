@@ -5,13 +5,13 @@
 //                              '--------- error --------'
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask, pollNow, hasRole, pathOf, useLive } from "./live.js";
+import { request, pollNow, hasRole, pathOf, useLive } from "./live.js";
 import { Dialog, Entry, exact, plural } from "./parts.js";
 
 const COUNTED_MAX = 10000; // the dry run stops counting at this many messages
-const RATED_FROM = 100; // the dialog offers a rate limit for this many messages or more
+const RATE_LIMIT_FROM = 100; // the dialog offers a rate limit for this many messages or more
 
-const say = (text) => window.dispatchEvent(new CustomEvent("said", { detail: text }));
+const showToast = (text) => window.dispatchEvent(new CustomEvent("said", { detail: text }));
 
 /**
  * A dialog that asks for confirmation and then applies a change. Cancel has the initial focus.
@@ -30,13 +30,13 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
     event.preventDefault();
     setAt({ stage: "working", done: 0 });
     try {
-      const told = await work({
+      const reply = await work({
         stopped: () => stopped.current,
         progress: (done) => setAt({ stage: "working", done }),
       });
       pollNow();
-      if (told.warnings || Object.keys(told.skipped ?? {}).length) return setAt({ stage: "told", ...told });
-      say(told.text);
+      if (reply.warnings || Object.keys(reply.skipped ?? {}).length) return setAt({ stage: "finished", ...reply });
+      showToast(reply.text);
       return close(true);
     } catch (fault) {
       pollNow();
@@ -88,7 +88,7 @@ export const changesOf = (state, came_back) =>
   (CHANGES[state] ?? []).filter(([verb]) => verb !== "redrive" || came_back);
 
 /** Action buttons for the selected messages, or for all matching messages if none are selected. */
-export function Decisions({ queue, state, filter = {}, chosen, one, came_back, done }) {
+export function MessageActions({ queue, state, filter = {}, chosen, one, came_back, done }) {
   const [change, setChange] = useState(null);
   const ids = [...chosen];
   const which = one ? "" : ids.length ? exact(ids.length) : "all";
@@ -105,11 +105,11 @@ export function Decisions({ queue, state, filter = {}, chosen, one, came_back, d
         onClick=${() => setChange(each)}
       >${phrase(each[1], which)}…</button>`,
     )}
-    ${change && html`<${Decide} queue=${queue} state=${state} filter=${filter} ids=${ids} change=${change} close=${close} />`}
+    ${change && html`<${MessageActionDialog} queue=${queue} state=${state} filter=${filter} ids=${ids} change=${change} close=${close} />`}
   </div>`;
 }
 
-export function Decide({ queue, state, filter, ids, change, note, close }) {
+export function MessageActionDialog({ queue, state, filter, ids, change, note, close }) {
   const [verb, button, past] = change;
   const title = phrase(button, "");
   const [counted, setCounted] = useState(null);
@@ -127,17 +127,17 @@ export function Decide({ queue, state, filter, ids, change, note, close }) {
 
   useEffect(() => {
     let closed = false;
-    const look = async () => {
+    const countMatches = async () => {
       let matched = 0;
       let after;
       do {
-        const seen = await ask(path, { method: "POST", body: { ...wish, ...target, after, dry_run: true } });
+        const seen = await request(path, { method: "POST", body: { ...wish, ...target, after, dry_run: true } });
         matched += seen.matched;
         after = seen.next ?? undefined;
       } while (after && matched < COUNTED_MAX && !closed);
       if (!closed) setCounted({ matched, more: Boolean(after) });
     };
-    look().catch((why) => closed || setFault(why));
+    countMatches().catch((why) => closed || setFault(why));
     return () => (closed = true);
   }, []);
 
@@ -158,7 +158,7 @@ export function Decide({ queue, state, filter, ids, change, note, close }) {
     do {
       const body = { ...wish, ...target, after };
       if (rate) body.rate = Number(rate);
-      const seen = await ask(path, { method: "POST", body });
+      const seen = await request(path, { method: "POST", body });
       done += seen.done;
       for (const [why, times] of Object.entries(seen.skipped)) skipped[why] = (skipped[why] ?? 0) + times;
       after = seen.next ?? undefined;
@@ -183,7 +183,7 @@ export function Decide({ queue, state, filter, ids, change, note, close }) {
     </p>
     ${note && html`<p class="warning note">${note}</p>`}
     ${verb === "move" && html`<${Target} vhost=${queue.vhost} value=${to} change=${setTo} />`}
-    ${verb !== "delete" && matched >= RATED_FROM && html`<${Entry}
+    ${verb !== "delete" && matched >= RATE_LIMIT_FROM && html`<${Entry}
       label="Rate limit (messages per second), to avoid overloading workers" type="number" min="1" placeholder="no limit"
       value=${rate} change=${setRate}
     />`}
@@ -203,7 +203,7 @@ export function DeleteQueue({ queue, close }) {
   const { vhost, name } = queue;
   const within = queue.ready + queue.scheduled + queue.checked_out + queue.parked;
   const work = async () => {
-    await ask(pathOf(["queues", vhost, name]), { method: "DELETE" });
+    await request(pathOf(["queues", vhost, name]), { method: "DELETE" });
     location.hash = "#/queues";
     return { text: `Queue ${name} was deleted.` };
   };
@@ -220,7 +220,7 @@ export function PauseQueue({ queue, close }) {
   const { vhost, name, settings } = queue;
   const verb = settings.paused ? "resume" : "pause";
   const work = async () => {
-    await ask(pathOf(["queues", vhost, name, verb]), { method: "POST", body: {} });
+    await request(pathOf(["queues", vhost, name, verb]), { method: "POST", body: {} });
     return { text: `Queue ${name} ${settings.paused ? "was resumed" : "was paused"}.` };
   };
   const label = settings.paused ? "Resume" : "Pause";

@@ -2,38 +2,38 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
-import { Facts, Fault, Name, Time, duration, errorText, exact } from "./parts.js";
+import { Facts, RequestStatus, Name, Time, duration, errorText, exact } from "./parts.js";
 import { Traceback } from "./results.js";
 import { Table } from "./tables.js";
 
 const LISTED = 200;
 const LISTED_MAX = 10000;
-const COLOURS = {
+const COLORS = {
   success: "good", running: "chosen", held: "chosen", retry: "warning", revoked: "warning", ignored: "warning",
   failure: "critical", crashed: "critical", rejected: "critical", lost: "critical", dead: "critical",
 };
-const UNDER_WAY = ["waiting", "scheduled", "held", "running"];
+const UNFINISHED = ["waiting", "scheduled", "held", "running"];
 
-const colourOf = (state) => COLOURS[state] ?? "plain";
+const colorOf = (state) => COLORS[state] ?? "plain";
 const wordOf = (state) => state.replace("_", " ");
-export const State = ({ of }) => html`<span class=${`word ${colourOf(of)}`}>${wordOf(of)}</span>`;
+export const State = ({ of }) => html`<span class=${`word ${colorOf(of)}`}>${wordOf(of)}</span>`;
 export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
 
 /** Notes about data that the node could not retrieve. */
 export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap} class="note">${gap}</li>`)}</ul>`;
 
 /** The timeline page. children: extra content for the first card. */
-export function Story({ vhost, id, children }) {
+export function Timeline({ vhost, id, children }) {
   const [limit, setLimit] = useState(LISTED);
   const { data, fault } = useLive(pathOf(["tasks", id, "story"], { vhost, limit }), 3000, { view: `${vhost} ${id}` });
-  if (!data && fault?.status === 404 && !fault.isOfOldNode) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
-  if (!data) return html`<div><${Fault} fault=${fault} /></div>`;
+  if (!data && fault?.status === 404 && !fault.isUnsupportedByNode) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
+  if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const { task, header, group, now_ms: now } = data;
   const more = limit < LISTED_MAX && (() => setLimit(Math.min(LISTED_MAX, 5 * limit)));
   const shared = { vhost, now, id, more };
   const traceback = [task, ...data.runs.toReversed()].find((run) => run?.traceback)?.traceback;
   return html`<div class="story">
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     <section class="card" aria-label="Current state">
       <p class="sentence">${data.sentence}</p>
       ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parent tasks, root first">
@@ -57,7 +57,7 @@ export function Story({ vhost, id, children }) {
       <h2>Timeline</h2>
       <${Axis} lines=${data.runs} now=${now} />
       <ol class="moments">
-        ${data.events.map((event, at) => html`<li key=${at} class=${`is-${colourOf(event.state)}`}>
+        ${data.events.map((event, at) => html`<li key=${at} class=${`is-${colorOf(event.state)}`}>
           <span class="faint">${event.at_ms ? html`<${Time} ms=${event.at_ms} />` : "now"}</span> <bdi>${event.text}</bdi>
         </li>`)}
       </ol>
@@ -107,7 +107,7 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
   return html`<section aria-label=${title}>
     <div class="heading">
       <h2>${title}</h2>
-      <span>${Object.entries(states).map(([state, count]) => html`${" "}<span key=${state} class=${`word ${colourOf(state)}`}>${exact(count)} ${wordOf(state)}</span>`)}</span>
+      <span>${Object.entries(states).map(([state, count]) => html`${" "}<span key=${state} class=${`word ${colorOf(state)}`}>${exact(count)} ${wordOf(state)}</span>`)}</span>
     </div>
     ${children}
     <${Table} label=${title} columns=${columns} rows=${tasks} id=${(line) => line.task_id} empty="No tasks found." />
@@ -121,7 +121,7 @@ const noteOf = (line) => [line.retries > 0 && `retry ${line.retries}`, errorText
 
 // --- Timeline bars ---------------------------------------------------------------------------
 
-const endOf = (line, now) => line.ended_ms ?? (UNDER_WAY.includes(line.state) ? Math.max(now, line.begun_ms ?? 0, line.sent_ms) : line.sent_ms);
+const endOf = (line, now) => line.ended_ms ?? (UNFINISHED.includes(line.state) ? Math.max(now, line.begun_ms ?? 0, line.sent_ms) : line.sent_ms);
 
 /** Return the [first, last] timestamps that the given tasks span. */
 function rangeOf(lines, now) {
@@ -140,7 +140,7 @@ function Bar({ line, range: [first, last], now }) {
   const title = `waited ${duration((begun - line.sent_ms) / 1000)}${line.begun_ms && ran ? `, ran ${duration((end - begun) / 1000)}` : ""}`;
   return html`<div class="lane" role="img" title=${title} aria-label=${title}>
     <i class="waited" style=${place(line.sent_ms, begun)}></i>
-    ${ran && html`<i class=${`ran is-${colourOf(line.state)}`} style=${place(begun, end)}></i>`}
+    ${ran && html`<i class=${`ran is-${colorOf(line.state)}`} style=${place(begun, end)}></i>`}
   </div>`;
 }
 

@@ -1,14 +1,14 @@
 // The Dead letters page: counts by queue, task and reason, with bulk actions.
 
 import { html, useState } from "./vendor/preact.js";
-import { linkTo, hasRole, pathOf, useHere, useLive, vhostIn } from "./live.js";
-import { Count, Fault, Heading, Name, Time, exact } from "./parts.js";
+import { linkTo, hasRole, pathOf, useRoute, useLive, vhostIn } from "./live.js";
+import { Count, RequestStatus, Heading, Name, Time, exact } from "./parts.js";
 import { Table } from "./tables.js";
-import { Decide, changesOf, phrase } from "./decide.js";
+import { MessageActionDialog, changesOf, phrase } from "./confirm.js";
 import { reasonText } from "./messages.js";
 
 export function Dead() {
-  const { query } = useHere();
+  const { query } = useRoute();
   const [decision, setDecision] = useState(null);
   const vhost = vhostIn(query, "/");
   const { data, fault } = useLive(pathOf(["dead"], { vhost }), 5000);
@@ -47,7 +47,7 @@ export function Dead() {
         also in virtual host <bdi>${other}</bdi>
       </a>`)}
     <//>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     ${data && html`<${Table}
       label="Dead letters"
       columns=${columns}
@@ -56,7 +56,7 @@ export function Dead() {
       empty=${`No dead letters in virtual host ${vhost}.`}
     />`}
     ${data?.next && html`<p class="more">Only the first ${exact(data.looked)} dead letters are counted.</p>`}
-    ${decision && html`<${Decide}
+    ${decision && html`<${MessageActionDialog}
       queue=${{ vhost, name: decision.group.queue }}
       state=${decision.group.state}
       filter=${{ task: decision.group.task }}

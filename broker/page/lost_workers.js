@@ -2,15 +2,15 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, useLive } from "./live.js";
-import { Fault, Name, Time, exact, plural, span } from "./parts.js";
-import { RunAgain } from "./again.js";
+import { RequestStatus, Name, Time, exact, plural, span } from "./parts.js";
+import { RetryFailuresDialog } from "./retry.js";
 import { Vhosts, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
 const TASKS = 5; // maximum number of lost tasks, and of requeued tasks, listed per worker
 
 /** wanted: lowercase text to match against the worker's name and host. */
-export function GoneWorkers({ vhost, wanted }) {
+export function LostWorkers({ vhost, wanted }) {
   const [again, setAgain] = useState(null);
   const { data, fault } = useLive(pathOf(["workers", "gone"], { vhost }), 4000);
   const may = hasRole(vhost, "app");
@@ -51,11 +51,11 @@ export function GoneWorkers({ vhost, wanted }) {
   const rows = (data ?? []).filter((each) => `${each.worker} ${each.host}:${each.pid}`.toLowerCase().includes(wanted));
   return html`<section>
     <div class="heading"><h2>Workers stopped or lost in the last day</h2><${Vhosts} vhost=${vhost} /></div>
-    <${Fault} fault=${fault} data=${data} />
+    <${RequestStatus} fault=${fault} data=${data} />
     <div>${data && html`<${Table}
       label="Stopped and lost workers" columns=${columns} rows=${rows.sort((a, b) => isBad(b) - isBad(a))} id=${(each) => each.session} first=${10}
       empty=${wanted ? "No matching workers." : "No workers stopped or were lost."}
     />`}</div>
-    ${again && html`<${RunAgain} filters=${again} close=${() => setAgain(null)} />`}
+    ${again && html`<${RetryFailuresDialog} filters=${again} close=${() => setAgain(null)} />`}
   </section>`;
 }

@@ -1,14 +1,14 @@
 // Task statistics: a bar chart of runs, line charts of durations, and a table by task name.
 
 import { html } from "./vendor/preact.js";
-import { hasRole, linkTo, pathOf, setFields, useHere, useLive } from "./live.js";
+import { hasRole, linkTo, pathOf, setFields, useRoute, useLive } from "./live.js";
 import { Bars, Chart, barsOf } from "./charts.js";
 import { Count, Name, Time, duration, errorText, exact, share } from "./parts.js";
 import { SPANS, nameLink, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
 /** Poll the task statistics. since: a key of SPANS. task: an optional task name. */
-export function useNumbers(vhost, since, task) {
+export function useTaskStats(vhost, since, task) {
   const { step, every } = SPANS[since];
   return useLive(pathOf(["history", "numbers"], { vhost, since, step, task }), every);
 }
@@ -46,7 +46,7 @@ export function RunsChart({ numbers, since, deploys, vhost, task }) {
     ["succeeded", "succeeded", counts((each) => each.states.success)],
     ["other", "other", counts(({ runs, failed, states }) => runs - failed - (states.retry ?? 0) - (states.success ?? 0))],
   ];
-  const tell = (i) =>
+  const tooltipRows = (i) =>
     steps[i]
       ? Object.entries(steps[i].states).map(([state, count]) => [STATES[state]?.[1] ?? state, exact(count)])
       : [["runs", "none"]];
@@ -55,7 +55,7 @@ export function RunsChart({ numbers, since, deploys, vhost, task }) {
     if (steps[i]) location.hash = linkTo(["tasks"], { vhost, task, since: begin, until: begin + numbers.step_ms });
   };
   return html`<div class="card"><${Bars}
-    title=${`Runs per ${SPANS[since].per}`} ...${frame} parts=${parts} deploys=${deploys} tell=${tell}
+    title=${`Runs per ${SPANS[since].per}`} ...${frame} parts=${parts} deploys=${deploys} tooltipRows=${tooltipRows}
     open=${hasRole(vhost, "app") ? open : undefined} empty=${!numbers.total.runs && `No runs ${SPANS[since].words}.`}
   /></div>`;
 }
@@ -86,7 +86,7 @@ export const Failed = ({ of: { failed, runs } }) =>
     : html`<span class="faint">0</span>`;
 
 export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty }) {
-  const { query } = useHere();
+  const { query } = useRoute();
   const starts = startsOf(numbers);
   const sort = query.get("sort") ?? "-Failed";
   // Keep the sort column visible on narrow screens.

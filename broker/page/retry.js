@@ -1,13 +1,13 @@
 // Buttons for failed runs: view an example, or retry them all after a dry run and confirmation.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
-import { LONG_MS, ask, pathOf } from "./live.js";
+import { LONG_MS, request, pathOf } from "./live.js";
 import { Dialog, Time, exact, plural } from "./parts.js";
-import { Confirm } from "./decide.js";
+import { Confirm } from "./confirm.js";
 import { taskLink } from "./scope.js";
 
 const LISTED = 5; // maximum number of causes listed in the dialog
-const LEFT_OUT = {
+const SKIP_REASONS = {
   already: "already retried",
   succeeded: "that later succeeded",
   without_message: "with no stored message (too large, or the callback of a failed chord)",
@@ -16,7 +16,7 @@ const LEFT_OUT = {
 
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
-/** causes: the causes matching `filters`, most frequent first. decide(filters): optional; opens `RunAgain`. */
+/** causes: the causes matching `filters`, most frequent first. decide(filters): optional; opens `RetryFailuresDialog`. */
 export function FailureButtons({ causes, filters, decide, main }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
   return html`<span class="buttons">
@@ -29,23 +29,23 @@ const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, v
 
 /** Count the tasks to retry, and pin the time range so that later failures are not retried unseen. */
 async function dryRun(filters, signal) {
-  const causes = await ask(pathOf(["history", "failures"], filters), { signal, within: LONG_MS });
+  const causes = await request(pathOf(["history", "failures"], filters), { signal, within: LONG_MS });
   if (!causes.length) return { causes, sent: 0 };
   const first = causes.reduce((ms, each) => Math.min(ms, each.first_ms), Infinity);
   const last = causes.reduce((ms, each) => Math.max(ms, each.last_ms), 0);
   const body = { ...given(filters), since: String(first), until: String(last + 1) };
-  const told = await ask("history/again", { method: "POST", body: { ...body, dry_run: true }, signal, within: LONG_MS });
-  return { ...told, causes, first, last, body };
+  const reply = await request("history/again", { method: "POST", body: { ...body, dry_run: true }, signal, within: LONG_MS });
+  return { ...reply, causes, first, last, body };
 }
 
-export function RunAgain({ filters, close }) {
+export function RetryFailuresDialog({ filters, close }) {
   const [{ seen, fault }, setState] = useState({});
   useEffect(() => {
     const end = new AbortController();
     dryRun(filters, end.signal).then((found) => setState({ seen: found }), (why) => end.signal.aborted || setState({ fault: why }));
     return () => end.abort();
   }, []);
-  const leftOut = html`<div>${Object.entries(LEFT_OUT).map(([field, why]) => seen?.[field] > 0 && html`<p key=${field}>
+  const leftOut = html`<div>${Object.entries(SKIP_REASONS).map(([field, why]) => seen?.[field] > 0 && html`<p key=${field}>
     Skipped: ${exact(seen[field])} ${why}.
   </p>`)}</div>`;
   if (!seen?.sent)
@@ -56,8 +56,8 @@ export function RunAgain({ filters, close }) {
     <//>`;
   const { causes, sent } = seen;
   const work = async () => {
-    const told = await ask("history/again", { method: "POST", body: seen.body, within: LONG_MS });
-    return { text: `${plural(told.sent, "task")} ${told.sent === 1 ? "was" : "were"} retried.` };
+    const reply = await request("history/again", { method: "POST", body: seen.body, within: LONG_MS });
+    return { text: `${plural(reply.sent, "task")} ${reply.sent === 1 ? "was" : "were"} retried.` };
   };
   return html`<${Confirm} title=${`Retry ${plural(sent, "task")}?`} button=${`Retry ${exact(sent)}`} atOnce work=${work} close=${close}>
     <p>These runs failed between <${Time} ms=${seen.first} /> and <${Time} ms=${seen.last} />:</p>
