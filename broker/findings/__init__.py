@@ -41,10 +41,10 @@ __all__ = [
 ]
 
 ALARMS: Final = [
-    alarm
+    alert
     for subject in (availability, tasks, nodes, queues, usage, cluster)
-    for alarm in REGISTERED
-    if alarm.look.__module__ == subject.__name__
+    for alert in REGISTERED
+    if alert.look.__module__ == subject.__name__
 ]
 """All rules, in the order in which the documentation lists them."""
 
@@ -66,12 +66,12 @@ def findings(
             severity=severity,
             text=text,
             link=link,
-            help=alarm.help,
-            name=alarm.name,
-            advice=alarm.advice,
+            help=alert.help,
+            name=alert.name,
+            advice=alert.advice,
             about=about[0] if about else {},
         )
-        for alarm in ALARMS
-        for severity, text, link, *about in alarm.look(seen)
+        for alert in ALARMS
+        for severity, text, link, *about in alert.look(seen)
     ]
     return sorted(found, key=lambda each: each.severity is not CRITICAL)

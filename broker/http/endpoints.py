@@ -246,11 +246,11 @@ class Endpoint(NamedTuple):
                 )
                 return await self._sent(request, await _while_asked(request, answer))
 
-            def look(client: Any) -> web.Response:
+            def respond(client: Any) -> web.Response:
                 answer = response(self.answer(client, **given))
                 return compressed(answer, request.headers) if request.method == "GET" else answer
 
-            return await clients.answer(vhost, look, asker)
+            return await clients.answer(vhost, respond, asker)
 
         return handle
 

@@ -213,12 +213,12 @@ class NodePages:
         sizes: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
         moves = self._view.members().uneven
 
-        def told(gathered: GatheredStatus) -> None:
+        def on_sizes(gathered: GatheredStatus) -> None:
             if not sizes.done():
                 sizes.set_result(gathered.known.sizes)
 
         if moves:
-            self._view.gather("sizes", told)
+            self._view.gather("sizes", on_sizes)
         known = await sizes if moves else {}
         return [msgspec.structs.replace(move, bytes=known.get(move.shard)) for move in moves]
 
@@ -291,11 +291,11 @@ class NodePages:
             raise Refused(f"there is no shard {shard}", Code.NOT_FOUND)
         answered: asyncio.Future[msgspec.Raw | Refusal] = asyncio.get_running_loop().create_future()
 
-        def told(answer: msgspec.Raw | Refusal) -> None:
+        def on_part(answer: msgspec.Raw | Refusal) -> None:
             if not answered.done():
                 answered.set_result(answer)
 
-        give_up = self._view.backups.ask(int(shard), body.wish, told)
+        give_up = self._view.backups.ask(int(shard), body.wish, on_part)
         try:
             answer = await asyncio.wait_for(answered, BACKUP_S)
         except asyncio.TimeoutError:
