@@ -1,21 +1,21 @@
-"""Gives a backup of the running cluster what it lacks of a shard, part by part.
+"""Serves a shard to an online backup, one part at a time.
 
     backup                                shard's leader
       has nothing       ----------------->
-                        <-- bodies -------   those that are alive, up to the checkpoint
+                        <-- bodies -------   live bodies, up to the checkpoint
       has these bodies  ----------------->
                         <-- checkpoint ---   the state, in chunks
-                        <-- entries ------   of the log behind it, up to the newest
-      has entry 812     ----------------->   ... and again, until all shards are level
+                        <-- entries ------   the log after the checkpoint
+      has entry 812     ----------------->   ... repeated until all shards have caught up
 
-The backup says each time how much it has, so the leader remembers nothing, and the next leader goes
-on. It is like a replica that is behind (snapshots/incoming_snapshot.py): bodies stay valid under
-any leader, and with any later checkpoint. If the log behind its checkpoint is gone, it gets the
-newer one.
+Each request states the backup's progress, so the leader keeps no state and a new leader can
+continue after a failover. As for a lagging replica (snapshots/incoming_snapshot.py), bodies remain
+valid under any leader and any later checkpoint. If the log after the backup's checkpoint has been
+compacted, the backup receives the newer checkpoint.
 
-If most disks are lost, the shards on those that are left are read in the same way. A backup is
-these parts in a file (`broker/backup/file_format.py`). `broker/backup/restored_state.py` makes the
-state of a new cluster of them.
+If a majority of the disks is lost, the shards on the remaining disks are read in the same way. A
+backup file is a sequence of these parts (`broker/backup/file_format.py`), from which
+`broker/backup/restored_state.py` builds the state of a new cluster.
 """
 
 from __future__ import annotations
@@ -34,43 +34,43 @@ from broker.wire.commands import last_id
 from raftlog.messages import Entry
 
 QUESTION: Final = "backup"
-"""The kind of the question that `BackupSource` answers."""
+"""The query type that `BackupSource` handles."""
 PART_BYTES: Final = 256 << 10
-"""Size of a part: clients wait while the leader collects it. A single message can be larger."""
+"""Target size of a part. Clients wait while it is collected. A single message may exceed it."""
 
 
 class BackupProgress(msgspec.Struct, frozen=True, array_like=True):
-    """How much of a shard a backup has."""
+    """How much of a shard a backup has received."""
 
-    bodies: int = 0  #: all bodies with ids up to this one that were alive
-    checkpoint: int = -1  #: index of the checkpoint; 0: the shard had none yet; -1: not begun
-    chunks: int = 0  #: number of its chunks that are there
-    is_whole: bool = False  #: all of them are
-    entry: int = 0  #: if so, also the log up to this entry
+    bodies: int = 0  #: has all live bodies up to this ID
+    checkpoint: int = -1  #: checkpoint index; 0 if the shard had none, -1 if not started
+    chunks: int = 0  #: number of checkpoint chunks received
+    is_whole: bool = False  #: the checkpoint is complete
+    entry: int = 0  #: last log entry received, once the checkpoint is complete
 
 
 class BackupRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for the next part."""
+    """A request for the next part of a shard."""
 
     has: BackupProgress = BackupProgress()
     only_bodies: bool = False
-    """Not the checkpoint yet: as long as a backup needs the log behind it, the log grows."""
+    """Postpone the checkpoint, because the log can't be compacted while a backup depends on it."""
 
 
 class BackupTicket(msgspec.Struct, frozen=True):
-    """What a node says when a backup begins."""
+    """A node's response when a backup starts."""
 
-    cluster: str  #: its name
+    cluster: str  #: the cluster's name
     shards: int
-    version: str  #: of the node
-    ticket: str  #: to be sent to this node with each request for a part
+    version: str  #: the node's RaftMQ version
+    ticket: str  #: must be sent to the same node with each request for a part
 
 
 class BackupPull(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What is posted to a node to get a part of a backup."""
+    """The request body for fetching one part of a backup."""
 
     ticket: str  #: from `POST /cluster/backup` at the same node
-    wish: BackupRequest  #: how much of the shard the backup has, see `broker/cluster/backup.py`
+    wish: BackupRequest  #: the backup's progress in this shard; see `broker/cluster/backup.py`
 
 
 class CheckpointPart(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -84,14 +84,14 @@ class CheckpointPart(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class BodiesPart(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Bodies of messages, results and cached values."""
+    """A batch of message bodies, results and cached values."""
 
     shard: int
     bodies: list[tuple[int, bytes]]  #: (id, encoded command)
 
 
 class EntriesPart(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Entries of a shard's log, in order."""
+    """Consecutive entries of a shard's log."""
 
     shard: int
     entries: list[Entry]
@@ -101,17 +101,17 @@ BackupPart: TypeAlias = CheckpointPart | BodiesPart | EntriesPart
 
 
 class BackupAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """The next part, and how much the backup has with it."""
+    """The next part of a shard, and the backup's progress including that part."""
 
     has: BackupProgress
-    applied: int  #: the newest entry at the leader
-    now_ms: int  #: the leader's time of day
-    left: int  #: how many bodies are still to come
-    part: BackupPart | None = None  #: None: there is no more at the moment
+    applied: int  #: index of the last entry that the leader has applied
+    now_ms: int  #: the leader's wall-clock time
+    left: int  #: number of bodies that remain
+    part: BackupPart | None = None  #: None if the backup has caught up
 
 
 class BackupSource:
-    """Answers `BackupRequest`, as the leader of a shard."""
+    """Handles `BackupRequest` on the leader of a shard."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -124,18 +124,18 @@ class BackupSource:
             return Refusal(Code.NOT_FOUND, f"shard {number} is not here")
         answer = self._reader.answer(shard, request, self._cluster.unix_ms)
         if not request.only_bodies and not isinstance(answer.part, BodiesPart):
-            shard.pulled_ms = self._cluster.now_ms  # it keeps the log behind the checkpoint
+            shard.pulled_ms = self._cluster.now_ms  # delays log compaction
         return answer
 
 
 class ShardReader:
-    """Reads a shard for a backup. It may be a leader's, or one that was opened from a disk."""
+    """Reads a shard for a backup, either on a running leader or from an offline data directory."""
 
     def __init__(self, part_bytes: int = PART_BYTES) -> None:
         self._bodies = LivingBodies(part_bytes)
 
     def answer(self, shard: Shard, request: BackupRequest, now_ms: int) -> BackupAnswer:
-        """Return the next part. now_ms: the time of day."""
+        """Return the next part. `now_ms` is the wall-clock time."""
         has, part = self._next(shard, request)
         reach = shard.storage.checkpoint.index if shard.storage.checkpoint is not None else 0
         left = shard.machine.count_between(has.bodies + 1, last_id(reach))

@@ -1,19 +1,19 @@
-"""The clocks of a node: time of day, time without pauses, and ticks that make time pass in shards.
+"""A node's clocks: validated wall-clock time, time excluding pauses, and ticks for shard timers.
 
-The time of entries never goes back. So a single entry with a time far ahead would make everything
-due at once, and nothing could undo that. Therefore a node does not trust its clock if a majority of
-the nodes contradicts the clock:
+Entry timestamps never decrease, so a single entry with a timestamp far in the future would
+irreversibly fire every timer. A node therefore distrusts its clock if a majority of the nodes
+contradicts it:
 
-    own clock    ... 12:00:01                       16:00:02  <- jumped
-    others say       12:00:01   12:00:00            12:00:02   12:00:01
-    this node goes by     12:00:01                        12:00:02, and says so in its log
+    own clock       ... 12:00:01                16:00:02  <- jumped
+    peers report        12:00:01   12:00:00     12:00:02   12:00:01
+    this node uses      12:00:01                12:00:02, and logs the skew
 
-A node remembers the time that each other node last reported. It adds the time since then by a clock
-that nobody can set.
+Each peer's time is estimated from its last report plus the monotonic time elapsed since then.
 
-In a machine, time passes only with its entries. If something is due and no entry comes, the leader
-of the shard proposes a `Tick`, one at a time. It looks at each of the node's ticks, and once in
-between if something falls due then: a rate of 10 a second would lose 5 % by waiting for the next.
+Time in a state machine advances only through log entries. If a timer is due and no entry arrives,
+the shard's leader proposes a `Tick`, at most one at a time. The leader checks on every node tick,
+and once in between if a timer expires before the next one; otherwise a rate limit of 10 per second
+would lose 5% of its throughput.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from broker.wire.commands import Tick
 
 @dataclass(frozen=True, slots=True)
 class _Proposed:
-    """A `Tick` under way: the leader's term, and the end of its log before the `Tick`."""
+    """A pending `Tick`: the leader's term and its last log index when the `Tick` was submitted."""
 
     term: int
     index: int
 
 
 class TimeEntries:
-    """Proposes a `Tick` if something is due in a shard that this node leads, or in memory."""
+    """Proposes a `Tick` when a timer is due in a shard led by this node or in the memory shard."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._proposed: dict[int, _Proposed] = {}
-        self.next_ms = NEVER  #: when the next thing will be due that was not at the last look
+        self.next_ms = NEVER  #: the earliest timer that was not yet due at the last check
 
     def tick(self) -> None:
-        """Propose a `Tick` for each shard in which something is due."""
+        """Propose a `Tick` for each shard that has a timer due."""
         self.next_ms = NEVER
         for number, shard in self._cluster.shards.items():
             if not shard.in_service:
@@ -57,7 +57,8 @@ class TimeEntries:
             self._cluster.memory.submit(Tick())
 
     def _is_due(self, machine: ShardMachine) -> bool:
-        # An earlier leader's clock may have been ahead. So the machine's own time counts too.
+        # Also compare with the state machine's time, because an earlier leader's clock may have
+        # been ahead.
         due = machine.due_ms()
         if due is not None and due <= max(self._cluster.unix_ms, machine.now_ms):
             return True
@@ -65,7 +66,7 @@ class TimeEntries:
         return False
 
     def _is_on_its_way(self, shard: Shard) -> bool:
-        """Return whether the last `Tick` may still wait: no later entry was applied."""
+        """Return whether the last `Tick` may still be pending: no newer entry has been applied."""
         proposed = self._proposed.get(shard.number)
         if proposed is None or proposed.term != shard.raft.term:
             return False
@@ -73,43 +74,43 @@ class TimeEntries:
 
 
 AHEAD_MAX_MS = 60_000
-"""A node trusts its clock up to this far ahead of a majority."""
+"""How far a node's clock may be ahead of the majority before the node distrusts it."""
 
 
 PAUSE_MS: Final = 500
-"""A longer gap between two ticks means that the node was paused."""
+"""Gap between two ticks above which the node is considered to have been paused."""
 
 
 class AwakeClock:
-    """Measures time without this node's pauses.
+    """Measures elapsed time, excluding periods in which this node was paused.
 
-    During a pause no client could have renewed a lease here, so leases must not run out by it.
+    Clients cannot renew their leases during a pause, so pauses must not count toward expiry.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._ticked_ms = cluster.now_ms
-        self.awake_ms = 0  #: time since the start, without pauses
+        self.awake_ms = 0  #: time since startup, excluding pauses
 
     def tick(self) -> None:
-        """Count the time since the last tick."""
+        """Add the time since the last tick."""
         cluster = self._cluster
         gap, self._ticked_ms = cluster.now_ms - self._ticked_ms, cluster.now_ms
         if cluster.disk_speed.writing_ms > PAUSE_MS:
-            return  # renewals may wait for this write
-        # If every gap is long, the node is slow and not paused. Then time must still pass, slowly.
+            return  # lease renewals may be waiting for this write
+        # A slow node has only long gaps. Time must still advance for it, although more slowly.
         self.awake_ms += gap if gap <= PAUSE_MS else min(gap, cluster.config.tick_ms)
 
 
 class Clock:
-    """Compares this node's time of day with that of its peers."""
+    """Validates this node's wall-clock time against the times that its peers report."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._is_doubted = False
 
     def look(self, unix_ms: int) -> int:
-        """Note what this node's clock says, and return the time to use."""
+        """Record a reading of this node's clock and return the time to use."""
         cluster = self._cluster
         cluster.clock_ms, cluster.unix_ms = unix_ms, self.judge(unix_ms)
         if cluster.clocks_told:
@@ -119,7 +120,7 @@ class Clock:
         return cluster.unix_ms
 
     def judge(self, unix_ms: int) -> int:
-        """Return the time to use if this node's clock says `unix_ms`."""
+        """Return `unix_ms`, or the peers' time if it is too far ahead of the majority."""
         latest = unix_ms - AHEAD_MAX_MS
         cluster = self._cluster
         now_ms, doubts, most = cluster.now_ms, 0, 0

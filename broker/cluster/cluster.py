@@ -1,4 +1,4 @@
-"""The cluster as one node sees it: its peers, its shards, and where each shard's copies belong."""
+"""One node's view of the cluster: its peers, its shards and the placement of their replicas."""
 
 from __future__ import annotations
 
@@ -30,21 +30,21 @@ from raftlog.ready import Role
 NOT_FINALIZED = "the upgrade is not finalized: run `raftmq cluster finalize` first"
 REACH_AGAIN_MS = 1000
 STALLED_BYTES_MAX = 1 << 20
-"""Nodes repeat their own commands. A leader whose disk has stalled keeps so much of them."""
+"""Limit on internal commands queued at a leader whose disk has stalled. Nodes resend them."""
 
 
 class Kept(NamedTuple):
-    """The nodes that keep a group, as the group's leader has reported them."""
+    """The nodes that hold a group's replicas, as reported by its leader."""
 
     term: int
     version: int
-    """Version of the list of nodes that the group has reached; 0: the group is still moving."""
+    """Version of the node list that the group has converged to, or 0 while it is still moving."""
     voters: tuple[int, ...]
     learners: tuple[int, ...]
 
 
 class Cluster:
-    """Knows the shards, the peers, the leaders and the time, and sends commands to their place."""
+    """Tracks shards, peers, leaders and time, and routes commands to the responsible node."""
 
     def __init__(
         self,
@@ -61,61 +61,58 @@ class Cluster:
         disk: bytes = b"",
         first_nodes: Sequence[Peer] = (),
     ) -> None:
-        """shards: those that this node keeps. Shard 0 is always one of them.
+        """Create a node's view of the cluster.
 
-        memory: keeps the memory queues of this node's sessions.
-
-        id: the cluster's id; b"": the id that follows from the founding nodes in `config`.
-
-        disk: the id of this node's disk.
-
-        first_nodes: with which the cluster was created; (): those in `config`.
+        `shards` holds this node's replicas and always includes shard 0. `memory` holds the
+        in-memory queues of this node's sessions. `id` is the cluster ID; if empty, it is derived
+        from the founding nodes in `config`. `disk` is the ID of this node's data directory.
+        `first_nodes` are the founding nodes and default to those in `config`.
         """
         self.config = config
         self.id = id or config.cluster_id
         self.node = config.node_id
-        self.address = config.client_address  #: sent with every frame to a peer
+        self.address = config.client_address  #: included in every peer frame
         self.boot = boot
-        self.now_ms = now_ms  #: never goes back, so durations are measured by it
-        self.ticks = 0  #: number of ticks since the start
-        self.passed = 1  #: those of them since the last call of `Engine.tick`
-        self.low_priority = False  #: some shard has work that waits for `Engine.flush`
-        self.deferred: dict[Callable[[], None], None] = {}  #: what `defer` has put off, in order
+        self.now_ms = now_ms  #: monotonic, for measuring durations
+        self.ticks = 0  #: number of ticks since startup
+        self.passed = 1  #: number of ticks covered by the last `Engine.tick`
+        self.low_priority = False  #: a shard has work waiting for `Engine.flush`
+        self.deferred: dict[Callable[[], None], None] = {}  #: work queued by `defer`, in order
         self.idle = False
-        """The node had nothing to do, and since then nothing has come except `appended`."""
+        """The node had no work, and nothing has arrived since then except `appended`."""
         self.appended: dict[int, Shard] = {}  #: see `ShortTurns`
-        self.unix_ms = 0  #: time of day for the current turn, see `Clock`
-        self.clock_ms = 0  #: time of day by this node's own clock
+        self.unix_ms = 0  #: validated wall-clock time of this loop iteration; see `Clock`
+        self.clock_ms = 0  #: raw wall-clock time of this node
         self.clocks_told: list[RemoteNode] = []
-        """Peers that have told their time since this node last looked at its clock."""
+        """Peers that have reported their time since this node last read its clock."""
         self.log, self.detail = log, detail
         self.counters = Counters()
         self._malformed = MalformedFrames(self.counters, log)
         self.shards = shards
         self.memory = memory
         self.leaders = leaders
-        self.peers: dict[
-            str, RemoteNode
-        ] = {}  #: the other nodes in the list of nodes; see `NodeList`
+        self.peers: dict[str, RemoteNode] = {}  #: the other nodes of the cluster; see `NodeList`
         self.names: dict[int, str] = {}
-        """By Raft id: the names of all nodes that there have ever been."""
-        self.unheard: list[str] = []  #: nodes whose own link brings this node no frames
-        self.detours: dict[str, str] = {}  #: node -> the node that passes on frames for it
+        """Names of all current and former nodes, keyed by Raft ID."""
+        self.unheard: list[str] = []  #: peers from which no frames arrive directly
+        self.detours: dict[str, str] = {}  #: peer -> the node that relays frames to it
         self.unreached = False
-        """This node hears the leader of shard 0, but the leader does not hear this node."""
-        self.kept: dict[int, Kept] = {}  #: by shard
-        self.leaving = False  #: this node is about to stop, and hands over the shards that it leads
+        """This node receives frames from the leader of shard 0 but cannot reach it."""
+        self.kept: dict[int, Kept] = {}  #: keyed by shard number
+        self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
-        """This node hears no leader of shard 0, and hands over the shards that it leads."""
+        """This node has lost the leader of shard 0 and is transferring its leadership."""
         self.disk_speed = DiskSpeed(config.write_thread_us)
         self.after_write: list[Callable[[], None]] = []
-        """What must not be done while a thread waits for a write, and waits for its end."""
-        self.crowded = False  #: many clients wait to be let in here; see `GraceClock`
+        """Work that must wait until the background write has finished."""
+        self.crowded = False  #: many clients are waiting to connect; see `GraceClock`
         self.pressure = Pressure(self.node)
         self.unsent_bytes: Callable[[], dict[bytes | str, int]] = dict
-        """Returns the bytes in the buffers of connections, by client identity or peer name."""
+        """Returns the size of each connection's send buffer, keyed by client identity or peer
+        name.
+        """
         self.dismissed: tuple[int, str] | None = None
-        """If this node is to stop: (exit code, reason)."""
+        """(exit code, reason) if this node must stop."""
         self.shard_zero = shards[TOPOLOGY]
         metadata = self.shard_zero.machine[MetadataMachine]
         self.topology, self.registry = metadata.topology, metadata.registry
@@ -125,14 +122,14 @@ class Cluster:
             NodeRecord(peer.id, peer.host, peer.peer_port, NodeState.MEMBER, founder=True)
             for peer in self.first_nodes
         )
-        self._reach_ms = 0  #: when this node may send `FeaturesReach` again
+        self._reach_ms = 0  #: earliest time to send `FeaturesReach` again
         self._targets: dict[int, Target] = {}
         self._pending_moves: dict[int, tuple[set[str], set[str]]] | None = None
-        self._targets_of = -1  #: revision of the list for which these two were computed
+        self._targets_of = -1  #: node list revision of the two caches above
         own = config.peer(self.node)
         raft = self.shard_zero.raft
         self.is_founding = not raft.last_index and raft.id in raft.membership.voters
-        """This process creates the cluster, so there is no earlier version to return to."""
+        """This process is creating the cluster, so there is no earlier version to roll back to."""
         self.head = Head(
             self.id,
             self.node,
@@ -146,38 +143,44 @@ class Cluster:
         )
 
     def defer(self, work: Callable[[], None]) -> None:
-        """Call `work` once, in the next phase of a turn: before leaders propose entries, or after
-        entries were applied, but in any case before the frames of the turn are sent."""
+        """Schedule one call of `work` in the next phase of the loop iteration.
+
+        It runs before leaders propose or after entries are applied, and always before the
+        iteration's frames are sent.
+        """
         self.deferred[work] = None
         self.idle = False
 
     def run_deferred(self) -> None:
-        """Do what `defer` has put off."""
+        """Run the work queued by `defer`."""
         deferred, self.deferred = self.deferred, {}
         for work in deferred:
             work()
 
     def between_writes(self, work: Callable[..., None], *args: object) -> None:
-        """Do what writes, or builds on all writes: now, or after the write under way."""
+        """Call `work` now, or after the current background write if there is one.
+
+        Use this for work that writes or that depends on all earlier writes.
+        """
         if self.disk_speed.is_writing:
             self.after_write.append(partial(work, *args))
         else:
             work(*args)
 
     def dropped(self, text: str) -> None:
-        """Count a malformed frame, or part of one. Log it too, unless many were logged lately."""
+        """Count a malformed frame or record, and log it subject to a rate limit."""
         self._malformed.dropped(text, self.now_ms)
 
     def listed(self) -> tuple[NodeRecord, ...]:
-        """Return the nodes that shard 0 lists; before there is a list, the founding nodes."""
+        """Return the current node list, or the founding nodes if shard 0 has no list yet."""
         return tuple(self.members.present) or self._founding
 
     def is_turn_of(self, every: int) -> bool:
-        """Whether what comes every so many ticks is due: an idle node passes several at once."""
+        """Return whether work with a period of `every` ticks is due, allowing for skipped ticks."""
         return self.ticks % every < self.passed
 
     def lacks(self, feature: Feature) -> str:
-        """Return why a feature may not be used yet; "" if it may."""
+        """Return why a feature cannot be used yet, or "" if it can."""
         if self.shard_zero.machine.features >= feature:
             return ""
         is_held = feature > NEVER_HELD and self._holds_upgrade()
@@ -188,11 +191,11 @@ class Cluster:
 
     @property
     def awaits_finalization(self) -> bool:
-        """Whether only `raftmq cluster finalize` is missing to complete an upgrade."""
+        """Whether an upgrade is complete except for `raftmq cluster finalize`."""
         return self.lacks(NEWEST) == NOT_FINALIZED
 
     def outdated_node(self, feature: Feature) -> str:
-        """Return a sentence about a node that may not have a feature; "" if all have it."""
+        """Return a message about a node that may lack a feature, or "" if all nodes have it."""
         for node in self.listed():
             peer = self.peers.get(node.name)
             if node.name == self.node or (peer is not None and peer.features >= feature):
@@ -203,9 +206,10 @@ class Cluster:
         return ""
 
     def uses(self, feature: Feature) -> bool:
-        """Return whether a feature may be used, and let shard 0 remember that it may.
+        """Return whether a feature can be used and, if so, record that in shard 0.
 
-        Call this for what must work all the time: also at a node that starts while another is down.
+        Use this for features that must remain available to a node that starts while another node is
+        down.
         """
         if self.shard_zero.machine.features >= feature:
             return True
@@ -218,13 +222,15 @@ class Cluster:
         return True
 
     def enable(self, shard: Shard, feature: Feature) -> None:
-        """Enable a feature in the state machines of a shard that this node leads, once all nodes
-        have it. It goes through the log, so all replicas switch at the same entry."""
+        """Enable a feature in a shard that this node leads, once all nodes support it.
+
+        The change goes through the log, so all replicas switch at the same entry.
+        """
         if shard.machine.features < feature and self.uses(feature):
             shard.submit(FeaturesReach(int(feature)))
 
     def target(self, number: int) -> Target:
-        """Return the nodes that should keep a group."""
+        """Return the nodes that should hold a group's replicas."""
         self._follow_list()
         target = self._targets.get(number)
         if target is None:
@@ -240,16 +246,16 @@ class Cluster:
         return Target(tuple(map(raft_id, voters)), tuple(map(raft_id, learners)))
 
     def _follow_list(self) -> None:
-        """Forget what was computed for an older list of nodes."""
+        """Invalidate the cached placements if the node list has changed."""
         if self._targets_of != self.members.revision:
             self._targets_of = self.members.revision
             self._targets.clear()
             self._pending_moves = None
 
     def pending_moves(self) -> dict[int, tuple[set[str], set[str]]]:
-        """Return the shards whose copies move if an operator lets the cluster spread them.
+        """Return the shards whose replicas would move if an operator rebalanced the cluster.
 
-        With each shard come the nodes that should keep it now, and those that should then.
+        Each shard maps to its current and its future set of nodes.
         """
         self._follow_list()
         if self._pending_moves is None:
@@ -266,9 +272,9 @@ class Cluster:
     def replicas(
         self, number: int, names: Sequence[str], *, is_even: bool = False
     ) -> tuple[str, ...]:
-        """Return which of these nodes should keep a shard, first the one that leads it usually.
+        """Return which of the given nodes should hold a shard, with the preferred leader first.
 
-        is_even: as after `CopiesSpread`, even if there was none.
+        With `is_even`, use the placement that applies after `CopiesSpread`.
         """
         factor, listed = self.config.replication_factor, map(self.members.get, names)
         zones = {node.name: node.zone for node in listed if node is not None}
@@ -279,31 +285,33 @@ class Cluster:
         return zoned_placement(nodes, factor, self.config.shards)[number]
 
     def _leader_first(self, number: int, voters: Sequence[str]) -> list[str]:
-        """Return these nodes, first the one that should lead, and last those that are drained."""
+        """Sort the voters so that the preferred leader is first and drained nodes are last."""
         able = [name for name in voters if not self.is_drained(name)]
         wanted = (self.members.leaders.get(number, ""), voters[0], *succession(number, able))
         first = next((name for name in wanted if name in able), "")
         return sorted(voters, key=lambda name: (name != first, name not in able))
 
     def is_drained(self, name: str) -> bool:
-        """Return whether a node should lead no shards, because an operator has drained it."""
+        """Return whether an operator has drained a node, so that it should lead no shards."""
         node = self.members.get(name)
         return node is not None and node.drained
 
     def is_spared(self, name: str) -> bool:
-        """Return whether others should do a node's work: it is drained, or its disk is slow."""
+        """Return whether a node should be relieved of work because it is drained or has a slow
+        disk.
+        """
         judged = self.disk_speed if name == self.node else self.peers.get(name)
         return (judged is not None and judged.is_slow) or self.is_drained(name)
 
     def majority_write_us(self, raft: RawNode) -> float:
-        """Return how long a write takes until a majority of a group's voters has it."""
+        """Return the write latency of the fastest majority of a group's voters."""
         known = {peer.raft_id: peer.write_us for peer in self.peers.values() if self.is_heard(peer)}
         known[raft.id] = self.disk_speed.write_us
         times = sorted(known.get(voter, math.inf) for voter in raft.membership.voters)
         return times[len(times) // 2] if times else 0
 
     def live(self) -> set[int]:
-        """Return the Raft ids of this node and of all nodes that take part in their groups."""
+        """Return the Raft IDs of this node and of all peers that can participate in a quorum."""
         live = {peer.raft_id for peer in self.peers.values() if self.takes_part(peer)}
         return live | {raft_id(self.node)}
 
@@ -311,27 +319,27 @@ class Cluster:
         return self.pressure.gauges_of(self.live_nodes())
 
     def live_nodes(self) -> list[str]:
-        """Return the names of this node and of the peers that run."""
+        """Return the names of this node and its connected peers."""
         return [self.node, *(peer.node for peer in self.peers.values() if self.is_connected(peer))]
 
     def live_voters(self, number: int) -> list[str]:
-        """Return those of them that vote in a shard, or are about to."""
+        """Return the connected nodes that are current or future voters of a shard."""
         voters = set(self.target(number).voters)
         if (shard := self.shards.get(number)) is not None:
             voters.update(shard.raft.membership.voters)
         return [node for node in self.live_nodes() if raft_id(node) in voters]
 
     def led(self, number: int) -> Shard | None:
-        """Return the shard if this node leads it, whether in service or not yet."""
+        """Return the shard if this node is its leader, even if it is not in service yet."""
         shard = self.shards.get(number)
         return shard if shard is not None and shard.raft.role is Role.LEADER else None
 
     def decided(self) -> list[Shard | MemoryShard]:
-        """Return all that this node decides about: the shards that it leads, and its memory."""
+        """Return the shards that this node serves as leader, plus its memory shard."""
         return [*(shard for shard in self.shards.values() if shard.in_service), self.memory]
 
     def submit(self, number: int, command: bytes, session: int = 0) -> None:
-        """Send a command to the shard's leader. Without a leader, the client repeats it later."""
+        """Send a command to a shard's leader. If there is none, drop it; the sender retries."""
         shard = self.shards.get(number)
         if shard is not None and shard.raft.role is Role.LEADER:
             is_stalled = self.disk_speed.is_stalled
@@ -343,9 +351,9 @@ class Cluster:
             peer.forward(number, session, command)
 
     def send(self, place: Place, command: bytes, session: int) -> bool:
-        """Send a command to the leader of a shard, or to the node that keeps a memory queue.
+        """Send a command to a shard's leader or to the node that holds an in-memory queue.
 
-        False: the node that kept the queue is down, and the queue's messages are lost.
+        Return False if the queue's node is down, in which case the queue's messages are lost.
         """
         if isinstance(place, int):
             self.submit(place, command, session)
@@ -358,21 +366,19 @@ class Cluster:
         return True
 
     def is_open(self, session: int) -> bool:
-        """Return whether a session's commands may still be done.
+        """Return whether a session is open, so that its commands may still be executed.
 
-        Session 0 stands for the nodes themselves and never ends. Sessions below 0 never end either:
-        a shard sends transfers under such a number.
+        Session 0 represents the nodes themselves, and shards send transfers under negative numbers.
+        These sessions never end.
         """
         return session <= 0 or session in self.registry
 
     def is_full(self, number: int, session: int) -> bool:
-        """Return whether this node, as the shard's leader, has no room for more publishes.
+        """Return whether this leader must reject publishes because too many commands are pending.
 
-        The limits are for the commands of this session, and for those of all sessions together.
-
-        Only publishes are refused. A settlement makes room, and a client counts a refused
-        settlement as done. Only a few transfers are sent at a time, and no node could take them
-        back.
+        There is one limit per session and one for all sessions together. Only publishes are
+        rejected. Settlements free space, and a client would treat a rejected settlement as done.
+        Transfers are sent only a few at a time and cannot be taken back.
         """
         shard = self.shards.get(number)
         if shard is None or session < 0:
@@ -384,29 +390,31 @@ class Cluster:
         )
 
     def leader_of(self, number: int) -> str:
-        """Return the node that leads a shard, in service or not yet; "" if none is known."""
+        """Return the name of a shard's leader, in service or not, or "" if it is unknown."""
         shard = self.shards.get(number)
         if shard is not None and shard.raft.leader:
             return self.names.get(shard.raft.leader, "")
         return self.leaders.node_of(number)
 
     def is_heard(self, peer: RemoteNode) -> bool:
-        """Return whether a frame of the peer has come lately, by any way."""
+        """Return whether a frame from the peer has arrived recently, directly or through a
+        relay.
+        """
         return self.now_ms - peer.heard_ms < self.config.link_lost_ms
 
     def takes_part(self, peer: RemoteNode) -> bool:
-        """Return whether a majority may count on the peer: it is heard, and its disk writes."""
+        """Return whether the peer counts toward a quorum: it is reachable and its disk works."""
         return self.is_heard(peer) and not peer.is_stalled
 
     def is_connected(self, peer: RemoteNode) -> bool:
-        """Return whether people should take the peer for running.
+        """Return whether the peer should be reported as running.
 
-        A process that is killed says nothing, but the kernel resets its links at once.
+        A link reset counts as down, because that is the only immediate sign of a killed process.
         """
         return self.is_heard(peer) and peer.heard_ms > peer.reset_ms
 
     def connected(self) -> set[int]:
-        """Return the Raft ids of this node and of all that run and take part."""
+        """Return the Raft IDs of this node and of all connected peers whose disks work."""
         return {raft_id(self.node)} | {
             peer.raft_id
             for peer in self.peers.values()
@@ -414,35 +422,34 @@ class Cluster:
         }
 
     def is_linked(self, peer: RemoteNode) -> bool:
-        """Return whether a frame has come lately by the peer's own link.
-
-        "Lately" is the longest time after which followers miss a silent leader.
+        """Return whether a frame arrived directly from the peer within the longest election
+        timeout.
         """
         silent_ms = 2 * self.config.election_ticks * self.config.tick_ms
         return self.now_ms - peer.linked_ms < silent_ms
 
     def reaches(self, peer: RemoteNode) -> bool:
-        """Return whether the link to a peer works in both directions, as far as this node knows."""
+        """Return whether the direct link to a peer appears to work in both directions."""
         return self.is_linked(peer) and self.node not in (peer.unheard or ())
 
     def can_lead(self, peer: RemoteNode) -> bool:
-        """Return whether this node may hand a shard's leadership to the peer."""
+        """Return whether leadership may be transferred to the peer."""
         return self.takes_part(peer) and peer.trusted and not peer.leaving
 
     def exists(self) -> bool:
-        """Return whether this cluster has been created, and is not only about to be.
+        """Return whether the cluster has finished bootstrapping.
 
-        It has if it ever had a leader. A node that needs no other one creates it by starting.
+        That is the case once it has had a leader, and immediately for a single-node cluster.
         """
         return self.shard_zero.raft.last_index > 0 or self.decides_alone()
 
     def decides_alone(self) -> bool:
-        """Return whether this node decides everything without others."""
+        """Return whether this node is the only voter."""
         membership = self.shard_zero.raft.membership
         return {*membership.voters, *membership.outgoing} == {raft_id(self.node)}
 
     def why_not_serving(self) -> str:
-        """Return the reason why clients must wait, for people to read."""
+        """Return a human-readable reason why the node cannot serve clients."""
         if self.disk_speed.is_stalled:
             seconds = self.disk_speed.writing_ms // 1000
             text = f"the disk of node {self.node} has not finished a write for {seconds} s"
@@ -457,7 +464,7 @@ class Cluster:
         return "; ".join([text, *stopped])
 
     def serving(self) -> bool:
-        """Return whether this node and a leader of shard 0 hear each other, to serve clients."""
+        """Return whether this node can serve clients, which needs contact with shard 0's leader."""
         zero = self.shard_zero
         known = zero.raft.leader != 0 and TOPOLOGY in self.leaders
         return known and not (zero.receiving or self.unreached or self.disk_speed.is_stalled)

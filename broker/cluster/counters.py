@@ -1,7 +1,6 @@
-"""The counters of a node, and of the malformed frames that it got.
+"""A node's counters, and rate-limited logging of malformed frames.
 
-They are plain ints, so that adding takes only tens of nanoseconds. Of malformed frames only a few
-a minute are logged, so that the log stays small.
+The counters are plain ints, so an increment takes only tens of nanoseconds.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ Counts = TypeVar("Counts")
 
 @dataclass(slots=True)
 class Counters:
-    """Totals since the node's start. The engine adds to them on its hot path."""
+    """Totals since the node started. The engine updates them on its hot path."""
 
     client_frames: int = 0
     peer_frames: int = 0
@@ -47,16 +46,16 @@ class Counters:
     snapshot_bytes_sent: int = 0
     snapshot_bytes_received: int = 0
     certificate_left_s: float | None = None
-    """Seconds until the node's certificate expires; None: it has none."""
+    """Seconds until the node's certificate expires, or None if it has no certificate."""
     disk_free: float | None = None
-    """Share of the data directory's disk that is free, 0 to 1; None: not known."""
+    """Free fraction of the data directory's disk, from 0 to 1, or None if unknown."""
     store_free: float | None = None
-    """The same of `store_bytes_max`."""
+    """Free fraction of `store_bytes_max`, from 0 to 1, or None if unknown."""
     services: dict[type, Any] = field(default_factory=dict)
-    """The counters of each service, by their class; see `of`."""
+    """Each service's counters, keyed by their class; see `of`."""
 
     def of(self, kind: type[Counts]) -> Counts:
-        """Return the counters of this class. They begin at the first call."""
+        """Return the counters of the given class, creating them on first use."""
         counts: Counts | None = self.services.get(kind)
         if counts is None:
             counts = self.services[kind] = kind()
@@ -69,7 +68,7 @@ CHARACTERS_MAX = 300
 
 
 class MalformedFrames:
-    """The malformed frames that one node has dropped."""
+    """Counts dropped malformed frames and logs at most `LINES_PER_MINUTE` of them."""
 
     def __init__(self, counters: Counters, log: Callable[[str], None]) -> None:
         self._counters, self._log = counters, log
@@ -77,7 +76,7 @@ class MalformedFrames:
         self._lines = self._left_out = 0
 
     def dropped(self, text: str, now_ms: int) -> None:
-        """Count one more malformed frame. text: what was wrong with it."""
+        """Count a malformed frame. `text` describes the problem."""
         self._counters.malformed_frames += 1
         if now_ms - self._began_ms >= MINUTE_MS:
             if self._left_out:

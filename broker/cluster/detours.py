@@ -1,12 +1,13 @@
-"""Sends frames through a third node if the direct link to a node is broken.
+"""Relays frames through a third node when the direct link to a peer is broken.
 
     n2 --- cut --- n3        n2 --Detour(n3, frame)--> n1 --Detour(n3, frame)--> n3
 
-Each node tells the others which nodes it does not hear by their own link (`Leads.unheard`). So
-every node knows where its frames do not arrive, even if only one direction is broken. A frame on a
-detour has its number like any other frame. If another frame overtakes it, it counts as lost.
-Meanwhile the node sends an empty frame by the broken link now and then. This frame tells the other
-node when the link works again.
+Each node reports the peers from which it receives nothing directly (`Leads.unheard`), so a sender
+can detect a link that is broken in only one direction. A relayed frame has a normal sequence number
+and is treated as lost if a later frame overtakes it.
+
+The sender periodically probes the broken link with an empty frame, so that the peer notices when
+the link recovers.
 """
 
 from __future__ import annotations
@@ -17,20 +18,22 @@ from broker.wire.peers import Detour, PeerFrame
 
 PROBE_MS = 500
 UNREACHED_MS = 2000
-"""After a start, the other nodes need a moment to report that they hear this node."""
+"""Time before a node considers itself unreachable, so that peers can report after a restart."""
 
 
 class Detours:
-    """Chooses between the direct link and a detour for the frames of this node."""
+    """Chooses between the direct link and a relay for this node's outgoing frames."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._probed_ms = 0
         self._reached_ms = cluster.now_ms
-        """When the leader of shard 0 last heard this node, or when there was no leader."""
+        """The last time that the leader of shard 0 was reachable, or that there was no leader."""
 
     def tick(self) -> bool:
-        """Check all links. Return whether the other nodes must be told of a change."""
+        """Update the routes. Return whether the set of silent peers changed and must be
+        announced.
+        """
         cluster = self._cluster
         peers = [peer for peer in cluster.peers.values() if not peer.unlisted]
         cluster.detours = {
@@ -47,9 +50,9 @@ class Detours:
         return cluster.unheard != before
 
     def _third(self, peer: RemoteNode, peers: list[RemoteNode]) -> RemoteNode | None:
-        """Return a node that reaches the peer, and that this node reaches.
+        """Return a node that can relay frames to the peer, or None.
 
-        Nodes of earlier versions pass on no frames.
+        Nodes that run older versions don't relay.
         """
         for third in peers:
             if third is peer or third.unheard is None or not self._cluster.reaches(third):
@@ -57,15 +60,16 @@ class Detours:
             if self._cluster.is_heard(peer) and peer.unheard is not None:
                 hears = third.node not in peer.unheard
             else:
-                hears = peer.node not in third.unheard  # most links break in both directions
+                # assume that a link fails in both directions
+                hears = peer.node not in third.unheard
             if hears:
                 return third
         return None
 
     def frames(self) -> list[tuple[str, bytes]]:
-        """Give frames for unreachable peers to the nodes that pass them on.
+        """Hand the frames for unreachable peers to their relays.
 
-        Return the frames that test the broken links.
+        Return the probe frames to send over the broken links.
         """
         cluster = self._cluster
         head, topology = cluster.head, cluster.shard_zero.applied
@@ -85,7 +89,7 @@ class Detours:
         return probes
 
     def pass_on(self, frame: PeerFrame, record: Detour) -> None:
-        """Send a peer's frame to a third node by this node's own link, or drop the frame."""
+        """Relay a peer's frame to its target over a direct link, or drop it if there is none."""
         peer = self._cluster.peers.get(record.target)
         if peer is None or peer.unheard is None or record.target in self._cluster.detours:
             return

@@ -1,14 +1,15 @@
-"""Judges this node's disk by how long its writes take.
+"""Classifies this node's disk as fast, slow or stalled, based on its write latency.
 
-    quick --its writes take far longer than another node's, for 1.5 s--> slow: it hands its shards
-      ^                                                                  and its clients over
-      +--they have been quick for 30 s; twice as long after each relapse--+
+    fast --writes take far longer than on another node for 1.5 s--> slow: the node hands over
+      ^                                                             its shards and clients
+      +--writes have been fast for 30 s, doubled after each relapse--+
 
-A node compares itself only with nodes that could lead in its place. So if all disks are slow,
-nothing moves, and no shard goes to a node that says that it is slow.
+A node compares itself only with nodes that could lead in its place. So nothing moves if all disks
+are slow, and no shard moves to a node that reports a slow disk.
 
-The loop of a node waits for a quick disk itself. Otherwise a thread waits, and the node goes on:
-then the write under way counts too, and a node whose write does not end is *stalled*.
+The event loop writes to a fast disk itself. Otherwise a background thread writes while the loop
+continues. The write in progress then also counts toward the latency, and the disk is *stalled* if
+that write doesn't finish.
 """
 
 from __future__ import annotations
@@ -19,50 +20,50 @@ from statistics import median_low
 from typing import Final
 
 WRITES: Final = 5
-"""The median of so many writes counts: one large write, or one stall, is no slow disk."""
+"""Number of writes whose median is used, so that one large or delayed write has no effect."""
 SLOW_US: Final = 50_000
 SLOWER: Final = 5
-"""A disk is slow if a write takes so long, and so many times as long as at another node."""
+"""A disk is slow if writes take at least `SLOW_US` and `SLOWER` times as long as on a peer."""
 SLOW_FOR_MS: Final = 1500
 QUICK_FOR_MS: Final = 30_000
 QUICK_FOR_MS_MAX: Final = 32 * 60_000
 RELAPSE_MS: Final = 60 * 60_000
-"""A disk that is slow again within this time after its recovery has relapsed."""
+"""Period after a recovery in which becoming slow again counts as a relapse."""
 
 HICCUP_US: Final = 200_000
 WARY_MS: Final = 60_000
-"""After one write that took so long, a thread waits for the writes of this time."""
+"""How long writes stay in the background thread after a single write exceeded `HICCUP_US`."""
 STALLED_MS_MIN: Final = 3000
 STALLED_MS_MAX: Final = 30_000
-"""A write has stalled after `SLOWER` times as long as a majority needs, within these limits."""
+"""Bounds on the stall timeout, which is `SLOWER` times the majority's write latency."""
 
 
 class DiskSpeed:
-    """How long this node's last writes took, and what follows from that."""
+    """Tracks recent write latency and derives whether the disk is slow or stalled."""
 
     def __init__(self, thread_us: int) -> None:
-        """thread_us: see `Config.write_thread_us`."""
+        """For `thread_us`, see `Config.write_thread_us`."""
         self.is_slow = False
         self.is_stalled = False
-        self.wants_thread = not thread_us  #: a thread should wait for the next write
-        self.is_writing = False  #: a thread waits for a write
-        self.writing_ms = 0  #: for how long, by the ticks: a pause of the node is no slow disk
+        self.wants_thread = not thread_us  #: the next write should use the background thread
+        self.is_writing = False  #: a background write is in progress
+        self.writing_ms = 0  #: its duration, counted in ticks so that node pauses are excluded
         self._thread_us = thread_us
         self._writes_us: deque[int] = deque(maxlen=WRITES)
-        self._wary_ms = 0  #: what is left of `WARY_MS`
-        self._ticked = False  #: a tick has come during the present write
-        self._since_ms: int | None = None  #: since when the writes contradict `is_slow`
+        self._wary_ms = 0  #: remainder of `WARY_MS`
+        self._ticked = False  #: a tick has occurred during the current write
+        self._since_ms: int | None = None  #: when the latency started to contradict `is_slow`
         self._quick_for_ms = QUICK_FOR_MS
         self._recovered_ms: int | None = None
 
     @property
     def write_us(self) -> int:
-        """How long a write takes; 0 before that is known."""
+        """The current write latency in microseconds, or 0 if it is not known yet."""
         usual = max(1, median_low(self._writes_us)) if len(self._writes_us) == WRITES else 0
         return max(usual, 1000 * self.writing_ms)
 
     def wrote(self, taken_us: int) -> None:
-        """Note how many microseconds a durable write has taken."""
+        """Record the duration of a durable write."""
         self._writes_us.append(taken_us)
         if taken_us >= HICCUP_US:
             self._wary_ms = WARY_MS
@@ -70,12 +71,12 @@ class DiskSpeed:
             self.wants_thread = bool(self._wary_ms) or self.write_us >= self._thread_us
 
     def end_wait(self) -> None:
-        """Note that the write for which a thread has waited is on the disk."""
+        """Record that the background write has finished."""
         self.is_writing = self.is_stalled = self._ticked = False
         self.writing_ms = 0
 
     def tick(self, passed_ms: int) -> None:
-        """Count time."""
+        """Advance the timers by `passed_ms`."""
         self._wary_ms = max(0, self._wary_ms - passed_ms)
         if self._ticked:
             self.writing_ms += passed_ms
@@ -83,18 +84,18 @@ class DiskSpeed:
 
     @property
     def may_stall(self) -> bool:
-        """Whether the write under way is old enough to stall, and has not stalled yet."""
+        """Whether the current write has run long enough to be checked for a stall."""
         return not self.is_stalled and self.writing_ms >= STALLED_MS_MIN
 
     def judge_stall(self, majority_us: float) -> bool:
-        """Compare a write that `may_stall` with what a majority needs. Return `is_stalled`."""
+        """Update and return `is_stalled`, given the majority's latency. Requires `may_stall`."""
         self.is_stalled = self.writing_ms >= min(SLOWER * majority_us / 1000, STALLED_MS_MAX)
         return self.is_stalled
 
     def judge(self, now_ms: int, others_us: list[int]) -> bool:
-        """Compare with the nodes that could lead. Return whether `is_slow` has changed."""
+        """Update `is_slow` from the latencies of eligible leaders. Return whether it changed."""
         limit_us = max(SLOW_US, SLOWER * min(others_us)) if others_us else math.inf
-        # A disk at the limit must not go to and fro.
+        # Hysteresis keeps a disk near the threshold from flapping.
         contradicts = 2 * self.write_us < limit_us if self.is_slow else self.write_us >= limit_us
         if not contradicts:
             self._since_ms = None

@@ -1,17 +1,17 @@
-"""Compares the settings of a cluster's first nodes, before any of them stores something.
+"""Checks that a cluster's founding nodes agree on their settings before anything is stored.
 
-    a first node --- J, JoinAsk, what it would found ------> each other one of its --cluster-nodes
-                 <-- J, JoinAnswer, what that one founds ---
+    founder --- J, JoinAsk, its proposed cluster ------> every other node in --cluster-nodes
+            <-- J, JoinAnswer, that node's proposal ----
 
-    the others                                       this node
-    would found the same                             begins
-    do not run                                       begins after a while
-    a majority would found something else            stops, and says what differs
-    would found something else, and no majority      waits until they are made equal
-    have a cluster already, which is not this one    asks to join it
+    the other founders                               this node
+    propose the same cluster                         starts
+    are not running                                  starts after a timeout
+    have a majority for a different proposal         stops and reports the difference
+    disagree, with no majority                       waits until the settings match
+    already belong to a different cluster            requests to join it
 
-Later nothing could be corrected: the settings are stored for ever, and a node that has voted in a
-cluster may not come back to it with an empty directory.
+A mismatch could not be fixed later: the settings are stored permanently, and a node that has voted
+in a cluster may not rejoin it with an empty data directory.
 """
 
 from __future__ import annotations
@@ -25,32 +25,35 @@ from broker.errors import ConfigError
 
 
 class NextStep(Enum):
-    """What a first node does next."""
+    """The next step for a founding node."""
 
     WAIT = "wait"
-    BEGIN = "begin"  #: with its own settings
-    JOIN = "join"  #: the cluster exists, and was founded without this node
+    BEGIN = "begin"  #: start with this node's own settings
+    JOIN = "join"  #: the cluster was already created without this node
 
 
 class FirstNodes:
-    """What this first node has heard from the others."""
+    """Collects the other founders' proposals and decides how this node proceeds."""
 
     def __init__(
         self, node: str, own: ClusterIdentity, limits: Mapping[str, int] | None = None
     ) -> None:
-        """own: what this node would found. limits: with which."""
+        """`own` and `limits` describe the cluster that this node proposes."""
         self._own, self._node, self._limits = own, node, limits or {}
-        self._other_limits: dict[str, str] = {}  #: by limit: what differs where
+        self._other_limits: dict[str, str] = {}  #: limit name -> description of the mismatch
         self._others = [name for name, _, _ in own.nodes if name != node]
         self._said: dict[str, ClusterIdentity | None] = {}
-        """By node: what it would found; None: its version does not say."""
+        """Each node's proposal, or None if its version doesn't send one."""
         self._existing: tuple[str, ClusterIdentity] | None = None
         self._claimed: tuple[str, ClusterIdentity] | None = None
-        """The same from a question. Its sender may be another node than the one of that name in
-        `--cluster-nodes`, whose own answer counts more."""
+        """An existing cluster reported in a request rather than a response.
+
+        The sender might not be the node of that name in `--cluster-nodes`, so a response from that
+        node takes precedence.
+        """
 
     def asked(self, ask: JoinAsk) -> None:
-        """Take what another first node has said with its question."""
+        """Record the proposal in another founder's request."""
         if ask.node not in self._others or ask.founds is None:
             return
         if not ask.exists:
@@ -60,7 +63,7 @@ class FirstNodes:
             self._claimed = ask.node, ask.founds
 
     def answered(self, node: str, answer: JoinAnswer) -> None:
-        """Take another node's answer."""
+        """Record another founder's response."""
         if answer.charter is not None:
             self._existing = node, answer.charter
         elif answer.founds is not None and answer.exists:
@@ -72,9 +75,9 @@ class FirstNodes:
                 self._claimed = None
 
     def next_step(self, *, is_late: bool) -> NextStep:
-        """Return what to do. Raise `ConfigError` if this node cannot be one of the first ones.
+        """Return the next step. Raise `ConfigError` if this node's settings rule it out.
 
-        is_late: the others have had time enough to answer.
+        `is_late` means that the other founders have had enough time to respond.
         """
         existing = self._existing or (self._claimed if is_late else None)
         if existing is not None:
@@ -92,13 +95,13 @@ class FirstNodes:
         return NextStep.WAIT
 
     def differences(self) -> str:
-        """Return how the settings of other nodes differ from those here; "" if they do not."""
+        """Describe how the other founders' settings differ, or return "" if they match."""
         return "; ".join(
             (*map(self._difference, self._unlike().values()), *self._other_limits.values())
         )
 
     def _compare(self, node: str, limits: Mapping[str, int]) -> None:
-        """Note which limits differ. That stops nobody: they can be changed at any time."""
+        """Record mismatched limits. They are not fatal, because limits can be changed later."""
         for name, own in self._limits.items():
             if limits.get(name, own) != own:
                 self._other_limits[name] = (
@@ -108,7 +111,7 @@ class FirstNodes:
                 )
 
     def _unlike(self) -> dict[tuple[object, ...], list[str]]:
-        """Return the nodes that would found something else, by what that is."""
+        """Return the nodes whose proposals differ from this node's, grouped by proposal."""
         unlike: dict[tuple[object, ...], list[str]] = {}
         own = tuple(_founded(self._own).values())
         for node, said in sorted(self._said.items()):
@@ -128,7 +131,7 @@ class FirstNodes:
 
 
 def _founded(cluster: ClusterIdentity) -> dict[str, object]:
-    """Return by option what all first nodes must have in common."""
+    """Return the settings that all founders must share, keyed by command-line option."""
     options = {f"--{name.replace('_', '-')}": value for name, value in cluster.founded().items()}
     return {**options, "--cluster-nodes": ",".join(sorted(name for name, _, _ in cluster.nodes))}
 

@@ -1,4 +1,4 @@
-"""Predicts when a node's disk or data file will be full, from the last hour."""
+"""Predicts when a node's disk or data file will be full, based on the last hour."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Forecast:
         )
 
     def update(self, now_s: float, gauges: Sequence[Gauge]) -> float | None:
-        """Return the seconds until the first resource reaches its reserve; None if none fills."""
+        """Return the seconds until the first resource reaches its reserve, or None if none will."""
         times = []
         for gauge in gauges:
             samples = self._samples[gauge.resource]
@@ -33,7 +33,7 @@ class Forecast:
 
 
 def _fill_rate(samples: list[tuple[float, int]]) -> float:
-    """Return bytes per second. The slower half counts, so that one burst is not a trend."""
+    """Return the fill rate in bytes per second, from the slower half so that bursts don't count."""
     if len(samples) < SAMPLES_MIN:
         return 0
     size = len(samples) // 3

@@ -1,21 +1,21 @@
-"""Hands over the shards of a node that must not lead any more, so that no election is needed.
+"""Transfers leadership away from a node that should stop leading, avoiding an election timeout.
 
-serving --- told to stop ---> leaving: each shard that the node leads goes to the voter with most
-                              of its log, among those that are heard and do not leave themselves
-        --- others lead all shards, or no other node could ---> gone
+serving --- signaled to stop ---> leaving: each shard goes to the most up-to-date voter that is
+                              reachable and is not leaving too
+        --- all shards transferred, or no node can take them ---> stopped
 
-serving --- drained by an operator ---> hands over too, to nodes that are not drained and keep
-                              their copy. Without one it leads until another node has a copy
+serving --- drained by an operator ---> shards go to undrained nodes that will keep their replica.
+                              If there is none, the node leads until another node has a replica
         --- undrained ---> serving
 
-serving --- its disk is slow, see `disk_speed.py` ---> the same, until the disk has recovered.
-                              A shard stays if each majority has a disk that is nearly as slow, and
+serving --- slow disk, see `disk_speed.py` ---> as when drained, until the disk recovers. A shard
+                              stays if every majority includes a disk that is nearly as slow and
                               an election would take seconds
-        --- its disk has stalled ---> hands over all shards, to any node that can lead
+        --- stalled disk ---> all shards go to any node that can lead
 
-serving --- no leader of shard 0 is heard for `link_lost_ms` ---> adrift: it hands over too. The
-                              node hears of no new session, so it could not serve their clients
-        --- a leader is heard again ---> serving
+serving --- no leader of shard 0 for `link_lost_ms` ---> isolated: shards are transferred, because
+                              the node cannot learn of new sessions and so cannot serve them
+        --- a leader is found again ---> serving
 """
 
 from __future__ import annotations
@@ -34,21 +34,22 @@ _FOUND = "has found a leader of shard 0 again"
 
 
 class Leaving:
-    """Hands over leadership if this node stops, is spared, or hears no leader of shard 0."""
+    """Transfers leadership when this node is stopping, drained, isolated or has a slow disk."""
 
     def __init__(self, cluster: Cluster, leadership: ShardLeadership) -> None:
         self._cluster, self._leadership = cluster, leadership
-        self._led_ms = cluster.now_ms  #: when a leader of shard 0 was last known
+        self._led_ms = cluster.now_ms  #: the last time that shard 0 had a known leader
 
     def tick(self) -> None:
-        """Check whether this node is adrift. If it is adrift, spared or leaving, hand over."""
+        """Update the isolation and disk states, and transfer leadership if necessary."""
         cluster = self._cluster
         if cluster.shard_zero.raft.leader:
             self._led_ms = cluster.now_ms
         isolated = self._is_isolated()
         if isolated is not cluster.isolated:
             cluster.isolated = isolated
-            if not cluster.disk_speed.is_stalled:  # the log has named that cause
+            # a stalled disk has already been logged as the cause
+            if not cluster.disk_speed.is_stalled:
                 cluster.log(f"node {cluster.node} {_ISOLATED if isolated else _FOUND}")
             self._leadership.announce()
         self._judge_disk()
@@ -56,7 +57,7 @@ class Leaving:
             self.go_on()
 
     def _is_isolated(self) -> bool:
-        """Return whether shard 0 has had no leader for longer than its disks need to elect one."""
+        """Return whether shard 0 has been leaderless for longer than slow disks can explain."""
         cluster = self._cluster
         times = (cluster.now_ms - self._led_ms) // cluster.config.link_lost_ms
         return times > 0 and times > timeouts_for_votes(cluster, cluster.shard_zero.raft)
@@ -79,7 +80,7 @@ class Leaving:
             self._leadership.announce()
 
     def _what_follows(self) -> str:
-        """Return what this node does about the speed of its disk, for the log."""
+        """Return a log phrase that describes how the node reacts to its disk speed."""
         cluster = self._cluster
         if not cluster.disk_speed.is_slow:
             return "so it leads shards again"
@@ -89,18 +90,18 @@ class Leaving:
         return "but it keeps the shards whose other disks are slow too"
 
     def _must_go(self) -> bool:
-        """Return whether any other leader is better than this node."""
+        """Return whether any other node would be a better leader than this one."""
         cluster = self._cluster
         return cluster.leaving or cluster.isolated or cluster.disk_speed.is_stalled
 
     def begin(self) -> None:
-        """Begin to leave: from now on this node must not lead any shard."""
+        """Start a graceful shutdown. From now on, this node must not lead any shard."""
         self._cluster.leaving = True
         self._leadership.announce()
         self.go_on()
 
     def go_on(self) -> None:
-        """Hand over the shards still led here. A transfer may fail, so call this again."""
+        """Transfer the shards still led by this node. Call repeatedly, since transfers can fail."""
         for shard in self._cluster.shards.values():
             raft = shard.raft
             if raft.role is not Role.LEADER or not self._hands_over(raft):
@@ -109,8 +110,10 @@ class Leaving:
                 raft.transfer_leader(successors[0].raft_id)
 
     def _hands_over(self, raft: RawNode) -> bool:
-        """Return whether to give a shard away. For a slow disk alone the election must be quick, or
-        the next leader much quicker."""
+        """Return whether to transfer a shard.
+
+        If a slow disk is the only reason, the election must be fast or the next leader much faster.
+        """
         cluster = self._cluster
         if self._must_go() or cluster.is_drained(cluster.node):
             return True
@@ -118,7 +121,7 @@ class Leaving:
         return gains or not timeouts_for_votes(cluster, raft)
 
     def is_done(self) -> bool:
-        """Return whether others serve all shards, or no other node can lead the rest."""
+        """Return whether every shard has either been transferred or has no possible successor."""
         cluster = self._cluster
         return all(
             not self._successors(shard)
@@ -127,7 +130,7 @@ class Leaving:
         )
 
     def _successors(self, shard: Shard) -> list[RemoteNode]:
-        """Return the peers that may lead a shard in this node's place, most complete log first."""
+        """Return the peers that can take over a shard, most up-to-date first."""
         cluster, raft = self._cluster, shard.raft
         status = raft.status()
         peers = {
@@ -135,7 +138,7 @@ class Leaving:
             for peer in cluster.peers.values()
             if peer.raft_id in status.membership.voters and cluster.can_lead(peer)
         }
-        # A node that is to give up its copy would only hand the shard back.
+        # Avoid nodes that are about to drop their replica, because they would hand it back.
         stay = cluster.target(shard.number).voters
         spared = {
             name: peer
@@ -152,5 +155,5 @@ class Leaving:
             seen = progress.get(peers[node].raft_id)
             return raft.last_index - seen.match if seen is not None else raft.last_index
 
-        # Sorting is stable: peers with equal logs stay in the order of `succession`.
+        # The sort is stable, so peers with equal logs keep the order of `succession`.
         return [peers[node] for node in sorted(succession(shard.number, list(peers)), key=missing)]

@@ -1,11 +1,11 @@
-"""Which node leads a shard, and what a node does as a leader: announce itself, and hand over.
+"""Shard leadership: entering service, announcing it and returning shards to preferred leaders.
 
-after a crash     `waits` gives the order in which the other nodes stand for election
-in normal times   the first voter of `Cluster.target`; another leader gives the shard back when that
-                  node is well (`ShardLeadership.balance`)
-before a stop     `Leaving` gives all shards to other nodes
+after a crash       `waits` determines the order in which the other nodes campaign
+normal operation    the first voter in `Cluster.target` leads; any other leader returns the shard
+                    once that node is healthy (`ShardLeadership.balance`)
+before a shutdown   `Leaving` transfers all shards to other nodes
 
-The election itself is in `raftlog.raft`.
+Elections themselves are implemented in `raftlog.raft`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from broker.shard.shard import Shard
 from broker.wire.peers import Leads
 
 BALANCE_AFTER_MS = 5000
-"""How long a node leads a shard before the shard may go to its preferred leader."""
+"""Minimum time that a node leads a shard before returning it to the preferred leader."""
 
 
 class ShardLeadership:
-    """Begins, announces and gives back the leadership of shards."""
+    """Puts newly led shards into service, announces them and rebalances leadership."""
 
     def __init__(
         self,
@@ -30,13 +30,13 @@ class ShardLeadership:
         limits: LimitUpdates,
         lead: Iterable[Callable[[Shard], None]],
     ) -> None:
-        """lead: called for sessions and services when this node begins to lead a shard."""
+        """The callbacks in `lead` are called whenever this node starts to serve a shard."""
         self._lead = tuple(lead)
         self._cluster, self._limits = cluster, limits
         self._in_service_since: dict[int, int] = {}
 
     def enter_service(self, shard: Shard) -> None:
-        """Begin to serve a shard, because this node has applied its own no-op there."""
+        """Start serving a shard once this leader has applied its own no-op entry."""
         cluster, number, term = self._cluster, shard.number, shard.raft.term
         shard.serving_term = term
         shard.raft.align_heartbeats(cluster.ticks % cluster.config.heartbeat_ticks)
@@ -51,13 +51,13 @@ class ShardLeadership:
             lead(shard)
 
     def announce(self, busy_ms: int = 0) -> None:
-        """Tell the peers which shards this node leads. busy_ms: see `Leads`."""
+        """Announce to all peers which shards this node leads. For `busy_ms`, see `Leads`."""
         shards = self._cluster.shards.items()
         led = [(number, shard.raft.term) for number, shard in shards if shard.in_service]
         self._tell(led, busy_ms)
 
     def excuse_busy_peers(self) -> None:
-        """Do not count nodes as lost that have said that they work on something large."""
+        """Treat peers as alive while they are busy with a large frame that they announced."""
         cluster = self._cluster
         for peer in cluster.peers.values():
             if cluster.now_ms < peer.busy_until_ms:
@@ -65,7 +65,7 @@ class ShardLeadership:
                     shard.raft.report_alive(peer.raft_id)
 
     def balance(self) -> None:
-        """Give one shard back to its preferred leader, if that node is well."""
+        """Return at most one shard to its preferred leader, if that node is healthy."""
         cluster = self._cluster
         for number, shard in cluster.shards.items():
             if not shard.in_service:

@@ -1,9 +1,9 @@
-"""Keeps the limits of all machines equal to those on shard 0.
+"""Propagates the cluster's limits from shard 0 to all other state machines.
 
-shard 0, no limits set yet   its leader sets them, once, from its own settings
-an operator                  changes the limits of shard 0
-another shard                its leader copies the limits of shard 0
-memory queues                follow at once, because no other node keeps them
+shard 0, no limits yet   its leader initializes them once from its own settings
+an operator              changes the limits in shard 0
+other shards             their leaders copy the limits from shard 0
+in-memory queues         are updated immediately, because they are not replicated
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from broker.wire.plans import TOPOLOGY
 
 
 class LimitUpdates:
-    """Proposes limits to the shards that this node leads."""
+    """Proposes limit changes to the shards that this node leads."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -28,23 +28,25 @@ class LimitUpdates:
 
     @property
     def limits(self) -> Limits:
-        """Return the limits in this copy of shard 0; this node's settings if it has none yet."""
+        """The limits in the local replica of shard 0, or this node's settings if none are
+        stored.
+        """
         return self._metadata.limits
 
     def change(self, changes: Mapping[str, int]) -> str:
-        """Ask shard 0 for other limits on behalf of an operator. Return what is wrong, or ""."""
+        """Submit an operator's change of limits to shard 0. Return a validation error, or ""."""
         if fault := limits_fault(changes):
             return fault
         self._cluster.submit(TOPOLOGY, encode(SetLimits(dict(changes))))
         return ""
 
     def run(self) -> None:
-        """Copy the limits of shard 0 to the shards led here and to the memory queues."""
+        """Copy the limits from shard 0 to the shards led by this node and the in-memory queues."""
         for shard in self._cluster.decided():
             self.bring_in_line(shard)
 
     def bring_in_line(self, shard: Shard | MemoryShard) -> None:
-        """Change the limits of a shard about which this node decides, if they are old."""
+        """Update the limits of a shard that this node leads, if they are missing or outdated."""
         if shard.number == TOPOLOGY:
             if not self._metadata.limits_index:
                 founding = values_of(founding_limits(self._cluster.config))

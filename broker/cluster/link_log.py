@@ -1,4 +1,4 @@
-"""Logs once when this node stops hearing a peer, and once when it hears the peer again."""
+"""Logs once when a peer becomes unreachable and once when it is reachable again."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from broker.config import join_address
 
 
 class PeerLog:
-    """Remembers what was last logged about silent peers."""
+    """Logs changes in peer connectivity."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -16,10 +16,10 @@ class PeerLog:
         self._told: list[str] = []
         self._detours: dict[str, str] = {}  #: as last logged
         self._unknown = [peer.id for peer in cluster.config.cluster_nodes]
-        """Nodes that the settings name, and that were not in the list of nodes yet."""
+        """Nodes named in the settings that have not yet been checked against the node list."""
 
     def tell(self) -> None:
-        """Log a change. Right after the start, silent peers are normal and are not logged."""
+        """Log any changes. Unreachable peers are expected just after startup and are not logged."""
         cluster = self._cluster
         self._tell_detours()
         self._tell_unknown()
@@ -43,7 +43,7 @@ class PeerLog:
             )
 
     def _tell_unknown(self) -> None:
-        """Log once which nodes the settings name in vain. Only an operator can add nodes."""
+        """Log once if the settings name nodes that an operator has not added to the cluster."""
         cluster = self._cluster
         is_new = cluster.now_ms - self._began_ms < cluster.config.link_lost_ms
         if not self._unknown or is_new or not cluster.members.version or not cluster.serving():
@@ -77,9 +77,9 @@ class PeerLog:
                 cluster.log(f"nodes {cluster.node} and {node} can reach each other directly again")
 
     def _is_alive(self, peer: RemoteNode) -> bool:
-        """Return whether a peer is heard, even if only through a third node.
+        """Return whether a peer is reachable, directly or through a relay.
 
-        A peer that has stopped does not count, because then the network is not at fault.
+        A stopped peer doesn't count, because in that case the network is not the problem.
         """
         cluster = self._cluster
         by_detour = peer.heard_ms > peer.linked_ms

@@ -1,8 +1,8 @@
-"""The other nodes, as this node knows them, and the records that wait to be sent to each.
+"""The state that this node tracks for each peer, including the records waiting to be sent.
 
-A node gathers the records for a peer during a phase of a turn, and sends them in one frame. If the
-frame cannot be sent, the node drops it and never keeps it. The number of the frame is used up, so
-the receiver notices the gap.
+Records for a peer are collected during one phase of a loop iteration and sent as a single frame. A
+frame that cannot be sent is dropped, not retried. Its sequence number is consumed, so the receiver
+detects the gap.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from broker.wire.peers import (
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The fields at the beginning of every frame from this node."""
+    """The header fields of every frame that this node sends."""
 
     cluster: bytes
     node: str
     boot: int
     address: str  #: host:port at which this node serves clients
     disk: bytes
-    endpoint: str  #: host:port at which the other nodes reach this node
-    page: str = ""  #: host:port at which browsers reach this node
+    endpoint: str  #: host:port at which peers reach this node
+    page: str = ""  #: host:port of this node's dashboard
     zone: str = ""  #: `Config.zone`
     holds_upgrade: bool = False
 
@@ -48,7 +48,7 @@ class Head:
         target_disk: bytes = b"",
         target: str = "",
     ) -> PeerFrame:
-        """Return a frame of this node. number 0: the frame is not counted."""
+        """Build a frame with this header. A `number` of 0 marks the frame as unsequenced."""
         return PeerFrame(
             self.cluster,
             self.node,
@@ -69,61 +69,61 @@ class Head:
 
 
 CLOCKS_KEPT = 32
-"""Reports of a peer's time. The one that was on its way for the shortest time counts."""
+"""Number of clock reports kept per peer. The one with the shortest transit time is used."""
 
 
 @dataclass(slots=True)
 class RemoteNode:
-    """One other node: what it has said about itself, and what waits to be sent to it."""
+    """A peer: its last reported state and the records waiting to be sent to it."""
 
     node: str
     raft_id: int
     features: int = 0  #: see `PeerFrame.features`
     holds_upgrade: bool = False
-    boot: int = 0  #: boot that sent the last frame; 0: this node has never heard the peer
+    boot: int = 0  #: boot ID in the peer's last frame, or 0 if none has arrived
     number_in: int = 0
     number_out: int = 0
     heard_ms: int = -1_000_000_000
     reset_ms: int = -1_000_000_001
-    """When this node's link to the peer was last reset: perhaps the process has died."""
-    linked_ms: int = -1_000_000_000  #: when a frame last came by the peer's own link; see `Detours`
+    """When the link to the peer was last reset, which may mean that its process died."""
+    linked_ms: int = -1_000_000_000  #: when a frame last arrived directly; see `Detours`
     unheard: list[str] | None = None
-    """Nodes that the peer does not hear; None: the peer passes on no frames."""
-    clock_ms: int = 0  #: the peer's last reported time of day; 0: not known
-    clock_told_ms: int = 0  #: when that report came
+    """Nodes from which the peer receives nothing directly, or None if it doesn't relay frames."""
+    clock_ms: int = 0  #: the peer's last reported wall-clock time, or 0 if unknown
+    clock_told_ms: int = 0  #: when that report arrived
     clocks_ahead_ms: deque[int] = field(default_factory=lambda: deque(maxlen=CLOCKS_KEPT))
-    """The peer's time of day in its last reports, minus this node's when they came."""
+    """For each recent report, the peer's wall-clock time minus this node's time on arrival."""
     stopped: str = ""
-    """Why the process ended, as the peer said itself; "": it runs, or did not say."""
+    """The reason that the peer gave for stopping, or "" if it is running or gave none."""
     busy_until_ms: int = 0
-    """Until then the peer works on something large, and its silence is no failure."""
-    leaving: bool = False  #: the peer has stopped or is about to, and must not lead any shard
-    is_stalled: bool = False  #: a write to its disk does not end, so it answers no leader
-    write_us: int = 0  #: this and the next two as in its last `Leads`
+    """Time until which the peer is processing a large frame, so that silence is not a failure."""
+    leaving: bool = False  #: the peer has stopped or is stopping, and must not become a leader
+    is_stalled: bool = False  #: a disk write is stuck, so the peer doesn't respond to leaders
+    write_us: int = 0  #: this and the next two fields are from the peer's last `Leads`
     is_slow: bool = False
     crowded: bool = False
     address: str = ""  #: host:port at which the peer serves clients
-    page: str = ""  #: host:port at which browsers reach the peer; "": it has not said
-    zone: str = ""  #: the peer's zone, as it says itself
+    page: str = ""  #: host:port of the peer's dashboard, or "" if unknown
+    zone: str = ""  #: the zone that the peer reports
     host: str = ""
-    port: int = 0  #: with `host`: the address to which frames are sent now
-    listed: tuple[str, int] = ("", 0)  #: (host, port) in the list of nodes
-    disk: bytes = b""  #: id of the disk in the peer's first frame
-    known_disk: bytes = b""  #: id of the peer's disk on shard 0
-    endpoint: str = ""  #: host:port for peers, as the peer says itself
-    unlisted: bool = False  #: the peer is not in the list of nodes
-    trusted: bool = True  #: votes and acknowledgements count, because the peer has its known disk
-    told_ms: int = -1_000_000_000  #: when this node last told the peer that it is dismissed
+    port: int = 0  #: `host` and `port` are where frames are currently sent
+    listed: tuple[str, int] = ("", 0)  #: (host, port) in the node list
+    disk: bytes = b""  #: disk ID from the peer's first frame
+    known_disk: bytes = b""  #: disk ID recorded in shard 0
+    endpoint: str = ""  #: the host:port that the peer advertises to other nodes
+    unlisted: bool = False  #: the peer is not in the node list
+    trusted: bool = True  #: the peer has the expected disk ID, so its votes and acks count
+    told_ms: int = -1_000_000_000  #: when the peer was last sent `Dismissed`
     records: list[AnyRecord] = field(default_factory=list)
     parts: list[Bodies | State | Detour | Answered] = field(default_factory=list)
-    """Parts of snapshots and other large records, which are sent on a link of their own."""
+    """Snapshot parts and other large records, which are sent over a separate link."""
     forwards: dict[int, list[tuple[int, bytes]]] = field(default_factory=dict)
     relays: dict[tuple[int, int], list[bytes]] = field(default_factory=dict)
     done: dict[tuple[int, int], dict[int, list[int]]] = field(default_factory=dict)
     transfer_answers: dict[tuple[int, int], TransferAnswers] = field(default_factory=dict)
 
     def confirm(self, shard: int, index: int, session: int, seq: int) -> None:
-        """Confirm an operation of a session that the peer serves."""
+        """Queue a confirm for an operation of a session that the peer serves."""
         sessions = self.done.get((shard, index))
         if sessions is None:
             sessions = self.done[shard, index] = {}
@@ -134,14 +134,16 @@ class RemoteNode:
             seqs.append(seq)
 
     def answer_transfer(self, source: int, shard: int, number: int, *, misrouted: bool) -> None:
-        """Report that a transfer from a shard led by the peer has come to a shard here."""
+        """Queue an acknowledgement for a transfer from a shard that the peer leads."""
         record = self.transfer_answers.get((source, shard))
         if record is None:
             record = self.transfer_answers[source, shard] = TransferAnswers(source, shard, [], [])
         (record.misrouted if misrouted else record.seqs).append(number)
 
     def relay(self, session: int, epoch: int, answer: bytes) -> None:
-        """Send an encoded answer to a session that the peer serves since `epoch`, or before."""
+        """Queue an encoded response for a session that the peer has served since at least
+        `epoch`.
+        """
         answers = self.relays.get((session, epoch))
         if answers is None:
             self.relays[session, epoch] = [answer]
@@ -149,7 +151,7 @@ class RemoteNode:
             answers.append(answer)
 
     def forward(self, shard: int, session: int, command: bytes) -> None:
-        """Send a session's command to a shard that the peer leads or keeps."""
+        """Queue a session's command for a shard that the peer leads or holds in memory."""
         commands = self.forwards.get(shard)
         if commands is None:
             self.forwards[shard] = [(session, command)]
@@ -157,9 +159,9 @@ class RemoteNode:
             commands.append((session, command))
 
     def frame(self, head: Head, topology: int) -> bytes:
-        """Return all waiting records in one frame, in a sensible order; b"" if there are none.
+        """Encode all pending records as one frame. Return b"" if there are none.
 
-        Deliveries come before confirms, because a cancel is confirmed after the last delivery.
+        Deliveries precede confirms, because a cancel must be confirmed after the last delivery.
         """
         records = self.records
         if self.relays:
@@ -184,14 +186,14 @@ class RemoteNode:
         return self._encoded(head, self.number_out, topology, records)
 
     def part_frames(self, head: Head, topology: int) -> list[bytes]:
-        """Return the waiting parts of snapshots, each in a frame of its own that is not counted."""
+        """Encode each pending snapshot part as its own unsequenced frame."""
         parts, self.parts = self.parts, []
         return [self._encoded(head, 0, topology, [part]) for part in parts]
 
     def apart(self, head: Head, topology: int, *records: AnyRecord) -> bytes:
-        """Return a frame with these records alone, which is not counted.
+        """Encode only the given records as an unsequenced frame.
 
-        Without records, the frame only shows that this node is alive.
+        A frame without records serves as a heartbeat.
         """
         return self._encoded(head, 0, topology, list(records))
 

@@ -3,9 +3,9 @@
     free    capacity ........ low mark ........ reserve ........ reserve / 2 ........ 0
     level        NORMAL      |       LOW       |      FULL      |      CRITICAL
 
-A resource leaves a level only when it is `HYSTERESIS` times the level's mark again. Levels change
-which operations are admitted and which commands leaders propose, never how a command is applied, so
-replicas cannot diverge.
+A resource leaves a level only once its free space is back at `HYSTERESIS` times the level's
+threshold. Levels affect which operations are admitted and which commands leaders propose, but never
+how a command is applied, so replicas cannot diverge.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from broker.wire.pressure import (
 HYSTERESIS: Final = 1.25
 LOW_SHARE: Final = 0.2
 LOW_BYTES_MAX: Final = 8 << 30
-"""The low mark is this share of the capacity, but a large disk is not low with this much free."""
+"""The low mark is `LOW_SHARE` of the capacity, capped at this size for large disks."""
 BUFFER_SHARE: Final = 1 / 8
 CHECKPOINT_COPIES: Final = 2
-"""A checkpoint needs this many times its size in memory while it is encoded."""
+"""Memory needed to encode a checkpoint, as a multiple of its size."""
 
 _CAUSES: Final = {
     DISK: ("its disk is nearly full", "free some space on the disk"),
@@ -58,7 +58,7 @@ def low_mark(gauge: Gauge) -> float:
 
 
 def level_of(gauge: Gauge, previous: int) -> Level:
-    """Return the level of a resource that had the level `previous` before."""
+    """Return a resource's pressure level, applying hysteresis based on its `previous` level."""
     marks = [(Level.LOW, low_mark(gauge))]
     if gauge.reserve:
         marks = [(Level.CRITICAL, gauge.reserve / 2), (Level.FULL, gauge.reserve), *marks]
@@ -69,7 +69,7 @@ def level_of(gauge: Gauge, previous: int) -> Level:
 
 
 def scarcity(gauge: Gauge) -> tuple[int, float]:
-    """Sort key: the resource that runs out first is the greatest."""
+    """Return a sort key that is greatest for the resource closest to running out."""
     return gauge.level, -gauge.free / gauge.reserve if gauge.reserve else -math.inf
 
 
@@ -81,9 +81,9 @@ def size_in(resource: str, usage: Usage) -> int:
 def shortage_text(
     node: str, gauge: Gauge, largest: Usage | None, what: str = "messages", vhost: str | None = None
 ) -> str:
-    """Return why a node rejects data, and what to do.
+    """Return a message that explains why a node rejects data and how to fix it.
 
-    vhost: of the client that gets the text, which must not see the queues of others.
+    `vhost` is the recipient's virtual host. Queues in other virtual hosts are not named.
     """
     cause, remedy = _CAUSES.get(gauge.resource, (f"it is short of {gauge.resource}", "add some"))
     cause = cause.format(capacity=bytes_text(gauge.capacity))
@@ -101,49 +101,49 @@ def shortage_text(
 
 
 class Known(NamedTuple):
-    """The latest report of a node."""
+    """The most recent pressure report from a node."""
 
     report: PressureReport
     admitted: int  #: `Pressure.admitted` when the report was made or received
 
 
 class Pressure:
-    """The pressure on this node, and the reports of its peers."""
+    """Tracks this node's resource pressure and the reports from its peers."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self.known: dict[str, Known] = {node: Known(PressureReport(), 0)}
-        self.usage: list[Usage] = []  #: of this node's replicas, the largest first
-        self.admitted = 0  #: bytes that this node's clients have sent to shards since its start
+        self.usage: list[Usage] = []  #: space used in this node's replicas, largest first
+        self.admitted = 0  #: total bytes that this node's clients have sent to shards
         self.unchecked_until = 0.0
-        """While `admitted` is below this, all nodes have space for every purpose."""
+        """Admission checks can be skipped while `admitted` is below this value."""
         self.expedites = False  #: see `broker.sessions.admission`
         self.full_in_s: float | None = None  #: see `Signs`
 
     @property
     def report(self) -> PressureReport:
-        """This node's own."""
+        """This node's own pressure report."""
         return self.known[self._node].report
 
     @property
     def scarcest(self) -> Gauge | None:
-        """This node's resource that runs out first; None before the first measurement."""
+        """This node's scarcest resource, or None before the first measurement."""
         return max(self.report.gauges, key=scarcity, default=None)
 
     @property
     def level(self) -> Level:
-        """This node's worst level."""
+        """The highest pressure level among this node's resources."""
         return Level(max((gauge.level for gauge in self.report.gauges), default=0))
 
     @property
     def buffer_bytes(self) -> float:
-        """The memory for messages in transit, from which the limits of the buffers follow."""
+        """The memory budget for messages in transit, from which buffer limits are derived."""
         limits = (gauge.capacity for gauge in self.report.gauges if gauge.resource == MEMORY)
         return next(limits, math.inf) * BUFFER_SHARE
 
     @property
     def rejection(self) -> str:
-        """Why this node makes its shards reject new messages; "" if it does not."""
+        """The reason why this node's shards reject new messages, or "" if they don't."""
         gauge = self.scarcest
         if gauge is None or gauge.level < Level.FULL:
             return ""
@@ -152,10 +152,10 @@ class Pressure:
     def measure(
         self, measured: Sequence[Gauge], *, unwritten: int, elsewhere: int, checkpoint: int
     ) -> None:
-        """Take new measurements of this node's resources.
+        """Update this node's report from new measurements.
 
-        unwritten, elsewhere: bytes that wait to be committed at this node and at other leaders.
-        checkpoint: the size of the largest one.
+        `unwritten` and `elsewhere` are the uncommitted bytes on this node and on other leaders.
+        `checkpoint` is the size of the largest checkpoint.
         """
         previous = {gauge.resource: gauge.level for gauge in self.report.gauges}
         gauges = []
@@ -172,7 +172,7 @@ class Pressure:
         self.unchecked_until = 0.0
 
     def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, Known, Gauge]]:
-        """Return the resources of these nodes that can reject operations."""
+        """Return the given nodes' gauges that have a reserve and can therefore cause rejections."""
         return [
             (node, known, gauge)
             for node in nodes

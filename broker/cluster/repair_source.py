@@ -1,8 +1,8 @@
-"""Sends copies of entries and bodies to a node that repairs its data directory.
+"""Serves log entries and bodies to a node that is repairing its data directory.
 
-The repairing node checks each copy against what is left of its own records before it takes the
-copy; see docs/internals/storage.md. If a record is missing or damaged on this node too, the
-answer omits the record, because another node may have it.
+The repairing node verifies each copy against what remains of its own records; see
+docs/internals/storage.md. Records that are also missing or corrupt here are omitted from the
+response, because another node may have them.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from raftlog.store_errors import CorruptRecord
 T = TypeVar("T")
 
 PART_BYTES = 1 << 20
-"""Size of the data in one answer. One entry always fits, however large."""
+"""Target size of a response. A single entry may exceed it."""
 
 
 class RepairSource:
-    """Answers `EntryPull`, a request for copies."""
+    """Handles `EntryPull` requests."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def lend(self, peer: RemoteNode, pull: EntryPull) -> None:
-        """Send the requested records that this node has, up to the size of one part."""
+        """Send the requested records that this node has, up to `PART_BYTES`."""
         shard = self._cluster.shards.get(pull.group)
         if shard is None:
             return
@@ -67,9 +67,9 @@ class RepairSource:
         return self._read(f"entry {index} of shard {group}", lambda: storage.entry(index))
 
     def _body(self, storage: GroupStorage, group: int, id: int) -> bytes | None:
-        """Return a body from the table of bodies, or from its entry.
+        """Return a body from the body table or, failing that, from its log entry.
 
-        The bytes are the same, unless a removed task was trimmed. The receiver checks that.
+        Both are identical unless a removed task was trimmed, which the receiver checks.
         """
         body = self._read(f"body {id} of shard {group}", lambda: storage.body(id))
         if body is not None:
@@ -81,9 +81,9 @@ class RepairSource:
         return bytes(batch.command(offset_of(id))) if offset_of(id) < batch.count else None
 
     def _read(self, what: str, read: Callable[[], T]) -> T | None:
-        """Return a record; None if it is not here, or damaged.
+        """Return a record, or None if it is missing or corrupt.
 
-        A request for a copy is no reason to stop: this record serves no client here.
+        Corruption doesn't stop the node here, because no client depends on this read.
         """
         try:
             return read()

@@ -1,13 +1,13 @@
-"""Compares the states of a shard's replicas now and then, and stops a node whose state is wrong.
+"""Consistency audit: periodically compares a shard's replicas and stops a node that diverged.
 
-    leader, every `audit_ms` if something was applied      Audit -> the log
-    each replica, after applying the Audit                 state hash -> the other replicas
-    each replica, when it has their hashes                 all are equal: all is well
-                                                           most voters differ from it: StateDiffers
-                                                           no majority: logged and counted
+    leader, every `audit_ms` if anything was applied    Audit -> the log
+    each replica, after applying the Audit              state hash -> the other replicas
+    each replica, on receiving their hashes             all equal: nothing happens
+                                                        a majority differs from it: StateDiffers
+                                                        no majority: logged and counted
 
-A replica that continues with a wrong state is worse than one that is down. A node stops only if a
-majority of the voters agrees on another state. So no comparison can cost a group its quorum.
+A replica with incorrect state is worse than one that is down. A node stops only if a majority of
+the voters agrees on a different state, so an audit can never cost a group its quorum.
 """
 
 from __future__ import annotations
@@ -26,42 +26,42 @@ from raftlog.messages import Membership
 from raftlog.quorum import VoteResult, joint_vote
 
 AUDITS_KEPT = 4
-"""Audits remembered for each shard, because replicas reach an entry at different times."""
+"""Number of audits remembered per shard, because replicas apply an entry at different times."""
 
 MS_PER_MIB = 5_000
-"""Time between a shard's audits, per MiB of its state: all its messages wait for its capture."""
+"""Minimum interval between audits per MiB of state, because capturing it blocks the shard."""
 
 HASHED_BYTES_MAX = 2 << 20
-"""Of a state, in one tick."""
+"""Maximum amount of state hashed per tick."""
 
 
 @dataclass(slots=True)
 class _Audits:
-    """The audits of one shard."""
+    """The audit state of one shard."""
 
-    due_ms: int  #: when the shard's leader may propose the next audit
-    since: int  #: audits up to this entry belong to an earlier start and are not compared
-    last: int = 0  #: entry of the last audit
+    due_ms: int  #: earliest time for the leader to propose the next audit
+    since: int  #: audits up to this index predate the restart and are skipped
+    last: int = 0  #: log index of the last audit
     hashes: dict[int, dict[int, bytes]] = field(default_factory=dict)
-    """For the newest audited entries: Raft id -> hash."""
-    told: int = 0  #: last entry for which a difference was logged
+    """Recent audits: log index -> Raft ID -> state hash."""
+    told: int = 0  #: last log index for which a mismatch was logged
 
 
 class Auditor:
-    """Runs the audits of all shards of this node."""
+    """Runs the consistency audits for all of this node's shards."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._audits: dict[int, _Audits] = {}
-        self._hashing: dict[int, Iterator[bool]] = {}  #: by shard: the remaining steps
+        self._hashing: dict[int, Iterator[bool]] = {}  #: shard -> remaining hashing steps
         for shard in cluster.shards.values():
             self._of(shard)
 
     def propose(self) -> None:
-        """Propose an audit for each shard that this node leads, if one is due. Called at each tick.
+        """Propose the audits that are due in the shards this node leads. Called on every tick.
 
-        The state is captured at once and hashed over several ticks. The shards are audited at
-        different times, and a large shard less often. Raise `StateDiffers`.
+        State is captured atomically and hashed over several ticks. Shards are audited at staggered
+        times, and large shards less often. Raise `StateDiffers` if this node has diverged.
         """
         if self._hashing:
             self._continue(next(iter(self._hashing)))
@@ -76,7 +76,9 @@ class Auditor:
                     shard.submit(Audit())
 
     def applied(self, shard: Shard) -> None:
-        """Hash the state, because the machine has just applied an `Audit`. Raise `StateDiffers`."""
+        """Start hashing a shard's state after it has applied an `Audit`. May raise
+        `StateDiffers`.
+        """
         audits = self._of(shard)
         audits.last = index = shard.applied
         if index <= audits.since:
@@ -110,7 +112,7 @@ class Auditor:
         self._compare(shard, audits, index, shard.raft.id, own)
 
     def told(self, peer: RemoteNode, record: StateHash) -> None:
-        """Take the hash of another replica. Raise `StateDiffers`."""
+        """Compare another replica's state hash with the local one. May raise `StateDiffers`."""
         shard = self._cluster.shards.get(record.group)
         if shard is None or record.format != HASH_FORMAT:
             return

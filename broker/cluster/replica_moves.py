@@ -1,4 +1,4 @@
-"""Plans how the replicas of a group move to the nodes that should keep it, in safe steps."""
+"""Plans the safe sequence of steps that moves a group's replicas to their target nodes."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from raftlog.messages import Membership
 
 
 class Target(NamedTuple):
-    """The nodes that should keep a group, by Raft id."""
+    """The Raft IDs of the nodes that should hold a group's replicas."""
 
-    voters: tuple[int, ...]  #: the first one should lead the group
+    voters: tuple[int, ...]  #: the first one is the preferred leader
     learners: tuple[int, ...] = ()
 
 
 class HandOver(NamedTuple):
-    """Step: give the leadership to this voter."""
+    """A step that transfers leadership to the given voter."""
 
     to: int
 
 
 class NothingToDo(NamedTuple):
-    """Step: nothing can be done now."""
+    """A step that waits because no progress is possible yet."""
 
     why: str
     for_nodes: tuple[int, ...] = ()  #: the nodes that must make progress first
 
 
 Move: TypeAlias = Change | HandOver | NothingToDo | None
-"""None: the group is on the nodes that should keep it."""
+"""The next step, or None if the group already matches its target."""
 
 
 def majority(count: int) -> int:
-    """Return how many voters of `count` are a majority."""
+    """Return the size of a majority of `count` voters."""
     return count // 2 + 1
 
 
@@ -46,10 +46,10 @@ def next_move(
     level: Collection[int],
     live: Collection[int],
 ) -> Move:
-    """Return the next step for the leader of a group.
+    """Return the next step for a group's leader to take.
 
-    level: the members that have nearly all of the log. live: the members that were heard lately,
-    including the leader.
+    `level` contains the members that have nearly caught up with the log. `live` contains the
+    reachable members, including the leader.
     """
     if is_joint(membership):
         return NothingToDo("a membership change is ending")
@@ -74,7 +74,7 @@ def next_move(
             return HandOver(heir)
         if not coming:
             return NothingToDo("no other voter has all of the log")
-        going = []  # the new voters come first, and then one of them leads
+        going = []  # add the new voters first, so that one of them can take over
     after = (voters - set(going)) | set(coming)
     if len(after.intersection(live)) < majority(len(after)):
         silent = tuple(sorted(after.difference(live)))
@@ -87,5 +87,5 @@ def next_move(
 def _successor(
     wanted: Sequence[int], voters: set[int], level: Collection[int], live: Collection[int]
 ) -> int | None:
-    """Return the voter that should lead in place of one that goes."""
+    """Return a reachable, caught-up voter to replace a leader that is being removed."""
     return next((n for n in wanted if n in voters and n in level and n in live), None)

@@ -1,20 +1,20 @@
-"""Changes to the list of nodes, and the moves of groups to the nodes that should keep them.
+"""Handles operators' requests to change the cluster's membership and leadership.
 
-    every leader       moves its groups, one at a time, and tells all nodes who keeps each (Groups)
-    leader of shard 0  ends the change when every group has reached the newest list: ClusterSettle
-    every node         drops a group if the group's leader says that other nodes keep it
+    every leader       moves its groups one at a time and announces their replicas (Groups)
+    leader of shard 0  completes the change once all groups match the new list (ClusterSettle)
+    every node         drops a replica when the group's leader reports that it has moved
 
-A group counts as moved only if a majority of its new nodes has the log up to the last membership
+A group counts as moved only when a majority of its new nodes has the log up to the last membership
 change. Otherwise data that the old nodes had acknowledged would be on fewer disks than before.
 
-    asked here --Change--> leader: is the list so already?   yes
-         ^                         is the change allowed?    no, and what to do instead
-         |                         it is                     a command, and no answer yet
-         +-- repeated until it is answered ------------------+
+    any node --Change--> leader: is the change already applied?   respond with success
+       ^                         is it invalid?                   respond with the remedy
+       |                         otherwise                        propose it, no response yet
+       +-- retried until there is a response ---------------------+
 
-Repeated requests do no harm, because the leader answers "yes" only after it has applied the change.
-Each command names the version of the list on which the decision was based. So a second copy of a
-command has no effect.
+Requests are idempotent, because the leader reports success only after it has applied the change.
+Each command carries the version of the node list that it was based on, so a duplicate has no
+effect.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ LEADER_CHANGES: Final = ("drain", "undrain", "transfer", "rebalance")
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The answer to an operator. Code 0: the list is as requested."""
+    """The response to an operator's request. Code 0 means that the change has been applied."""
 
     code: int
     text: str
@@ -60,7 +60,7 @@ def _no(text: str) -> Verdict:
 
 
 class Changes:
-    """Changes that operators request here, and those that this node decides as leader."""
+    """Tracks change requests made at this node, and evaluates them on the leader of shard 0."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -68,12 +68,12 @@ class Changes:
         self._pending: dict[int, Change] = {}
         self._verdicts: dict[int, Verdict] = {}
 
-    # --- requests of operators here --------------------------------------------------------
+    # --- requests made at this node --------------------------------------------------------
 
     def begin(
         self, kind: str, node: str, host: str, port: int, shards: tuple[int, ...] = ()
     ) -> int:
-        """Begin a request. Return its number, for `answer`."""
+        """Register a change request and return its number, for use with `answer`."""
         self._count += 1
         if len(self._pending) >= PENDING_MAX:
             self.end(next(iter(self._pending)))
@@ -81,7 +81,7 @@ class Changes:
         return self._count
 
     def answer(self, number: int) -> Verdict | None:
-        """Return the answer if there is one. Otherwise send the request (again)."""
+        """Return the response to a request. If there is none yet, send or resend the request."""
         change = self._pending.get(number)
         if change is None or number in self._verdicts:
             return self._verdicts.get(number)
@@ -100,19 +100,19 @@ class Changes:
         return None
 
     def end(self, number: int) -> None:
-        """Forget a request, because no operator waits for its answer any more."""
+        """Discard a request whose response is no longer needed."""
         self._pending.pop(number, None)
         self._verdicts.pop(number, None)
 
     def told(self, record: Changed) -> None:
-        """Take the leader's answer."""
+        """Record the leader's response to a request."""
         if record.number in self._pending:
             self._verdicts[record.number] = Verdict(record.code, record.text)
 
-    # --- for the leader of shard 0 --------------------------------------------------------
+    # --- on the leader of shard 0 ---------------------------------------------------------
 
     def asked(self, peer: RemoteNode, record: Change) -> None:
-        """Take a peer's request on behalf of an operator."""
+        """Evaluate a change request forwarded by a peer, and respond once it is decided."""
         if not self._cluster.shard_zero.in_service:
             return
         verdict = self._judge(record)
@@ -120,9 +120,9 @@ class Changes:
             peer.records.append(Changed(record.number, verdict.code, verdict.text))
 
     def _judge(self, change: Change) -> Verdict | None:
-        """Return the answer; None if a command is under way that will make the change."""
+        """Evaluate a request. Return the response, or None while the change is being proposed."""
         if not self._cluster.members.version:
-            return None  # the list will exist in a moment
+            return None  # the node list is about to be created
         match change.kind:
             case "add":
                 return self._add(change)
@@ -187,7 +187,7 @@ class Changes:
         return None
 
     def _why_unreachable(self, name: str) -> str:
-        """Return why a node on another machine could never join, and what to do."""
+        """Explain that remote nodes cannot join a cluster that listens on loopback addresses."""
         own = self._cluster.members.present[0]
         return (
             f"other machines cannot reach {own.name}, because the cluster knows it at "
@@ -244,7 +244,8 @@ class Changes:
         if not cluster.shard_zero.is_level(peer.raft_id):
             return _no(f"{name} does not have all of shard 0 yet: try again in a moment")
         voters = [*self._voters(), name]
-        # With so few members each has all copies. So all are placed anew, and may be placed evenly.
+        # Until now every member held every shard. All replicas are being placed for the first time,
+        # so they can be placed evenly.
         is_first = len(voters) == cluster.config.replication_factor + 1
         is_even = is_first and not cluster.lacks(Feature.EVEN_START)
         fault = self._fault(voters, is_even=is_even)
@@ -270,7 +271,8 @@ class Changes:
         if not left:
             return _no(f"cannot remove {name}, because it is the only member")
         running = self._running()
-        # If a node fails while groups move to it, the groups would wait for it for ever.
+        # Allow removing a failed node during another change, or groups that are moving to it would
+        # wait forever.
         if running and node.changed != members.version and self._is_live(name):
             return _no(running)
         fault = self._fault(left)
@@ -279,12 +281,12 @@ class Changes:
         self._cluster.submit(TOPOLOGY, encode(NodeRemove(members.version, name)))
         return None
 
-    # --- who leads ------------------------------------------------------------------------
+    # --- leadership -----------------------------------------------------------------------
 
     def _choose(self, change: Change) -> Verdict | None:
-        """Change who should lead. The leaders then hand over by themselves.
+        """Change the preferred leaders. The current leaders then transfer leadership themselves.
 
-        Copies move only to rebalance.
+        Only "rebalance" also moves replicas.
         """
         cluster, members, name = self._cluster, self._cluster.members, change.node
         node = members.get(name)
@@ -313,7 +315,7 @@ class Changes:
         return None
 
     def _spread_copies(self) -> Verdict | None:
-        """Let copies move to where they are spread evenly; see `Rebalance` for how they move."""
+        """Start spreading the replicas evenly across the nodes. `Rebalance` performs the moves."""
         cluster, members = self._cluster, self._cluster.members
         if not cluster.pending_moves():
             if members.is_settled():
@@ -349,7 +351,7 @@ class Changes:
         return None
 
     def _undrainable(self, name: str) -> str:
-        """Return why this node must go on leading shards; "" if others can."""
+        """Return why a node cannot be drained, or "" if other nodes can lead its shards."""
         cluster, own = self._cluster, raft_id(name)
         names = {id: cluster.names.get(id, "") for id in cluster.connected()}
         able = {id for id, other in names.items() if not cluster.is_drained(other)}
@@ -374,7 +376,7 @@ class Changes:
         return Verdict(Code.NOT_FOUND, f"there is no node {name}, only {names}")
 
     def _running(self) -> str:
-        """Describe the change that is under way; "" if there is none."""
+        """Describe the change in progress, or return "" if there is none."""
         members = self._cluster.members
         if members.is_settled():
             return ""
@@ -397,7 +399,7 @@ class Changes:
         )
 
     def _fault(self, voters: list[str], *, is_even: bool = False) -> str:
-        """Return which shard would lack a majority with these members; "" if none would."""
+        """Return why a shard would lack a quorum with these members, or "" if none would."""
         cluster = self._cluster
         live = cluster.connected()
         for number in range(cluster.config.shards):

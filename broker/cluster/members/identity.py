@@ -1,13 +1,13 @@
-"""The charter: what a data directory knows about its cluster, and how a new node gets it.
+"""The cluster identity (charter) stored in each data directory, and the join protocol.
 
-new node                       any node of the cluster
-       | --- J, JoinAsk ------------> |   is this name in the list of nodes?
-       | <-- J, JoinAnswer ---------- |   no: why not, and the new node asks again
-       |                              |   yes: the charter
-       | keeps it in its directory, and needs no --join any more
+    new node                       any node of the cluster
+       | --- J, JoinAsk ------------> |   is this name in the node list?
+       | <-- J, JoinAnswer ---------- |   no: the reason; the new node retries
+       |                              |   yes: the cluster identity
+       | stores the identity and no longer needs --join
 
-The founding nodes write their charter when they first start. The settings with which a cluster is
-founded never change. The stored id counts, even if `--cluster-nodes` says something else later.
+Founding nodes write the identity when they first start. The settings that a cluster was created
+with never change, and the stored ID applies even if `--cluster-nodes` is changed later.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ from broker.config import Config, Peer
 from broker.errors import ConfigError
 
 JOIN_BYTE = b"J"
-"""The first byte of frames for joining. Other frames begin with their version."""
+"""First byte of a join frame. All other frames start with their protocol version."""
 
 
 class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster to which a data directory belongs, and the nodes to contact first."""
+    """The cluster that a data directory belongs to, and the nodes to contact first."""
 
-    cluster: bytes  #: the cluster's id, which is in every frame between nodes
+    cluster: bytes  #: the cluster ID, which is included in every peer frame
     name: str  #: `cluster_name`
     shards: int
     replication_factor: int
-    nodes: tuple[tuple[str, str, int], ...]  #: (name, host, peer port) at the time of writing
-    secured: bool = False  #: security was on at the time of writing, or from the foundation
+    nodes: tuple[tuple[str, str, int], ...]  #: (name, host, peer port) when this was written
+    secured: bool = False  #: security was on when this was written, or from the start
 
     def peers(self) -> tuple[Peer, ...]:
         """Return the nodes in the form that `Config` uses."""
         return tuple(Peer(*node) for node in self.nodes)
 
     def first_nodes(self, config: Config) -> tuple[Peer, ...]:
-        """Return these nodes, where the settings say that they are now.
+        """Return the stored nodes, with their addresses updated from the settings.
 
-        More names in the settings add no nodes: see `raftmq cluster add`.
+        Additional names in the settings don't add nodes; see `raftmq cluster add`.
         """
         now = {peer.id: peer for peer in config.cluster_nodes}
         return tuple(now.get(peer.id, peer) for peer in self.peers())
 
     def founded(self) -> dict[str, str | int]:
-        """Return the settings with which the cluster was founded."""
+        """Return the settings that the cluster was created with."""
         return {
             "cluster_name": self.name,
             "shards": self.shards,
@@ -54,11 +54,13 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
         }
 
     def check(self, config: Config) -> None:
-        """Raise `ConfigError` if settings differ from those of the cluster."""
+        """Raise `ConfigError` if the shard count or replication factor differs from the
+        cluster's.
+        """
         self.check_given({"shards": config.shards, "replication_factor": config.replication_factor})
 
     def check_given(self, given: Mapping[str, object]) -> None:
-        """Do the same as `check`, but only for the settings that were given."""
+        """Raise `ConfigError` if any of the given settings differs from the cluster's."""
         for field, own in self.founded().items():
             if given.get(field, own) != own:
                 option = "--" + field.replace("_", "-")
@@ -69,24 +71,24 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinAsk(msgspec.Struct, frozen=True, array_like=True):
-    """Asks whether a node of this name may join."""
+    """A request to join the cluster under the given node name."""
 
     node: str
-    founds: ClusterIdentity | None = None  #: the sender is a first node, and would found this
-    limits: dict[str, int] = {}  #: with these limits
-    exists: bool = False  #: the sender is a node of this cluster already
+    founds: ClusterIdentity | None = None  #: the cluster that a founding node proposes
+    limits: dict[str, int] = {}  #: the limits that it proposes
+    exists: bool = False  #: the sender already belongs to the cluster in `founds`
 
 
 class JoinAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """The charter, or the reason why the node gets none."""
+    """The response to a join request: the cluster identity, or the reason for the rejection."""
 
     text: str = ""
     charter: ClusterIdentity | None = None
-    final: bool = False  #: asking again will not help
+    final: bool = False  #: retrying will not help
     founds: ClusterIdentity | None = None
-    """Only for a first node: what the sender has founded, or would found."""
-    exists: bool = False  #: there is a cluster that was founded so
-    limits: dict[str, int] = {}  #: with which a first node would found it
+    """In a response to a founding node: the cluster that the sender proposes or belongs to."""
+    exists: bool = False  #: the cluster in `founds` has already been created
+    limits: dict[str, int] = {}  #: the limits that a founding node proposes
 
 
 _ask = msgspec.msgpack.Decoder(JoinAsk)
@@ -95,7 +97,7 @@ _charter = msgspec.msgpack.Decoder(ClusterIdentity)
 
 
 def founding_charter(config: Config) -> ClusterIdentity:
-    """Return the charter of a founding node."""
+    """Return the cluster identity that follows from a founding node's settings."""
     nodes = tuple((peer.id, peer.host, peer.peer_port) for peer in config.cluster_nodes)
     return ClusterIdentity(
         config.cluster_id,
@@ -108,25 +110,25 @@ def founding_charter(config: Config) -> ClusterIdentity:
 
 
 def encode_charter(charter: ClusterIdentity) -> bytes:
-    """Encode a charter as the store keeps it."""
+    """Encode a cluster identity for storage."""
     return msgspec.msgpack.encode(charter)
 
 
 def decode_charter(data: bytes) -> ClusterIdentity:
-    """Decode a stored charter. Raise `msgspec.DecodeError` if the data is no charter."""
+    """Decode a stored cluster identity. Raise `msgspec.DecodeError` if the data is invalid."""
     return _charter.decode(data)
 
 
 def encode_join(message: JoinAsk | JoinAnswer) -> bytes:
-    """Encode a frame for joining."""
+    """Encode a join request or response as a frame."""
     return JOIN_BYTE + msgspec.msgpack.encode(message)
 
 
 def decode_ask(frame: bytes) -> JoinAsk:
-    """Decode a `JoinAsk` frame. Raise `msgspec.DecodeError` if the frame is none."""
+    """Decode a `JoinAsk` frame. Raise `msgspec.DecodeError` if it is invalid."""
     return _ask.decode(memoryview(frame)[1:])
 
 
 def decode_answer(frame: bytes) -> JoinAnswer:
-    """Decode a `JoinAnswer` frame. Raise `msgspec.DecodeError` if the frame is none."""
+    """Decode a `JoinAnswer` frame. Raise `msgspec.DecodeError` if it is invalid."""
     return _answer.decode(memoryview(frame)[1:])

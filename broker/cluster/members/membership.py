@@ -1,17 +1,17 @@
-"""Decides which nodes are peers of this node, by the list of nodes on shard 0.
+"""Maintains this node's peers and filters their frames, based on the node list in shard 0.
 
-    a frame of               is
-    another cluster          dropped
-    one for another disk     dropped, and see `OwnMembership`
-    one for another node     dropped: the sender's list is old, and has that node at this address
-    a listed node            accepted; if its disk is the wrong one: dropped, the node dismissed
-    a removed node           dropped, the node dismissed
-    a name not listed        accepted, but its promises do not count: this list may be old
+    frame                    action
+    from another cluster     dropped
+    for another disk         dropped; see `OwnMembership`
+    for another node         dropped: the sender's list has an outdated address
+    from a listed node       accepted; with the wrong disk ID, dropped and the sender dismissed
+    from a removed node      dropped, and the sender dismissed
+    from an unlisted node    accepted, since this list may be outdated, but its votes don't count
 
-A node's acknowledgements and votes count only if the node has the disk that shard 0 knows. A
-founding node may vote before it is registered, because otherwise there would never be a first
-leader. Until then the disk in its first frame counts. If a node loses its disk and comes back empty
-under its old name, no node that has heard of it before trusts it.
+A node's acknowledgements and votes count only if it has the disk ID recorded in shard 0. A founding
+node may vote before it is registered, because otherwise no first leader could be elected; until
+then, the disk ID in its first frame is used. A node that loses its disk and returns empty under its
+old name is therefore distrusted by every node that has seen it before.
 """
 
 from __future__ import annotations
@@ -37,43 +37,42 @@ from broker.wire.plans import TOPOLOGY
 from broker.wire.status import excerpt
 
 NAME = "cluster"
-"""The key of the charter in the store."""
+"""Store key for the cluster identity."""
 
 KNOWN_MAX = 1000
-"""Names of other nodes remembered until this node restarts. Frames of more are dropped."""
+"""Maximum number of peer names remembered until restart. Frames from further ones are dropped."""
 STRANGERS_MAX = 64
-"""For how many unknown nodes the log says that their frames are dropped."""
+"""Maximum number of nodes for which dropped frames are logged."""
 STRANGER_MS = 10_000
 """How long an unlisted or dismissed peer is remembered after its last frame."""
 DISMISS_MS = 1000
 ADDRESS_MS = 2000
-"""How long this node tries one address of a silent peer before the next."""
+"""How long to try one address of an unreachable peer before moving on to the next."""
 
 
 class NodeList:
-    """Keeps the peers in line with the list of nodes. A peer may send frames without being in the
-    list."""
+    """Keeps the peers in sync with the node list, and tracks unlisted nodes that send frames."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.own = OwnMembership(cluster)
         self._unlisted: dict[
             str, RemoteNode
-        ] = {}  #: peers that are not listed, and were heard lately
+        ] = {}  #: unlisted peers that have sent a frame recently
         self._known: dict[str, RemoteNode] = {}
-        """All peers there have been. If a node comes back, the numbers of its frames continue."""
+        """All peers ever seen, so that frame sequence numbers continue if a node returns."""
         self._in_settings = {
             peer.id: (peer.host, peer.peer_port) for peer in cluster.config.cluster_nodes
         }
         self._began_ms = cluster.now_ms
-        self._seen = -1  #: revision of the list that `follow` has last applied
-        self._refused: set[str] = set()  #: nodes whose refusal was logged
+        self._seen = -1  #: the last node list revision that `follow` has applied
+        self._refused: set[str] = set()  #: nodes whose rejection has been logged
         self.follow()
 
-    # --- following the list ---------------------------------------------------------------
+    # --- following the node list ----------------------------------------------------------
 
     def follow(self) -> None:
-        """Update the peers if the list has changed."""
+        """Update the peers if the node list has changed."""
         cluster, members = self._cluster, self._cluster.members
         if self._seen == members.revision:
             return
@@ -100,16 +99,16 @@ class NodeList:
             self._judge_self(own)
 
     def _judge_self(self, own: NodeRecord) -> None:
-        """Stop this node if the list has another disk for it.
+        """Stop this node if the node list records a different disk ID for it.
 
-        Such a list may well have been made without this node.
+        The list may have been created without this node's participation.
         """
         cluster = self._cluster
         if own.disk and cluster.head.disk != own.disk:
             cluster.dismissed = (WIPED_CODE, wiped(own.name))
 
     def expire(self) -> None:
-        """Forget unlisted peers that are silent."""
+        """Forget unlisted peers that have stopped sending frames."""
         cluster = self._cluster
         for name, peer in list(self._unlisted.items()):
             if cluster.now_ms - peer.heard_ms > STRANGER_MS:
@@ -117,7 +116,7 @@ class NodeList:
                 cluster.peers.pop(name, None)
 
     def endpoints(self) -> dict[str, tuple[str, int]]:
-        """Return (host, port) of all nodes to which this node may have something to send."""
+        """Return the (host, port) of every peer whose address is known."""
         endpoints = {}
         for peer in self._cluster.peers.values():
             peer.host, peer.port = place = self._place(peer)
@@ -126,11 +125,12 @@ class NodeList:
         return endpoints
 
     def _place(self, peer: RemoteNode) -> tuple[str, int]:
-        """Return the address of a peer.
+        """Return the address to use for a peer.
 
-        The peer's own word counts first, then this node's settings, then the list. A cluster may
-        have moved while all its nodes were down, and the list is updated only after a leader hears
-        the nodes. The settings may be old too. So the addresses of a silent peer are tried in turn.
+        The address that the peer advertises takes precedence, followed by this node's settings and
+        then the node list. Any of them can be outdated: a cluster may have moved while all its
+        nodes were down, and the list is updated only after a leader reaches the nodes. So the
+        addresses of an unreachable peer are tried in rotation.
         """
         cluster = self._cluster
         settings = self._in_settings.get(peer.node, ("", 0))
@@ -147,7 +147,7 @@ class NodeList:
     # --- frames ---------------------------------------------------------------------------
 
     def admit(self, frame: PeerFrame) -> RemoteNode | None:
-        """Return the peer that sent a frame. None: the frame must be dropped."""
+        """Return the peer that sent a frame, or None if the frame must be dropped."""
         cluster, name = self._cluster, frame.sender
         if frame.cluster != cluster.id or name == cluster.node:
             self._refuse(name, "it belongs to another cluster")
@@ -179,7 +179,7 @@ class NodeList:
         return peer
 
     def _unlisted_peer(self, frame: PeerFrame) -> RemoteNode | None:
-        """Return a peer for a node that is not listed, at the address in its frame."""
+        """Return a peer object for an unlisted node, using the address in its frame."""
         cluster, name = self._cluster, frame.sender
         peer = self._unlisted.get(name)
         if peer is None:
@@ -199,8 +199,8 @@ class NodeList:
         if peer is None:
             peer = self._known[name] = RemoteNode(name, raft_id(name))
         else:
-            # This node could send it nothing for a while. That counts as a lost frame, so that the
-            # peer's clients ask for the deliveries that they miss.
+            # Nothing could be sent to this peer for a while. Skip a sequence number so that it
+            # detects a lost frame and its clients request the deliveries they missed.
             peer.number_out += 1
         return peer
 
@@ -219,7 +219,7 @@ class NodeList:
             peer.records.append(Dismissed(code, text, disk))
 
     def answer(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
-        """Answer whether a node of this name may join."""
+        """Return the response to a join request."""
         answer = self._answer(ask.node, charter)
         if ask.founds is None:
             return answer
@@ -242,10 +242,10 @@ class NodeList:
         nodes = tuple((node.name, node.host, node.port) for node in cluster.listed())
         return JoinAnswer(charter=msgspec.structs.replace(charter, nodes=nodes))
 
-    # --- what the leader of shard 0 writes into the list ----------------------------------
+    # --- node list updates by the leader of shard 0 ---------------------------------------
 
     def register(self) -> None:
-        """Create the list if there is none, and write the disks and addresses of nodes into it."""
+        """Create the node list if necessary, and record the nodes' disk IDs and addresses."""
         cluster = self._cluster
         if not cluster.shard_zero.in_service:
             return
@@ -264,10 +264,11 @@ class NodeList:
         self._note_zones()
 
     def _spread_first_copies(self) -> None:
-        """Spread the copies of a new cluster evenly, when the last of its first nodes is there.
+        """Spread a new cluster's replicas evenly once its last founding node has connected.
 
-        The disk of that node is not in the list yet. So this never happens to an older cluster.
-        Nodes with zones need nothing here, because their zones will spread the copies.
+        This runs only while a founder's disk ID is still unrecorded, so it never affects an
+        established cluster. It is unnecessary if the nodes have zones, which spread the replicas
+        anyway.
         """
         cluster, members = self._cluster, self._cluster.members
         missing = {raft_id(node.name) for node in members.present if not node.disk}
@@ -278,10 +279,10 @@ class NodeList:
             cluster.submit(TOPOLOGY, encode(CopiesSpread(members.version)))
 
     def _note_zones(self) -> None:
-        """Write the zones into the list, at first when every member has told one.
+        """Record the nodes' zones, initially waiting until every member has reported one.
 
-        So shards move once, and not after the restart of each node. A node that tells no zone
-        keeps the one that it has in the list.
+        That way shards move once, instead of after each node's restart. A node that reports no zone
+        keeps its recorded zone.
         """
         cluster, members = self._cluster, self._cluster.members
         told = {name: peer.zone for name, peer in cluster.peers.items()}

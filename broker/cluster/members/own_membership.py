@@ -1,16 +1,16 @@
-"""Decides whether this node is no longer part of the cluster and must stop.
+"""Decides whether this node is no longer a member of the cluster and must stop.
 
-Other nodes say so: in a frame for another disk than this node's, or by `Dismissed`. One frame
-alone never stops a node, whichever node sent it:
+Peers signal this with a `Dismissed` record or by addressing a frame to a different disk ID. A
+single frame never stops a node, regardless of its sender:
 
-    this node's own copy of the list of nodes                 what happens
-    has another disk for this node                            this node stops
-    has this node's disk                                      nothing: the other nodes are wrong
-    has no disk, and a majority of the other nodes say so     this node stops
-    ... and fewer keep saying so, and no leader is heard      this node stops after `SURE_MS`
+    this node's replica of the node list                      result
+    has a different disk ID for this node                     the node stops
+    has this node's disk ID                                   nothing; the peers are mistaken
+    has no disk ID, and a majority of peers dismiss it        the node stops
+    ... a minority keeps doing so, and there is no leader     the node stops after `SURE_MS`
 
-Until this is decided, a node whose disk is in doubt ignores all frames. Other nodes may count on
-data of its lost disk, so the node must neither vote nor acknowledge anything.
+A node whose disk ID is disputed ignores all frames until the dispute is resolved. Peers may be
+relying on data from its lost disk, so it must not vote or acknowledge anything.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from broker.cluster.replica_moves import majority
 from broker.wire.peers import Dismissed, PeerFrame
 
 REMOVED_CODE = 0
-"""Exit code of a node that was removed. Nothing is wrong, and nothing should restart the node."""
+"""Exit code of a removed node. This is a normal exit, and the node should not be restarted."""
 WIPED_CODE = 2
-"""Exit code of a node whose disk is not the known one. The operator has to act."""
+"""Exit code of a node with an unexpected data directory, which requires operator action."""
 
 SURE_MS = 10_000
 FOR_EVER = 0
-"""Stands in place of a boot: only a node that knows this disk can end such a doubt."""
+"""Placeholder boot ID for a dispute that only ends when a node confirms this disk ID."""
 
 
 @dataclass(slots=True)
 class _MembershipReport:
-    """What one node says about this node's membership."""
+    """One peer's claim that this node is not a member."""
 
     code: int
     since_ms: int
@@ -41,16 +41,18 @@ class _MembershipReport:
 
 
 class OwnMembership:
-    """Collects what other nodes say about this node's membership."""
+    """Collects peers' claims that this node is not a member, and stops the node if they hold."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._voices: dict[str, _MembershipReport] = {}
         self._doubts: dict[str, int] = {}
-        """Node that knows another disk of this node -> its boot then."""
+        """Peers that expect a different disk ID for this node, mapped to their boot ID at the
+        time.
+        """
 
     def is_for_this_disk(self, frame: PeerFrame) -> bool:
-        """Return whether to accept a frame: no node may doubt that this node has its own disk."""
+        """Return whether to accept a frame, which requires this node's disk ID to be undisputed."""
         disk = self._cluster.head.disk
         if frame.target_disk == disk or self._is_registered():
             self._doubts.clear()
@@ -65,14 +67,14 @@ class OwnMembership:
             self._doubt(frame.sender, frame.boot)
             self._hear(frame.sender, WIPED_CODE, wiped(self._cluster.node))
         elif self._doubts.get(frame.sender) == frame.boot:
-            # The list never forgets a disk. So what the same process said before was a mistake.
+            # The node list never drops a disk ID, so this process's earlier claim was a mistake.
             del self._doubts[frame.sender]
         return not self._doubts
 
     def told(self, sender: str, record: Dismissed) -> None:
-        """Take another node's message that this node must stop."""
+        """Process a peer's notice that this node has been dismissed."""
         if record.disk != self._cluster.head.disk:
-            return  # the message is for another process that used this name
+            return  # addressed to another process that used this name
         if record.code != REMOVED_CODE:
             if self._is_registered():
                 return
@@ -80,7 +82,9 @@ class OwnMembership:
         self._hear(sender, record.code, record.text)
 
     def _is_registered(self) -> bool:
-        """Return whether the list has this disk. The list keeps a node's first disk for ever."""
+        """Return whether the node list records this node's disk ID, which never changes once
+        set.
+        """
         own = self._cluster.members.get(self._cluster.node)
         return own is not None and own.disk == self._cluster.head.disk
 
@@ -95,7 +99,7 @@ class OwnMembership:
             self._doubts[sender] = boot
 
     def _hear(self, sender: str, code: int, text: str) -> None:
-        """Count one more node that says so, and stop this node if that is enough."""
+        """Record a peer's claim, and stop this node if there is enough evidence."""
         cluster, others = self._cluster, self._others()
         if sender not in others:
             return
@@ -114,7 +118,7 @@ class OwnMembership:
             cluster.dismissed = (code, text)
 
     def _others(self) -> set[str]:
-        """Return the other nodes in this node's copy of the list."""
+        """Return the names of the other nodes in the local node list."""
         return {node.name for node in self._cluster.listed()} - {self._cluster.node}
 
 
@@ -127,7 +131,7 @@ def removed(name: str) -> str:
 
 
 def wiped(name: str) -> str:
-    """Return the message for a node whose disk is not the known one."""
+    """Return the message for a node that has an unexpected data directory."""
     return (
         f"node {name} runs with another data directory than the one that the cluster knows, so "
         "its votes and acknowledgements do not count. Start it with its own directory. If that "

@@ -1,4 +1,4 @@
-"""Moves leaders and copies of shards to the nodes that should have them, step by step."""
+"""Moves shard replicas and leaders to their target nodes, one step at a time."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from raftlog.messages import Membership
 from raftlog.ready import Status
 
 TELL_MS = 2000
-"""How often leaders report who keeps their groups. They also report every change at once."""
+"""Interval at which leaders announce their groups' replicas. Changes are announced immediately."""
 HAND_OVER_MS = 1000
-"""How long a transfer of leadership may take before the node asks for it again."""
+"""Time after which an unfinished leadership transfer is retried."""
 
 
 class Rebalance:
-    """Makes groups follow the list of nodes."""
+    """Reconciles the membership of each Raft group with the node list."""
 
     def __init__(self, cluster: Cluster, nodes: NodeList) -> None:
         self._cluster, self._nodes = cluster, nodes
@@ -38,7 +38,7 @@ class Rebalance:
         self._said: dict[int, str] = {}
 
     def run(self) -> None:
-        """Do everything that is due now. The node calls this several times a second."""
+        """Run one reconciliation pass. Called several times per second."""
         self._nodes.follow()
         self._nodes.expire()
         self._nodes.register()
@@ -46,12 +46,12 @@ class Rebalance:
         self._tell()
         self._settle()
 
-    # --- moving ---------------------------------------------------------------------------
+    # --- moving replicas ------------------------------------------------------------------
 
     def _move(self) -> None:
-        """Move one group at a time, of those that this node leads.
+        """Move the groups that this node leads, one at a time.
 
-        A group that waits for a silent node does not hold up the others.
+        A group that is waiting for an unreachable node doesn't block the others.
         """
         cluster = self._cluster
         if not cluster.members.version:
@@ -63,11 +63,11 @@ class Rebalance:
                 return
 
     def _target(self, shard: Shard) -> Target:
-        """Return the nodes that should keep the group next.
+        """Return the nodes that should hold the group's replicas next.
 
-        A node that leaves keeps shard 0 until it keeps no other group. Without shard 0 the node
-        would not learn of any change: the groups that it still led would make no progress, and it
-        would not even know that it must give them away.
+        A leaving node keeps shard 0 until it has given up all other groups. Without shard 0 it
+        would not see changes to the node list, so the groups it still leads would stall and never
+        be transferred.
         """
         cluster, membership = self._cluster, shard.raft.membership
         target = cluster.target(shard.number)
@@ -85,7 +85,7 @@ class Rebalance:
         )
 
     def _move_one(self, shard: Shard, target: Target, live: set[int]) -> bool:
-        """Return whether the group is moving, so that the other groups must wait."""
+        """Advance a group's move by one step. Return whether the other groups must wait for it."""
         membership = shard.raft.membership
         if _is_there(membership, target):
             self._say(shard, "")
@@ -110,7 +110,7 @@ class Rebalance:
         try:
             shard.raft.propose_conf_change(change)
         except (ProposalDropped, ChangeInvalid):
-            return  # another change is not applied yet: the next call decides anew
+            return  # an earlier change is still pending; the next pass retries
         names = self._cluster.names
         steps = [f"{step.kind.name} {names.get(step.node, '?')}" for step in change.steps]
         self._say(shard, ", ".join(steps).lower().replace("_", " "))
@@ -127,7 +127,7 @@ class Rebalance:
             self._said[shard.number] = text
             self._cluster.log(f"shard {shard.number}: {text or 'is on the right nodes'}")
 
-    # --- telling --------------------------------------------------------------------------
+    # --- announcing replicas --------------------------------------------------------------
 
     def _tell(self) -> None:
         cluster = self._cluster
@@ -161,7 +161,7 @@ class Rebalance:
             and told.learners == membership.learners
             and not membership.outgoing
         ):
-            return told  # a safe group stays safe: no need to check all progress again
+            return told  # a safe group stays safe, so skip the progress check
         target = self._cluster.target(shard.number)
         if not _is_there(membership, target) or not _is_safe(raft.status(), shard.changed_at):
             version = 0
@@ -169,7 +169,7 @@ class Rebalance:
         return Kept(raft.term, version, voters, membership.learners)
 
     def told(self, peer: RemoteNode, record: Groups) -> None:
-        """Take a peer's report of who keeps the groups that the peer leads."""
+        """Record a leader's report of its groups' replicas, and mark obsolete local replicas."""
         cluster = self._cluster
         for number, term, version, voters, learners in record.groups:
             known = cluster.kept.get(number)
@@ -189,14 +189,14 @@ class Rebalance:
                 self.given_up.add(number)
 
     def keeps(self, number: int) -> bool:
-        """Return whether this node should keep a group, by its own copy of the list."""
+        """Return whether this node should hold a replica of a group, according to its node list."""
         if not 0 <= number < self._cluster.config.shards:
             return False
         target = self._cluster.target(number)
         return raft_id(self._cluster.node) in (*target.voters, *target.learners)
 
     def _settle(self) -> None:
-        """End a change of the list when all groups have followed it."""
+        """Complete a membership change once all groups match the new node list."""
         cluster = self._cluster
         members = cluster.members
         if not cluster.shard_zero.in_service or not members.version or members.is_settled():

@@ -1,4 +1,4 @@
-"""Estimates how large a copy of a shard is, before anybody asks for one."""
+"""Estimates how much data a new replica of a shard would have to copy."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ SAMPLE_BYTES = 1 << 16
 
 
 def copied_bytes(shard: Shard) -> int:
-    """Return about how many bytes a new replica of a shard gets: its state, bodies and log.
+    """Return the approximate size of a shard's state, bodies and log.
 
-    The bodies are exact if they are few. Otherwise the oldest and some later ones stand for all.
+    The size of the bodies is exact if there are few. Otherwise it is extrapolated from samples.
     """
     storage, before = shard.storage, last_id(shard.storage.first_index() - 1)
     mark = storage.checkpoint

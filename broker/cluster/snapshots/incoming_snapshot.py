@@ -1,21 +1,21 @@
-"""How a snapshot gets from a shard's leader to a replica whose next entry is compacted.
+"""The snapshot transfer from a shard's leader to a replica whose next entry has been compacted.
 
     leader                           replica
-      SnapshotRequest  ---------------------->    noted, not stepped
+      SnapshotRequest  ---------------------->    recorded, but not yet passed to Raft
                        <-- PullBodies after 0 --
-      Bodies up to 7   ---------------------->    on disk, with how far it is
+      Bodies up to 7   ---------------------->    written to disk, with the progress
                        <-- PullBodies after 7 --
-      ...                                         all bodies of the checkpoint are there
+      ...                                         all of the checkpoint's bodies received
                        <-- PullState 0 --------
-      State 0 of 2     ---------------------->    on disk
-      ...                                         all chunks are there: the request is stepped,
-                                                  Raft's Ready has the snapshot, installed in
-      AppendReply      <----------------------    one transaction
+      State 0 of 2     ---------------------->    written to disk
+      ...                                         all chunks received: Raft gets the request,
+                                                  and the snapshot in its Ready is installed
+      AppendReply      <----------------------    in one transaction
 
-The replica asks for each part. So the leader need not remember anything, and the replica asks again
-for a part that is lost. The bodies are those of messages that are alive at the sender at that
-moment. A later leader has the settlements of the other messages in its log. An id that is dead
-never becomes alive again. So bodies stay valid under any leader, and with any later checkpoint.
+The replica pulls each part, so the leader keeps no state and a lost part is simply requested again.
+Only the bodies of messages that are live on the sender are transferred; any later leader has the
+settlements of the other messages in its log. A dead ID never becomes live again, so received bodies
+remain valid under any leader and any later checkpoint.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from raftlog.storage import GroupStorage
 from raftlog.write import GroupWrite, Mark
 
 PROGRESS_INDEX = (1 << 64) - 1
-"""The index of the "checkpoint" whose chunk 0 is the `Progress`."""
+"""Index of the pseudo-checkpoint whose chunk 0 stores the `Progress`."""
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
-    """Bodies up to the id `to` are on disk, and chunks of the checkpoint at `index` from `giver`.
+    """Stored progress: bodies up to ID `to`, and chunks of checkpoint `index` from node `giver`.
 
-    Bodies stay on disk if the transfer is given up, because only dead bodies are removed.
+    Bodies stay on disk if the transfer is abandoned, because only dead bodies are removed.
     """
 
     to: int = 0
@@ -51,7 +51,7 @@ _decode = msgspec.msgpack.Decoder(Progress).decode
 
 
 def saved_progress(storage: GroupStorage) -> Progress:
-    """Return how far an earlier transfer came; an empty `Progress` if there was none."""
+    """Return the progress of an earlier transfer, or an empty `Progress` if there was none."""
     if not storage.chunks_of(PROGRESS_INDEX):
         return Progress()
     return _decode(storage.chunk(0, PROGRESS_INDEX))
@@ -59,26 +59,26 @@ def saved_progress(storage: GroupStorage) -> Progress:
 
 @dataclass(slots=True)
 class IncomingSnapshot:
-    """The state of one group's transfer. Counted parts are on disk, or at least in a write."""
+    """The state of one group's snapshot transfer. A part counts once it is included in a write."""
 
     group: int
     storage: GroupStorage
-    giver: str  #: the node to ask: the sender of the newest request
-    request: SnapshotRequest  #: the newest
+    giver: str  #: the node to pull from, which sent the latest request
+    request: SnapshotRequest  #: the latest request
     index: int  #: index of the checkpoint to fetch
-    to: int  #: bodies up to this id are here
-    chunks: int  #: number of the state's chunks that are here, from chunk 0 on
-    mark: Mark | None = None  #: mark of that checkpoint, if the giver has sent it
-    part: Bodies | State | None = None  #: a part that has come and waits for a write
-    stepped: bool = False  #: Raft has the request, and its Ready installs the snapshot
-    asked_ms: int | None = None  #: time of the request that is under way
-    heard_ms: int = field(default=0)  #: when the last part or offer came
+    to: int  #: bodies up to this ID have been received
+    chunks: int  #: number of consecutive state chunks received
+    mark: Mark | None = None  #: the checkpoint's metadata, once received
+    part: Bodies | State | None = None  #: a received part that is waiting to be written
+    stepped: bool = False  #: the request was passed to Raft, which will install the snapshot
+    asked_ms: int | None = None  #: when the outstanding pull was sent
+    heard_ms: int = field(default=0)  #: when the last part or offer arrived
 
     @classmethod
     def begin(
         cls, group: int, giver: str, request: SnapshotRequest, storage: GroupStorage, now_ms: int
     ) -> IncomingSnapshot:
-        """Begin a transfer, or continue one that a restart or a new leader has interrupted."""
+        """Start a transfer, or resume one that a restart or a leader change interrupted."""
         progress, index = saved_progress(storage), request.snapshot.index
         same = (progress.index, progress.giver) == (index, giver)
         chunks = storage.chunks_of(index) if same else 0
@@ -93,12 +93,12 @@ class IncomingSnapshot:
             heard_ms=now_ms,
         )
 
-    # --- what is offered ------------------------------------------------------------------
+    # --- offers ---------------------------------------------------------------------------
 
     def offered(self, giver: str, request: SnapshotRequest, now_ms: int) -> None:
-        """Take a leader's request. The newest one counts.
+        """Process a leader's offer, switching to it if it is newer.
 
-        A repeated request only shows that the offer is still valid.
+        A repeated offer only confirms that it is still valid.
         """
         self.heard_ms = now_ms
         if request.term < self.request.term:
@@ -111,12 +111,12 @@ class IncomingSnapshot:
         self.request = request
 
     def _aim(self, index: int) -> None:
-        """Choose another checkpoint, or another node's. Its state is fetched anew; bodies stay."""
+        """Switch to another checkpoint or sender. The state is fetched again; bodies are kept."""
         self.index, self.chunks, self.mark, self.asked_ms = index, 0, None, None
         if isinstance(self.part, State):
             self.part = None
 
-    # --- what is asked and comes ----------------------------------------------------------
+    # --- pulling parts --------------------------------------------------------------------
 
     @property
     def needs_bodies(self) -> bool:
@@ -124,12 +124,12 @@ class IncomingSnapshot:
 
     @property
     def whole(self) -> bool:
-        """Return whether all parts are in a write or on disk."""
+        """Whether all parts are on disk or included in a write."""
         return not self.needs_bodies and self.mark is not None and self.chunks == self.mark.chunks
 
     @property
     def snapshot(self) -> Snapshot:
-        """Return Raft's description of the checkpoint, as far as it is known."""
+        """Raft's metadata for the checkpoint, as far as it is known."""
         mark = self.mark
         if mark is None:
             return self.request.snapshot
@@ -142,7 +142,7 @@ class IncomingSnapshot:
         return PullState(self.group, self.storage.incarnation, self.index, self.chunks)
 
     def arrived(self, part: Bodies | State, now_ms: int) -> bool:
-        """Take a part. Return False if the part was not requested."""
+        """Accept a part. Return False if it is not the one that was requested."""
         if self.part is not None or self.asked_ms is None:
             return False
         fits = self._take_bodies(part) if isinstance(part, Bodies) else self._take_state(part)
@@ -173,10 +173,10 @@ class IncomingSnapshot:
         self.mark = mark
         return True
 
-    # --- what is written ------------------------------------------------------------------
+    # --- writing --------------------------------------------------------------------------
 
     def write(self) -> GroupWrite:
-        """Return a write with the waiting part and the new progress."""
+        """Return a write that contains the pending part and the updated progress."""
         part, self.part = self.part, None
         assert part is not None
         if isinstance(part, Bodies):
@@ -192,5 +192,5 @@ class IncomingSnapshot:
 
 
 def progress_over() -> tuple[int, int, bytes]:
-    """Return an empty `Progress`, to install with the snapshot: the next transfer begins anew."""
+    """Return an empty `Progress` chunk to write with the snapshot, resetting the transfer state."""
     return PROGRESS_INDEX, 0, _encode(Progress())

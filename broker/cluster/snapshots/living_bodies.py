@@ -1,6 +1,6 @@
-"""Reads the bodies of a shard that are alive, in parts: for a replica that is behind, or a backup.
+"""Reads a shard's live message bodies in parts, for a lagging replica or a backup.
 
-Between two parts only the living ids of one stretch of the log are kept.
+Between parts, only the live IDs of one range of the log are cached.
 """
 
 from __future__ import annotations
@@ -13,36 +13,38 @@ from broker.shard.shard import Shard
 from broker.wire.commands import index_of, last_id
 
 IDS_MAX = 16_384
-"""How many living ids are looked up at a time."""
+"""Maximum number of live IDs fetched in one lookup."""
 
 STRETCHES_MAX = 16
-"""How many stretches one answer may cover if few ids are alive. The next answer continues."""
+"""Maximum number of ranges that one part may cover when few IDs are live."""
 
 
 @dataclass(slots=True)
 class LivingRange:
-    """The ids above `after` and up to `to` that were alive at the time of the look-up."""
+    """The IDs in the range (`after`, `to`] that were live at the time of the lookup."""
 
     after: int = 0
     to: int = 0
     ids: array[int] | None = None
-    entries: int = 1024  #: number of log entries that a look-up covers
+    entries: int = 1024  #: number of log entries that a lookup covers
 
 
 class LivingBodies:
-    """Reads the bodies that are alive, in parts. A part continues where the one before ended."""
+    """Reads live bodies in consecutive parts."""
 
     def __init__(self, part_bytes: int) -> None:
-        """part_bytes: size of one part. A single body may be larger."""
+        """`part_bytes` is the target size of a part. A single body may exceed it."""
         self._part_bytes = part_bytes
         self._stretches: dict[int, LivingRange] = {}
 
     def forget(self, number: int) -> None:
-        """Forget the ids of a shard: no part of it is needed soon."""
+        """Drop a shard's cached IDs because no further parts are expected."""
         self._stretches.pop(number, None)
 
     def part(self, shard: Shard, after: int, to: int) -> tuple[int, list[tuple[int, bytes]]]:
-        """Return (last id covered, living bodies above `after`), not beyond `to`."""
+        """Return (last ID covered, bodies) for the next live bodies in the range (`after`,
+        `to`].
+        """
         bodies: list[tuple[int, bytes]] = []
         size = 0
         for _ in range(STRETCHES_MAX):
@@ -64,10 +66,11 @@ class LivingBodies:
         return after, bodies
 
     def _body(self, shard: Shard, id: int) -> bytes | None:
-        """Return a body; None if the message has died since the look-up.
+        """Return a body, or None if the message has been removed since the lookup.
 
-        The message may also have died before this node got its own snapshot, by an entry that this
-        node has not applied yet. That is no longer possible when the node is in service.
+        The body may also be missing because the message was removed before this node received its
+        own snapshot, by an entry that it hasn't applied yet. That cannot happen once the shard is
+        in service.
         """
         data = shard.encoded(id)
         if data is None:
@@ -77,7 +80,7 @@ class LivingBodies:
         return bytes(data)
 
     def _stretch(self, shard: Shard, after: int, to: int) -> LivingRange:
-        """Return the stretch that begins at or before `after`. At its end, look up the next."""
+        """Return the cached range that continues from `after`, or look up a new one."""
         stretch = self._stretches.setdefault(shard.number, LivingRange())
         if stretch.ids is not None and stretch.after <= after < stretch.to <= to:
             return stretch

@@ -1,4 +1,4 @@
-"""Receives snapshots: asks leaders for the parts, writes them, and then installs the snapshot."""
+"""Receives snapshots: pulls their parts from leaders, writes them and installs the result."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from raftlog.write import GroupWrite
 GROUPS_AT_ONCE = 2
 ASK_AGAIN_MS = 1000
 SILENCE_MS = 30_000
-"""Without a part or an offer for so long, a transfer is given up. Its data stays on disk."""
+"""Time without a part or an offer after which a transfer is abandoned. Its data stays on disk."""
 
 
 class SnapshotReceiver:
-    """All snapshot transfers to this node, at most one for each group."""
+    """Manages the snapshot transfers to this node, at most one per group."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._transfers: dict[int, IncomingSnapshot] = {}
         self._allowance = Allowance(cluster.config.snapshot_bytes_per_s, cluster.now_ms)
 
-    # --- what comes in --------------------------------------------------------------------
+    # --- input ----------------------------------------------------------------------------
 
     def offered(self, peer: RemoteNode, shard: Shard, request: SnapshotRequest) -> None:
-        """Take a leader's offer of a snapshot. Raft gets it at once if no data must be fetched."""
+        """Process a snapshot offer. It goes directly to Raft if no data needs to be fetched."""
         snapshot, raft = request.snapshot, shard.raft
         if request.term < raft.term or snapshot.index == 0 or not raft.lacks(snapshot):
             raft.step(request)
@@ -53,11 +53,11 @@ class SnapshotReceiver:
         self._pull()
 
     def bodies(self, peer: RemoteNode, record: Bodies) -> None:
-        """Take an answer to `PullBodies`."""
+        """Process the response to `PullBodies`."""
         self._arrived(peer, record, sum([len(body) for _, body in record.bodies]))
 
     def state(self, peer: RemoteNode, record: State) -> None:
-        """Take an answer to `PullState`."""
+        """Process the response to `PullState`."""
         self._arrived(peer, record, len(record.data))
 
     def _arrived(self, peer: RemoteNode, record: Bodies | State, size: int) -> None:
@@ -76,7 +76,7 @@ class SnapshotReceiver:
             self._cluster.counters.snapshot_bytes_received += size
 
     def tick(self) -> None:
-        """Ask for parts, repeat requests, and end transfers without need or answer."""
+        """Request parts, retry lost requests, and cancel obsolete or stalled transfers."""
         now_ms = self._cluster.now_ms
         self._allowance.fill(now_ms)
         for number, transfer in list(self._transfers.items()):
@@ -94,9 +94,9 @@ class SnapshotReceiver:
         self._pull()
 
     def _transfer(self, shard: Shard) -> IncomingSnapshot | None:
-        """Return the shard's transfer.
+        """Return the shard's current transfer, or None.
 
-        A transfer to an earlier replica of the shard here does not count, because its data was
+        A transfer that belonged to an earlier local replica is discarded, because its data was
         dropped.
         """
         transfer = self._transfers.get(shard.number)
@@ -112,7 +112,7 @@ class SnapshotReceiver:
         cluster.log(f"node {cluster.node} cancels the snapshot of shard {shard.number}: {why}")
 
     def _pull(self) -> None:
-        """Ask for the next parts, for as many groups as allowed."""
+        """Request the next parts, within the concurrency and rate limits."""
         cluster, active = self._cluster, 0
         for number in sorted(self._transfers):
             transfer = self._transfers[number]
@@ -128,17 +128,18 @@ class SnapshotReceiver:
                 transfer.asked_ms = cluster.now_ms
                 peer.records.append(transfer.pull())
 
-    # --- a turn ---------------------------------------------------------------------------
+    # --- loop iteration -------------------------------------------------------------------
 
     def has_work(self) -> bool:
-        """Return whether a part waits to be written."""
-        transfers = self._transfers  # nearly always empty, and asked for in every turn
+        """Return whether a part is waiting to be written."""
+        transfers = self._transfers  # almost always empty, and this runs in every iteration
         return bool(transfers) and any(each.part is not None for each in transfers.values())
 
     def write(self, shard: Shard, *, installs: bool) -> GroupWrite | None:
-        """Return what a transfer adds to the group's write in this turn.
+        """Return the data that a transfer adds to the group's write in this iteration.
 
-        installs: the group's Ready has the snapshot, so this write ends the transfer.
+        `installs` means that the group's Ready contains the snapshot, so this write completes the
+        transfer.
         """
         transfer = self._transfer(shard)
         if transfer is None:
@@ -153,12 +154,12 @@ class SnapshotReceiver:
         return transfer.write()
 
     def pull(self) -> None:
-        """Ask for the next parts while the last ones are being written."""
+        """Request the next parts while the previous ones are being written."""
         if self._transfers:
             self._pull()
 
     def written(self) -> None:
-        """Give complete snapshots to Raft, by the newest request: all writes are on disk."""
+        """Pass completed snapshots to Raft. Call this when all writes are on disk."""
         if not self._transfers:
             return
         for number, transfer in list(self._transfers.items()):
@@ -167,14 +168,14 @@ class SnapshotReceiver:
                 continue
             if self._transfer(shard) is None:
                 continue
-            # There is a leader of a later term. It will send its own request if necessary.
+            # The leader of the newer term will send its own offer if necessary.
             if transfer.request.term < shard.raft.term:
                 continue
             transfer.stepped = shard.raft.lacks(transfer.snapshot)
             shard.raft.step(replace(transfer.request, snapshot=transfer.snapshot))
 
     def installed(self, shard: Shard) -> None:
-        """End a transfer: the group's log and machine now begin with the snapshot."""
+        """Complete a transfer after the snapshot has replaced the group's log and state."""
         cluster = self._cluster
         shard.receiving = ""
         cluster.counters.snapshots_received += 1

@@ -1,7 +1,7 @@
-"""Sends snapshots, as a shard's leader, to replicas that ask for the parts.
+"""Serves snapshot parts from a shard's leader to the replicas that pull them.
 
-The sender tells Raft that a transfer continues, or that the replica has stopped asking. In that
-case Raft checks again what the replica needs.
+The sender reports to Raft whether a transfer is making progress. If the replica stops pulling, Raft
+probes it again to find out what it needs.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ from raftlog.messages import Membership, SnapshotRequest
 from raftlog.ready import Role
 
 PULL_SILENCE_MS = 5000
-"""Without a request for so long, a snapshot counts as failed, and Raft probes the replica again."""
+"""Time without a pull after which a snapshot has failed and Raft probes the replica again."""
 
 
 @dataclass(slots=True)
 class Offer:
-    """A snapshot that a member is offered or is receiving."""
+    """A snapshot that has been offered to a member or is being transferred."""
 
     node: str
     index: int  #: index of the offered checkpoint
-    pulled_ms: int  #: time of the last request, or of the offer
-    begun: bool = False  #: the member has asked for a part
+    pulled_ms: int  #: time of the last pull, or of the offer
+    begun: bool = False  #: the member has pulled at least one part
 
 
 class SnapshotSender:
-    """The snapshots that this node sends, by group and member."""
+    """Manages this node's outgoing snapshots, keyed by group and member."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._offers: dict[tuple[int, int], Offer] = {}
-        self._told: set[tuple[int, int]] = set()  #: offers that were logged
+        self._told: set[tuple[int, int]] = set()  #: offers that have been logged
         self._bodies = LivingBodies(cluster.config.snapshot_part_bytes)
 
     def offered(self, shard: Shard, request: SnapshotRequest) -> None:
-        """Note that Raft offers a member a snapshot."""
+        """Record that Raft has offered a snapshot to a member."""
         cluster, key = self._cluster, (shard.number, request.target)
         node, index = cluster.names.get(request.target, ""), request.snapshot.index
         self._offers[key] = Offer(node, index, cluster.now_ms)
@@ -54,15 +54,15 @@ class SnapshotSender:
             )
 
     def lost(self, node: str) -> None:
-        """Fail the offers to a node after a reset of its link: Raft asks what it needs now."""
+        """Fail all offers to a node whose link was reset, so that Raft probes it again."""
         for key, offer in list(self._offers.items()):
             if offer.node == node:
                 self._fail(*key)
 
     def tick(self) -> None:
-        """Forget snapshots that have arrived, and fail those for which no request comes.
+        """Forget completed snapshots, and fail those that are no longer being pulled.
 
-        A node that receives other groups first lets this group wait. Raft offers the snapshot
+        A replica may postpone a group while it receives others. Raft then offers the snapshot
         again.
         """
         for (number, member), offer in list(self._offers.items()):
@@ -92,10 +92,10 @@ class SnapshotSender:
         if not any(number == group for group, _ in self._offers):
             self._bodies.forget(number)
 
-    # --- answering ------------------------------------------------------------------------
+    # --- serving pulls --------------------------------------------------------------------
 
     def pull_bodies(self, peer: RemoteNode, pull: PullBodies) -> None:
-        """Send the next living bodies."""
+        """Send the next part of the live bodies."""
         shard = self._pulled(peer, pull)
         if shard is None or pull.index > shard.applied:
             return
@@ -104,7 +104,7 @@ class SnapshotSender:
         peer.parts.append(Bodies(pull.group, pull.incarnation, pull.index, pull.after, to, bodies))
 
     def pull_state(self, peer: RemoteNode, pull: PullState) -> None:
-        """Send a chunk of the checkpoint, or say which checkpoint there is."""
+        """Send a checkpoint chunk, or only the current checkpoint's metadata if it has changed."""
         shard = self._pulled(peer, pull)
         if shard is None:
             return
@@ -119,10 +119,10 @@ class SnapshotSender:
         peer.parts.append(converted(State, mark, pull, data=data))
 
     def _pulled(self, peer: RemoteNode, pull: PullBodies | PullState) -> Shard | None:
-        """Return the shard of a request, if this node may answer for the shard.
+        """Record a pull and return its shard, or None if this node cannot serve it.
 
-        The leader need not be in service. Its first entry may need the very replica that asks: the
-        other replica that could commit the entry is dead.
+        The leader doesn't have to be in service yet: if the other replica is down, committing the
+        leader's first entry requires the replica that is pulling.
         """
         shard = self._cluster.shards.get(pull.group)
         if shard is None or shard.raft.role is not Role.LEADER:
