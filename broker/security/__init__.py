@@ -1,1 +1,1 @@
-"""TLS, certificates and credentials, for both clients and nodes."""
+"""TLS, certificates and credentials, shared by clients and nodes."""

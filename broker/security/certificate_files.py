@@ -1,10 +1,10 @@
-"""Certificates and keys in the forms in which people have them.
+"""Parses certificate and key files in the formats that users commonly have.
 
-    PEM, in any text encoding, indented, in any order     taken
-    DER                                                    certificates are taken
-    PKCS 12, PKCS 7, keys with a password, DER keys        a `PemFault` with the command that helps
+    PEM, in any text encoding, indentation or order    accepted
+    DER certificates                                   accepted
+    PKCS 12, PKCS 7, encrypted keys, DER keys          `PemFault` with a conversion command
 
-OpenSSL itself takes PEM alone, in ASCII, with the certificate of the key first.
+OpenSSL itself accepts only ASCII PEM, with the leaf certificate first.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from broker.system.text_files import decoded
 CERTIFICATE: Final = "certificate"
 KEY: Final = "private key"
 CERTIFICATES_MAX: Final = 20
-"""In a file with a key. A longer chain is a mistake, such as the file with all CAs of a system."""
+"""Maximum chain length. A longer chain is a mistake, such as the system's CA bundle."""
 
 _BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _LINE_OF_BEGIN: Final = re.compile(rb"^-----BEGIN ", re.MULTILINE)
@@ -34,11 +34,11 @@ _CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE")
 
 
 class PemFault(Exception):
-    """A file has not what it must have. The text begins with a verb, and says what to do."""
+    """A certificate or key file is unusable. The message is meant to follow the file's name."""
 
 
 class PemBlocks(NamedTuple):
-    """What a file has, each as PEM."""
+    """The certificates and keys in a file, each as a PEM string."""
 
     certificates: list[str]
     keys: list[str]
@@ -60,24 +60,24 @@ def blocks_in(data: bytes) -> PemBlocks:
 
 
 def is_clean(data: bytes) -> bool:
-    """Return whether OpenSSL finds all that is in the file.
+    """Return whether OpenSSL would find every PEM block in the file.
 
-    It passes over a certificate that is indented, as in YAML, and tells nobody.
+    It silently skips indented blocks, such as those copied from YAML.
     """
     return len(_LINE_OF_BEGIN.findall(data)) == data.count(b"-----BEGIN ")
 
 
 def load_chain(context: ssl.SSLContext, certificates: list[str], key: str) -> bool:
-    """Have a context show the certificate of this key, and the others as its chain.
+    """Load the key, its matching certificate and the other certificates as the chain.
 
-    Return whether there is one. Raise `ssl.SSLError` if they cannot be used at all.
+    Return whether a certificate matches the key. Raise `ssl.SSLError` if they are unusable.
     """
     if len(certificates) > CERTIFICATES_MAX:
         return False
     for number, own in enumerate(certificates):
         others = certificates[:number] + certificates[number + 1 :]
         if number == len(others):
-            others.reverse()  # a file that begins with the root
+            others.reverse()  # the file starts with the root certificate
         with _file_with("".join((key, own, *others))) as path:
             try:
                 context.load_cert_chain(path, password=lambda: "")
@@ -91,7 +91,9 @@ def load_chain(context: ssl.SSLContext, certificates: list[str], key: str) -> bo
 
 @contextmanager
 def _file_with(text: str) -> Iterator[str]:
-    """A file that this process alone can read: OpenSSL takes no text. On Linux it is in memory."""
+    """Yield the path of a private temporary file, in memory on Linux; `ssl` only loads from
+    files.
+    """
     path = ""
     if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
         descriptor = os.memfd_create("certificate")
@@ -110,7 +112,7 @@ def _file_with(text: str) -> Iterator[str]:
 
 
 def check_file(path: str, data: bytes, wanted: str) -> None:
-    """Raise `PemFault` if the file has not what is wanted: `CERTIFICATE` or `KEY`."""
+    """Raise `PemFault` unless the file contains the `wanted` item, `CERTIFICATE` or `KEY`."""
     if not data.strip():
         raise PemFault("is empty")
     text, found = _text(data), blocks_in(data)
@@ -146,7 +148,7 @@ _COMMANDS: Final = {
     (CERTIFICATE, "PKCS7"): "openssl pkcs7 -in {path} -print_certs -out NEW-FILE",
     (KEY, "OPENSSH PRIVATE KEY"): "ssh-keygen -p -N '' -m PEM -f {path}",
 }
-"""(what is wanted, what the file has) -> what makes the one of the other."""
+"""Conversion commands, keyed by (wanted item, format found)."""
 
 
 def _text(data: bytes) -> str:
@@ -156,7 +158,7 @@ def _text(data: bytes) -> str:
 
 
 def _der_kind(data: bytes) -> str:
-    """What a file in DER has, by the first things in its outermost sequence; "" if it is none."""
+    """Identify a DER file from the start of its outermost sequence. Return "" if it is not DER."""
     if data[:1] != b"\x30" or len(data) < 20:
         return ""
     inner = data[2 + (data[1] & 0x7F if data[1] & 0x80 else 0) :]
@@ -169,4 +171,4 @@ def _der_kind(data: bytes) -> str:
     if inner[:1] != b"\x30":
         return ""
     first = inner[2 + (inner[1] & 0x7F if inner[1] & 0x80 else 0) :]
-    return KEY if first[:1] == b"\x06" else CERTIFICATE  # an encrypted key begins with its method
+    return KEY if first[:1] == b"\x06" else CERTIFICATE  # an encrypted key starts with an OID

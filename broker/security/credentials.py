@@ -1,18 +1,16 @@
-"""The secrets of clients and nodes: how they are read, and how passwords are hashed.
+"""Reads the passwords and secrets of clients and nodes, and hashes passwords.
 
-The client that sets a password hashes it, so neither a log entry nor a node's disk has it.
-Each hash records its scrypt parameters; with `PASSWORD_COST` a check takes 16 MiB and about 0.1 s.
+The client that sets a password hashes it, so the plaintext never reaches the Raft log or a node's
+disk. Each hash records its scrypt parameters; with `PASSWORD_COST`, a check takes 16 MiB and about
+0.1 s.
 
-RAFTMQ_USER            the user
-RAFTMQ_PASSWORD        the password
-RAFTMQ_PASSWORD_FILE   a file with the password, in place of RAFTMQ_PASSWORD
+    RAFTMQ_USER                  the user name
+    RAFTMQ_PASSWORD              the password
+    RAFTMQ_PASSWORD_FILE         a file that contains the password, instead of RAFTMQ_PASSWORD
+    RAFTMQ_CLUSTER_SECRET        the cluster secret
+    RAFTMQ_CLUSTER_SECRET_FILE   a file with one secret per line; blank lines are ignored
 
-No error shows a word of a password or of a file.
-
-    RAFTMQ_CLUSTER_SECRET        the secret
-    RAFTMQ_CLUSTER_SECRET_FILE   a file with it, one in a line; blank lines do not count
-
-No secret is in a log line or in the text of an error.
+Errors and log messages never include a password, a secret or the contents of these files.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ GENERATED_BYTES: Final = 18
 
 
 def hashed(password: bytes, salt: bytes = b"", cost: ScryptCost = PASSWORD_COST) -> PasswordHash:
-    """Return a password as the cluster keeps it. salt: b"" for a new one."""
+    """Hash a password with scrypt. If `salt` is empty, a random salt is generated."""
     salt = salt or secrets.token_bytes(SALT_BYTES)
     digest = hashlib.scrypt(
         password, salt=salt, n=cost.n, r=cost.r, p=cost.p, maxmem=2 * cost.memory_bytes, dklen=32
@@ -53,10 +51,10 @@ def hashed(password: bytes, salt: bytes = b"", cost: ScryptCost = PASSWORD_COST)
 
 
 def matches(password: bytes, kept: PasswordHash) -> bool:
-    """Return whether this is the password. It takes as long for a wrong one.
+    """Return whether a password matches a stored hash, using a constant-time comparison.
 
-    A password that came out of a file may have a line end or a blank behind it that nobody sees, or
-    the encoding of Windows. So the same password without them is right too.
+    A password read from a file may have trailing whitespace or be encoded in Windows-1252, so its
+    normalized form is accepted too.
     """
     typed = _as_typed(password)
     tries = (password,) if typed in (password, b"") else (password, typed)
@@ -75,7 +73,7 @@ def _as_typed(password: bytes) -> bytes:
 
 
 def generated() -> str:
-    """Return a new password, which can stand in a URL as it is."""
+    """Return a new random password that is safe to use in a URL."""
     return secrets.token_urlsafe(GENERATED_BYTES)
 
 
@@ -83,17 +81,19 @@ USER: Final = "RAFTMQ_USER"
 PASSWORD: Final = "RAFTMQ_PASSWORD"
 PASSWORD_FILE: Final = "RAFTMQ_PASSWORD_FILE"
 BYTES_MAX: Final = 1024
-"""Limit for a password or a secret. A longer one is a mistake, such as a wrong file."""
+"""Maximum size of a password or secret. A longer one is a mistake, such as the wrong file."""
 
 
 def own_user() -> str:
-    """Return the user in the environment; "" if there is none."""
+    """Return the user name from the environment, or "" if none is set."""
     return os.environ.get(USER, "").rstrip("\r\n")
 
 
 def own_password() -> bytes:
-    """Return the password in the environment; b"" if there is none. Raise `ConfigError` if it
-    cannot be read."""
+    """Return the password from the environment, or b"" if none is set.
+
+    Raise `ConfigError` if it cannot be read.
+    """
     said, path = os.environ.get(PASSWORD, ""), os.environ.get(PASSWORD_FILE, "")
     if said and path:
         raise ConfigError(f"{PASSWORD} and {PASSWORD_FILE} are both set: remove one of them")
@@ -101,21 +101,24 @@ def own_password() -> bytes:
 
 
 def read_password(path: str, setting: str) -> bytes:
-    """Return the password in a file, without the end of its line. Raise `ConfigError` if there is
-    none."""
+    """Return the password in a file, without its line ending.
+
+    Raise `ConfigError` if the file doesn't contain exactly one password.
+    """
     place = f"{setting} {path}"
     return password_in(_read(path, place), place)
 
 
 def password_in(text: str, place: str) -> bytes:
-    """Return the password that is the only line of a text. place: where it is, for errors."""
+    """Return the password in a one-line string. `place` names its source in error messages."""
     return _secrets_in(text, place)[0]
 
 
 def without_blanks_behind(text: str) -> str:
-    """Return a password that is to be set, without the blanks at the end of its line.
+    """Strip trailing spaces and tabs from a new password.
 
-    Nobody sees them in a file, and nobody would type them. Who logs in with them gets in, too.
+    They are invisible in a file and users wouldn't type them. A login that includes them still
+    succeeds.
     """
     return "\n".join(line.rstrip(" \t") for line in text.splitlines())
 
@@ -130,7 +133,7 @@ def _read(path: str, place: str) -> str:
 
 
 def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[bytes, ...]:
-    """Return the lines of a text that are not blank. least: characters of each. most: lines."""
+    """Return the nonblank lines, requiring at most `most` lines of at least `least` characters."""
     wanted, one, size = "the password", "the password", ""
     if least > 1:
         wanted = f"a secret of {least} characters or more"
@@ -153,24 +156,24 @@ def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[b
 
 
 LEAST: Final = {"cluster_secret": 16, "admin_password": 8}
-"""Characters that a secret has at least."""
+"""Minimum length of each secret, in characters."""
 LINES_MAX: Final = 10
 
 log = logging.getLogger("raftmq.node")
 
 
 class Secret:
-    """One secret setting of a node."""
+    """A secret setting of a node, given either directly or as a file that can be reloaded."""
 
     def __init__(self, config: Config, name: str) -> None:
-        """name: the field of `Config`. Raise `ConfigError` if the secret cannot be used."""
+        """Read the secret for the `Config` field `name`. Raise `ConfigError` if it is invalid."""
         self._name, self._value = name, getattr(config, name)
         self._path: str = getattr(config, f"{name}_file")
         self._files = WatchedFiles(self._path)
-        self.lines = self._read()  #: the first is said, all are believed; (): there is none
+        self.lines = self._read()  #: the first is sent and all are accepted; empty if unset
 
     def look(self) -> bool:
-        """Read the file again if it was replaced. Return whether there are other secrets now."""
+        """Reload the file if it has been replaced. Return whether the secrets changed."""
         before = self.lines
         kept = "the secrets that were used until now stay in use: %s"
         self._files.look(self._load, lambda error: log.error(kept, error))
@@ -188,12 +191,13 @@ class Secret:
             return ()
         if self._name != "cluster_secret":
             return _secrets_in(without_blanks_behind(text), place, LEAST[self._name])
-        text = "\n".join(map(str.strip, text.splitlines()))  # nobody types it: no space is meant
+        # surrounding whitespace is never intended
+        text = "\n".join(map(str.strip, text.splitlines()))
         return _secrets_in(text, place, LEAST[self._name], LINES_MAX)
 
 
 def own_cluster_secret() -> bytes:
-    """Return the secret of the nodes, on the machine of one; b"" if there is none to be read."""
+    """Return the cluster secret from the environment, or b"" if it is unset or unreadable."""
     said, path = (
         os.environ.get(variable(name), "") for name in ("cluster_secret", "cluster_secret_file")
     )
@@ -204,7 +208,7 @@ def own_cluster_secret() -> bytes:
 
 
 def own_nodes() -> frozenset[str]:
-    """Return the hosts of the cluster's nodes, as far as the settings of one name them."""
+    """Return the host names of the cluster's nodes that are configured in the environment."""
     own = (os.environ.get(variable(name), "") for name in ("advertise_host", "http_host", "host"))
     found = {host.lower() for host in own if host}
     for name, parse in (("cluster_nodes", parse_cluster_nodes), ("join", parse_addresses)):
@@ -214,11 +218,11 @@ def own_nodes() -> frozenset[str]:
 
 
 def check_secrets(config: Config) -> None:
-    """Raise `ConfigError` if a secret of these settings cannot be used."""
+    """Raise `ConfigError` if any secret in the settings is invalid."""
     for name in SECRETS:
         Secret(config, name)
 
 
 def admin_password(config: Config) -> bytes:
-    """Return the password that the user admin of a new cluster gets; b"" if there is none."""
+    """Return the initial password for a new cluster's admin user, or b"" if none is set."""
     return next(iter(Secret(config, "admin_password").lines), b"")

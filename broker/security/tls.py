@@ -1,9 +1,10 @@
-"""TLS for clients and nodes, without a socket: bytes go in, and bytes come out.
+"""Sans-I/O TLS for clients and nodes.
 
-    what has come  --`open`-->  what was said; what is to be sent back is in `take`
-    what to say    --`seal`-->  what to send; before the handshake has ended it is kept
+    received bytes  --`open`-->  plaintext; `take` returns any bytes to send back
+    plaintext       --`seal`-->  bytes to send; buffered until the handshake completes
 
-A handshake that fails is a `TlsFault`. Each side has its own sentence for each kind of `Fault`.
+A failed handshake raises `TlsFault`. Clients and nodes each have their own message for each
+`Fault`.
 """
 
 from __future__ import annotations
@@ -28,42 +29,42 @@ from broker.security.certificate_files import (
 from broker.system.text_files import expanded
 
 HANDSHAKE: Final = 0x16
-"""The first byte of a TLS connection. That of ZeroMQ is 0xFF, and that of HTTP a letter."""
+"""First byte of a TLS connection. ZeroMQ starts with 0xFF, and HTTP with a letter."""
 ALERT: Final = 0x15
 CURVE: Final = "prime256v1"
-"""Everybody speaks it, and FIPS allows it. With OpenSSL's default groups a handshake takes a node
-six times as long."""
+"""Universally supported and FIPS approved. OpenSSL's default groups make handshakes 6x slower."""
 OPENED_BYTES: Final = 256 << 10
 PIECE_BYTES: Final = 64 << 10
-"""OpenSSL gets no more at a time. For as long as a connection lasts, it keeps the memory for the
-most that it has ever had."""
+"""Maximum input per OpenSSL call, because its buffers never shrink during a connection."""
 CA_VARIABLE: Final = "RAFTMQ_CA"
 FILE_BYTES_MAX: Final = 4 << 20
-"""More is not read of a file with certificates. That of all CAs of a system has 0.2 MB."""
+"""Maximum size read from a certificate file. A system CA bundle is about 0.2 MB."""
 
 _opened = memoryview(bytearray(OPENED_BYTES))
-"""For `read`, which without a buffer takes four times as long. It is emptied before the next read
-in the same thread, so a node's loop uses it alone; clients, which have threads, bring their own."""
+"""Shared buffer for `read`, which is four times slower without one.
+
+It is not thread-safe, so only a node's event loop uses it. Clients pass their own buffer.
+"""
 
 
 class Fault(Enum):
-    """What can be wrong with a handshake."""
+    """The reasons why a TLS handshake can fail."""
 
-    CLEAR_TEXT = auto()  #: the other side speaks no TLS
+    CLEAR_TEXT = auto()  #: the other side doesn't use TLS
     UNKNOWN_CA = auto()
     WRONG_NAME = auto()
     EXPIRED = auto()
     NOT_YET_VALID = auto()
-    WANTS_CERTIFICATE = auto()  #: the other side wants to see one of ours
-    REFUSED = auto()  #: the other side does not accept ours, and keeps the reason to itself
+    WANTS_CERTIFICATE = auto()  #: the other side requires a client certificate
+    REFUSED = auto()  #: the other side rejected our certificate without giving a reason
     OTHER = auto()
 
 
 class TlsFault(Exception):
-    """A handshake failed, or what came is no TLS."""
+    """A TLS handshake failed, or the received data is not valid TLS."""
 
     def __init__(self, fault: Fault, text: str, *, told: bool = False) -> None:
-        """told: the other side has found the fault, with what this side has shown."""
+        """`told` is true if the other side detected the problem and reported it in an alert."""
         super().__init__(text)
         self.fault, self.told = fault, told
 
@@ -74,7 +75,7 @@ _FOUND: Final = {
     9: Fault.NOT_YET_VALID,
     10: Fault.EXPIRED,
 }
-"""Codes of OpenSSL for a certificate that was refused here (X509_V_ERR_...)."""
+"""OpenSSL's X509_V_ERR_* codes for certificates that this side rejected."""
 
 _TOLD: Final = {
     "UNKNOWN_CA": Fault.UNKNOWN_CA,
@@ -82,14 +83,14 @@ _TOLD: Final = {
     "CERTIFICATE_EXPIRED": Fault.EXPIRED,
     "CERTIFICATE_REQUIRED": Fault.WANTS_CERTIFICATE,
 }
-"""Ends of the names of alerts."""
+"""Suffixes of the names of TLS alerts."""
 
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
-"""What OpenSSL says, by its version, of an answer in clear text."""
+"""The errors that different OpenSSL versions report for a plaintext response."""
 
 
 def fault_of(error: ssl.SSLError) -> TlsFault:
-    """What an error of the `ssl` module means."""
+    """Convert an `ssl.SSLError` to a `TlsFault`."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return TlsFault(_FOUND.get(error.verify_code, Fault.OTHER), error.verify_message)
     reason = error.reason or str(error)
@@ -113,21 +114,23 @@ class Tls:
     def __init__(
         self, context: ssl.SSLContext, host: str | None = None, buffer: memoryview = _opened
     ) -> None:
-        """host: whose certificate the other side must show; None: this is the side that accepts."""
+        """`host` is the name that the server's certificate must match; None on the server side."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._object = context.wrap_bio(
             self._incoming, self._outgoing, server_side=host is None, server_hostname=host
         )
         self._buffer = buffer
-        self._begun = host is None  #: the other side is known to speak TLS
-        self._early: list[bytes] = []  #: said before the handshake has ended
-        self.ready = False  #: the handshake has ended
+        self._begun = host is None  #: the other side is known to use TLS
+        self._early: list[bytes] = []  #: plaintext buffered until the handshake completes
+        self.ready = False  #: the handshake has completed
         if host is not None:
             self._shake()
 
     def open(self, data: bytes) -> bytes:
-        """What was said in these bytes. Raise `TlsFault`; `take` has what the other side is to know
-        of it."""
+        """Decrypt received bytes and return the plaintext.
+
+        Raise `TlsFault` on failure; `take` then returns the alert to send to the other side.
+        """
         if not self._begun:
             if data[0] not in (HANDSHAKE, ALERT):
                 raise TlsFault(Fault.CLEAR_TEXT, "no TLS is spoken there")
@@ -140,7 +143,7 @@ class Tls:
         if not self.ready and not self._shake():
             return b""
         at, whole = 0, b""
-        # OpenSSL takes all that has come, also of a record that is not complete.
+        # OpenSSL consumes all input, even an incomplete record.
         while incoming.pending or tls.pending():
             if len(buffer) - at < 16 << 10:
                 whole, at = whole + bytes(buffer[:at]), 0
@@ -151,7 +154,7 @@ class Tls:
             except ssl.SSLError as error:
                 raise fault_of(error) from error
             if not count:
-                # The other side has ended TLS. OpenSSL leaves whatever comes after that.
+                # The other side has shut down TLS. Discard the data that OpenSSL leaves unread.
                 incoming.read()
                 break
             at += int(count)
@@ -159,7 +162,7 @@ class Tls:
         return whole + said if whole else said
 
     def seal(self, *data: bytes) -> bytes:
-        """What to send in order to say this; nothing before the handshake has ended."""
+        """Encrypt data for sending. Until the handshake completes, buffer it and return b""."""
         if not self.ready:
             self._early += data
             return b""
@@ -177,11 +180,11 @@ class Tls:
         return b"".join((*sealed, self._outgoing.read()))
 
     def take(self) -> bytes:
-        """What is to be sent besides what is said: the handshake, mostly."""
+        """Return pending protocol bytes to send, such as handshake messages."""
         return self._outgoing.read() if self._outgoing.pending else b""
 
     def peer_certificate(self) -> dict[str, object]:
-        """What the other side has shown, if it was checked."""
+        """Return the other side's certificate, or {} if it was not verified."""
         return self._object.getpeercert() or {}  # type: ignore[return-value]
 
     def _shake(self) -> bool:
@@ -198,25 +201,25 @@ class Tls:
         return True
 
 
-# --- Contexts: which certificates to show, and which to believe ---
+# --- Contexts: certificates to present and CAs to trust -----------
 
 
 class Trust(NamedTuple):
-    """What one side shows and believes: files, each "" for none."""
+    """The paths of one side's TLS files. Each is "" if unset."""
 
-    ca: str = ""  #: PEM file or directory of the CAs that are believed; "": those of the system
-    cert: str = ""  #: own certificate with its chain
-    key: str = ""  #: its key; "": it is in the file of the certificate
+    ca: str = ""  #: PEM file or directory of trusted CAs; "" for the system's CAs
+    cert: str = ""  #: this side's certificate and its chain
+    key: str = ""  #: the private key; "" if it is in the certificate file
 
 
 def client_context(trust: Trust, names: Trust) -> ssl.SSLContext:
-    """A context for who connects. Raise `ConfigError` when a file cannot be used.
+    """Return a context for outgoing connections. Raise `ConfigError` if a file is unusable.
 
-    names: how the setting of each file is called.
+    `names` holds the name of each file's setting, for error messages.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _set_up(context)
-    # The file of a company often has the CA that signs, and not the root above it.
+    # Corporate CA files often contain only the issuing CA and not its root.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if os.path.isdir(trust.ca):
         context.load_verify_locations(capath=trust.ca)
@@ -230,11 +233,11 @@ def client_context(trust: Trust, names: Trust) -> ssl.SSLContext:
 
 
 def _believe(context: ssl.SSLContext, path: str, name: str) -> None:
-    """Believe the CAs in a file."""
+    """Load the trusted CAs from a file."""
     data = _read(path, name)
     certificates = blocks_in(data).certificates
     if certificates:
-        _check(path, name, data, CERTIFICATE)  # one of several may be cut off
+        _check(path, name, data, CERTIFICATE)  # detect a truncated certificate among several
     try:
         if certificates:
             context.load_verify_locations(cadata="".join(certificates))
@@ -246,10 +249,10 @@ def _believe(context: ssl.SSLContext, path: str, name: str) -> None:
 
 
 def server_context(trust: Trust, names: Trust) -> ssl.SSLContext:
-    """A context for who accepts. Raise `ConfigError` when a file cannot be used."""
+    """Return a context for incoming connections. Raise `ConfigError` if a file is unusable."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_up(context)
-    context.num_tickets = 0  # nobody resumes
+    context.num_tickets = 0  # session resumption is not used
     show(context, trust, names)
     return context
 
@@ -261,12 +264,12 @@ def _set_up(context: ssl.SSLContext) -> None:
 
 
 def show(context: ssl.SSLContext, trust: Trust, names: Trust) -> None:
-    """Have a context show this certificate. Raise `ConfigError` when a file cannot be used."""
+    """Load a certificate and key into a context. Raise `ConfigError` if a file is unusable."""
     cert = _read(trust.cert, names.cert)
     key = _read(trust.key, names.key) if trust.key else cert
     if is_clean(cert) and is_clean(key):
         with contextlib.suppress(OSError, ValueError):
-            # Without a password OpenSSL would ask for one at the terminal.
+            # Without a password callback, OpenSSL would prompt on the terminal.
             context.load_cert_chain(trust.cert, trust.key or None, password=lambda: "")
             return
     _check(trust.cert, names.cert, cert, CERTIFICATE)
@@ -288,7 +291,7 @@ _WEAK: Final = {
     "CA_KEY_TOO_SMALL": "the key of its CA is too short to be safe: RSA needs 2048 bits or more",
     "CA_MD_TOO_WEAK": "it is signed with SHA-1 or MD5, which is not safe: have it issued again",
 }
-"""What OpenSSL refuses whatever the file is like."""
+"""Messages for certificates that OpenSSL rejects as too weak."""
 
 
 def _read(path: str, name: str) -> bytes:
@@ -307,7 +310,7 @@ def _check(path: str, name: str, data: bytes, wanted: str) -> None:
         raise ConfigError(f"{name} {path} {fault}") from fault
 
 
-# --- What clients believe ---
+# --- Client contexts --------
 
 
 NAMES_IN_URL: Final = Trust("URL option ca:", "URL option cert:", "URL option key:")
@@ -315,8 +318,10 @@ _contexts: dict[Trust, tuple[object, ssl.SSLContext]] = {}
 
 
 def context_for(trust: Trust) -> ssl.SSLContext:
-    """The context of all clients of this process that say the same. Files that were replaced are
-    read again. Raise `ConfigError` when one cannot be used, unless it could before."""
+    """Return the process-wide client context for these files, reloading them if they changed.
+
+    If the files are unusable, return the previous context, or raise `ConfigError` if there is none.
+    """
     names = NAMES_IN_URL
     if not trust.ca and os.environ.get(CA_VARIABLE):
         trust, names = trust._replace(ca=os.environ[CA_VARIABLE]), names._replace(ca=CA_VARIABLE)
@@ -336,7 +341,7 @@ def context_for(trust: Trust) -> ssl.SSLContext:
 
 
 def state_of(paths: Iterable[str]) -> object:
-    """Differs after one of these files was replaced. "" is none."""
+    """Return a value that changes when any of the files is replaced. Empty paths are ignored."""
     found: list[object] = []
     for path in filter(None, paths):
         with contextlib.suppress(OSError):
@@ -346,7 +351,7 @@ def state_of(paths: Iterable[str]) -> object:
 
 
 class WatchedFiles:
-    """Files that may be replaced while a process uses them. "" is none."""
+    """Detects changes to files that a process has loaded. Empty paths are ignored."""
 
     def __init__(self, *paths: str) -> None:
         self._paths = paths
@@ -359,11 +364,12 @@ class WatchedFiles:
         *,
         at_once: bool = False,
     ) -> bool:
-        """Call `load` if a file was replaced. Return whether the new files are in use now.
+        """Call `load` if a file has been replaced. Return whether the new files were loaded.
 
-        Files that cannot be used get time until the next look: they may be written just now, or
-        one after the other. `complain` is called then, once; at_once: already now. They are tried
-        again at each look, because their owner may change, or their time come.
+        A failure is passed to `complain` once, and only if it persists until the next call, because
+        the files may still be in the middle of an update. With `at_once`, it is reported
+        immediately. Loading is retried on every call, because permissions may change or a
+        certificate may become valid.
         """
         state = state_of(self._paths)
         if state == self._state:
@@ -381,14 +387,15 @@ class WatchedFiles:
 
 
 def expected_name(host: str) -> str:
-    """The name or address that must be in the certificate of this host."""
+    """Return the name or address that the host's certificate must contain."""
     return host.partition("%")[0].rstrip(".")
 
 
 def sentence(texts: Mapping[Fault, str], fault: TlsFault, *, told: bool, **names: str) -> str:
-    """Return what is wrong and what to do: the text for this fault, or else the one for `OTHER`.
+    """Return the message in `texts` for a fault, falling back to the one for `OTHER`.
 
-    told: whether the texts are about faults that the other side has found, or those found here.
+    `told` is true if `texts` describes faults that the other side detected, and false if it
+    describes faults detected locally.
     """
     is_known = fault.told == told or fault.fault in (Fault.CLEAR_TEXT, Fault.WANTS_CERTIFICATE)
     text = texts.get(fault.fault) if is_known else None
@@ -412,8 +419,7 @@ _FOR_CLIENTS: Final = {
 
 
 def client_fault(fault: TlsFault, host: str, *, ca: str = "") -> str:
-    """Return what a client finds wrong with a node's TLS, and what to do. ca: what the client
-    trusts."""
+    """Return a client's error message for a TLS failure. `ca` is the CA file that it trusts."""
     ca = ca or os.environ.get(CA_VARIABLE, "")
     unknown = f"{ca} has not the CA" if ca else "this system does not know the CA"
     text = sentence(
