@@ -1,9 +1,9 @@
-"""Calls functions when the interpreter ends, after the functions of the program itself.
+"""Runs cleanup functions at interpreter exit, after the application's own `atexit` handlers.
 
-`atexit` calls the function first that was registered last. Sessions are opened late, so `atexit`
-would close them before it calls the program's own functions, which may still want to publish. So
-`run_exit_functions` must be registered early. `kombu_transport.register` does that when Kombu is
-imported; for a program without Kombu, this module does it.
+`atexit` calls handlers in reverse order of registration. Sessions are opened late, so they would be
+closed before the application's handlers, which may still need to publish. `run_exit_functions` must
+therefore be registered early. `kombu_transport.register` does that when Kombu is imported, and this
+module does it for applications that don't use Kombu.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import ExitStack
 
 _functions = ExitStack()
 at_exit = _functions.callback
-"""Register a function. The last one is called first, and each is called even if another fails."""
+"""Register an exit function. They run in reverse order, and a failure doesn't skip the others."""
 
 run_exit_functions = _functions.close
 

@@ -1,15 +1,15 @@
-r"""Looks up the addresses of host names, without making anybody wait for a slow DNS server.
+r"""Resolves host names in background threads, so that a slow DNS server blocks no caller.
 
-    look_up --a thread for each name--> an answer: kept until the next one
-               \--an error, or no answer yet--> the addresses from the last answer are used
+    look_up --one thread per name--> success: cached until the next successful lookup
+               \--error, or no response yet--> the previously cached addresses are used
 
-There is at most one lookup at a time for each name, and no lookup waits for that of another name.
-The addresses of a name are used in turn: after one that failed comes the next.
+Each name has at most one lookup in progress, and lookups of different names are independent. A
+name's addresses are used in rotation, moving on to the next after a failure.
 """
 
 from __future__ import annotations
 
-import _socket  # the original in C, because gevent and eventlet replace what `socket` has
+import _socket  # the C module, because gevent and eventlet monkey-patch `socket`
 import errno
 import os
 import threading
@@ -21,27 +21,27 @@ from typing import Any
 from broker.system.native_threads import start_thread
 
 PATIENCE_S = 0.25
-"""How long callers wait for an answer. An answer that comes later is kept for the next caller."""
+"""How long callers wait for a lookup. A later result is cached for the next caller."""
 
 
 class Lookup:
-    """A lookup of the addresses of one name."""
+    """A DNS lookup of one host name."""
 
     __slots__ = ("_late_at", "_on_end", "done", "fault")
 
     def __init__(self, late_at: float) -> None:
         self.done = False
-        self.fault = "no DNS server has answered yet"  #: why it has no answer; "" if it has one
+        self.fault = "no DNS server has answered yet"  #: why there is no result; "" on success
         self._late_at = late_at
         self._on_end: list[Callable[[], None]] = []
 
     @property
     def left_s(self) -> float:
-        """How long callers should still wait for the lookup; 0 if it has ended."""
+        """How much longer callers should wait for the lookup, or 0 if it has finished."""
         return 0.0 if self.done else max(0.0, self._late_at - time.monotonic())
 
     def tell(self, on_end: Callable[[], None]) -> None:
-        """Call `on_end` when the lookup ends, from any thread, perhaps twice."""
+        """Call `on_end` when the lookup finishes. It may run in any thread and may run twice."""
         self._on_end.append(on_end)
         if self.done:
             on_end()
@@ -53,24 +53,24 @@ class Lookup:
 
 
 class Names:
-    """The known addresses of names, for all threads of a process, and for its forked children."""
+    """A DNS cache that is shared by all threads of a process and is safe to use after a fork."""
 
     def __init__(
         self, find: Callable[[str], Sequence[str]] | None = None, *, patience_s: float = PATIENCE_S
     ) -> None:
-        """find: returns the addresses of a name, or raises OSError. It may take long."""
+        """`find` resolves a name to its addresses or raises OSError. It may block."""
         self._find = find or find_addresses
         self._patience_s = patience_s
         self._known: dict[str, list[str]] = {}
-        self._failed: dict[tuple[str, int], str] = {}  #: the last address that failed there
-        # A forked child has the entries of its parent, but not the threads.
+        self._failed: dict[tuple[str, int], str] = {}  #: (host, port) -> last failed address
+        # Keyed by PID because a forked child inherits the entries but not their threads.
         self._under_way: dict[tuple[int, str], Lookup] = {}
 
     def look_up(self, host: str, on_end: Callable[[], None]) -> Lookup:
-        """Begin to look up a host's addresses, or join the lookup under way. Do not wait for it.
+        """Start resolving a host, or join the lookup in progress, without blocking.
 
-        on_end: called from any thread when the lookup ends; not called if `left_s` of the returned
-        lookup is 0.
+        `on_end` is called from any thread when the lookup finishes, unless the returned lookup's
+        `left_s` is 0.
         """
         lookup = Lookup(time.monotonic() + self._patience_s)
         if numeric(host):
@@ -81,7 +81,7 @@ class Names:
         if current is lookup:
             try:
                 start_thread(partial(self._ask, key, lookup), "raftmq-names")
-            except RuntimeError as error:  # no more threads, or the process ends
+            except RuntimeError as error:  # thread limit reached, or interpreter shutdown
                 del self._under_way[key]
                 lookup.end(str(error))
         if current.left_s:
@@ -89,7 +89,7 @@ class Names:
         return current
 
     def addresses(self, host: str, port: int) -> list[str]:
-        """Return the last known addresses, numeric, and the next in turn first."""
+        """Return the host's cached numeric addresses, starting with the next one to try."""
         number = numeric(host)
         known = [number] if number else self._known.get(host, [])
         failed = self._failed.get((host, port))
@@ -97,9 +97,9 @@ class Names:
         return known[first:] + known[:first]
 
     def wait(self, host: str, timeout_s: float) -> None:
-        """Wait until an address of this host is known. Raise OSError if none is found in time.
+        """Wait until the host has been resolved. Raise OSError if that fails or times out.
 
-        Commands call this before functions that look up names themselves, without a time limit.
+        Commands call this before functions that would resolve the name without a timeout.
         """
         ended = threading.Event()
         lookup = self.look_up(host, ended.set)
@@ -109,7 +109,7 @@ class Names:
             raise OSError(errno.EHOSTUNREACH, f"cannot find host {host}: {lookup.fault}")
 
     def failed(self, host: str, port: int, address: str) -> None:
-        """Note that no node could be reached at this address, so that the next one comes first."""
+        """Record that an address was unreachable, so that the next one is tried first."""
         if address != host:
             self._failed[host, port] = address
 
@@ -121,7 +121,7 @@ class Names:
             if found:
                 self._known[host] = found
                 fault = ""
-        except (OSError, ValueError) as error:  # ValueError: no host can have this name
+        except (OSError, ValueError) as error:  # ValueError means an invalid host name
             fault = getattr(error, "strerror", None) or str(error)
         finally:
             del self._under_way[key]
@@ -129,13 +129,13 @@ class Names:
 
 
 def find_addresses(host: str) -> list[str]:
-    """Return the addresses that the system finds, in its order. This may take many seconds."""
+    """Resolve a host with the system resolver, keeping its order. May block for many seconds."""
     found = _socket.getaddrinfo(host, None, 0, _socket.SOCK_STREAM)
     return list(dict.fromkeys(_text(address) for *_, address in found))
 
 
 def numeric(host: str) -> str:
-    """Return the numeric address that `host` is; "" if it is a name."""
+    """Return `host` as a normalized IP address, or "" if it is a name."""
     try:
         found = _socket.getaddrinfo(host, None, 0, _socket.SOCK_STREAM, 0, _socket.AI_NUMERICHOST)
     except (OSError, ValueError):
@@ -144,9 +144,9 @@ def numeric(host: str) -> str:
 
 
 def _text(address: Sequence[Any]) -> str:
-    """Return an address as text. Link-local IPv6 addresses need the number of their interface."""
+    """Format a socket address, including the scope ID that link-local IPv6 addresses need."""
     return f"{address[0]}%{address[3]}" if len(address) == 4 and address[3] else str(address[0])
 
 
 NAMES = Names()
-"""The names that this process has looked up."""
+"""The DNS cache of this process."""

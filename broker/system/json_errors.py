@@ -1,4 +1,4 @@
-"""Explains errors in JSON files that were edited by hand."""
+"""Explains syntax errors in hand-edited JSON files."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import json
 
 
 def json_fault(error: json.JSONDecodeError) -> str:
-    """Return the error, with the line to correct. The parser may have noticed it in a later
-    line."""
+    """Describe a syntax error and the line to fix, which may precede the one the parser reports."""
     before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :].lstrip()
     line = before.count("\n") + 1
     if not rest:

@@ -1,6 +1,6 @@
-"""Threads and locks of the operating system, also in programs that use gevent or eventlet.
+"""Provides native threads and locks, even in applications that use gevent or eventlet.
 
-Both libraries replace what `threading` and `_thread` have, and keep the originals.
+Both libraries monkey-patch `threading` and `_thread` but keep the originals available.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 
 def green_library() -> str:
-    """Return which library has replaced threads by greenlets: "gevent", "eventlet" or ""."""
+    """Return the library that has monkey-patched threading: "gevent", "eventlet" or ""."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):
         return "gevent"
@@ -25,14 +25,14 @@ def green_library() -> str:
 
 
 def is_patched() -> bool:
-    """Return whether greenlets have replaced threads."""
+    """Return whether threading has been monkey-patched to use greenlets."""
     return green_library() != ""
 
 
 def start_thread(run: Callable[[], None], name: str) -> None:
-    """Call `run` in a new thread that does not keep the process alive.
+    """Call `run` in a new native daemon thread.
 
-    Raise RuntimeError if no thread can start, for example at the end of the process.
+    Raise RuntimeError if the thread cannot be started, for example during interpreter shutdown.
     """
     if is_patched():
         _original("start_new_thread")(run, ())
@@ -41,17 +41,17 @@ def start_thread(run: Callable[[], None], name: str) -> None:
 
 
 def lock() -> Any:
-    """Return a lock between threads. Code that holds it must not switch to another greenlet."""
+    """Return a native lock. Code that holds it must not switch to another greenlet."""
     return _original("allocate_lock")()
 
 
 def reentrant_lock() -> AbstractContextManager[Any]:
-    """Return a lock like `lock`, which the thread that holds it may acquire again."""
+    """Return a native reentrant lock, with the same restriction as `lock`."""
     return _original("RLock")()  # type: ignore[no-any-return]
 
 
 def _original(name: str) -> Any:
-    """Return what Python itself has in `_thread` under this name."""
+    """Return the unpatched attribute `name` of the `_thread` module."""
     match green_library():
         case "gevent":
             return sys.modules["gevent.monkey"].get_original("_thread", name)

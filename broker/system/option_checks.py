@@ -16,7 +16,7 @@ import click
 from broker.wire.status import excerpt
 
 EMPTY_OPTIONS: Final = frozenset({"--domain", "--exchange", "--note", "--routing-key"})
-"""Options for which the empty string is a value, such as the default exchange."""
+"""Options for which the empty string is a valid value, such as the default exchange."""
 EMPTY_PARAMETERS: Final = frozenset(
     {
         ("cache delete", "key"),
@@ -31,7 +31,7 @@ EMPTY_PARAMETERS: Final = frozenset(
         ("task history", "after"),
     }
 )
-"""The same for the parameters of single commands, as (command, parameter name)."""
+"""Parameters that may be empty in specific commands, as (command, parameter name)."""
 
 Values = Mapping[click.Parameter, Sequence[str]]
 
@@ -46,9 +46,9 @@ class NodeSetting(click.Option):
 
 
 def given_values(context: click.Context, words: Sequence[str]) -> Values:
-    """Return every value that the words give to each parameter of the context's command.
+    """Return all values that the command line gives for each of the command's parameters.
 
-    If the words cannot be parsed, return nothing and leave the error to click.
+    If the command line cannot be parsed, return an empty mapping and leave the error to click.
     """
     collectors = {param: copy(param) for param in context.command.params}
     for collector in collectors.values():
@@ -69,7 +69,7 @@ def given_values(context: click.Context, words: Sequence[str]) -> Values:
 
 
 def check_values(context: click.Context, given: Values) -> None:
-    """Raise `click.UsageError` for an empty value, or for a value that another would replace."""
+    """Raise `click.UsageError` for an empty value or an option repeated with different values."""
     command = context.command_path.partition(" ")[2]
     for param, values in given.items():
         is_option = isinstance(param, click.Option)

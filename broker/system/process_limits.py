@@ -1,4 +1,4 @@
-"""Reads this process's memory use, and the limits of its control groups. Only Linux has these."""
+"""Reads this process's memory usage and cgroup limits, which are available only on Linux."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 
 
 def own_memory() -> int | None:
-    """Return the resident bytes that belong to no file, so that the kernel cannot drop them."""
+    """Return the resident memory that is not file-backed and so cannot be reclaimed, in bytes."""
     try:
         statm = os.open("/proc/self/statm", os.O_RDONLY)  # a file object is much slower
     except OSError:
@@ -22,19 +22,19 @@ def own_memory() -> int | None:
 
 
 def memory_limit(root: Path = Path("/")) -> int:
-    """Return the lowest limit of this process's control groups, at most the machine's memory."""
+    """Return the lowest cgroup memory limit of this process, capped at the physical memory."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for folder in cgroup_folders("memory", root):
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-            with suppress(OSError, ValueError):  # a file of the other cgroup version, or "max"
+            with suppress(OSError, ValueError):  # file of the other cgroup version, or "max"
                 limits.append(int((folder / name).read_text()))
     return min(limits)
 
 
 def cgroup_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
-    """Yield the folders of this process's control group and of its ancestors, for cgroup 1 and 2.
+    """Yield the directories of this process's cgroup and its ancestors, for cgroup v1 and v2.
 
-    In a container some do not exist, because its own group is mounted as the root.
+    In a container, some of them don't exist because its own cgroup is mounted as the root.
     """
     try:
         lines = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
@@ -49,7 +49,7 @@ def cgroup_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
 
 
 def throttling_files(root: Path = Path("/")) -> list[Path]:
-    """Return the statistics of the control groups that limit this process's CPU time."""
+    """Return the `cpu.stat` files of the cgroups that limit this process's CPU time."""
     found = []
     for folder in cgroup_folders("cpu", root):
         for name in ("cpu.max", "cpu.cfs_quota_us"):
@@ -60,7 +60,7 @@ def throttling_files(root: Path = Path("/")) -> list[Path]:
 
 
 def throttled_seconds(files: list[Path]) -> float:
-    """Return for how long the kernel has suspended these control groups in total."""
+    """Return the total time for which the kernel has throttled the given cgroups."""
     total = 0.0
     for file in files:
         with suppress(OSError, ValueError):

@@ -1,4 +1,4 @@
-"""Reads text files wherever they are, and however editors and shells save them."""
+"""Decodes text files in the encodings that common editors and shells produce."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.errors import ConfigError
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # begins like the mark of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32"),  # starts with the UTF-16 BOM, so it is checked first
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -20,16 +20,16 @@ _MARKS: Final = (
 
 
 def expanded(path: str) -> str:
-    """The path with the home directory in place of `~`: no shell looks into a URL or `.env`."""
+    """Expand a leading `~/`, which the shell doesn't do inside a URL or a `.env` file."""
     if path.startswith("~/") and not os.path.exists(path):
         return os.path.expanduser(path)
     return path
 
 
 def decoded(path: Path, data: bytes) -> str:
-    """The text of a file. Bytes that are none stay as surrogates.
+    """Decode a text file, detecting its encoding. Invalid UTF-8 bytes become surrogates.
 
-    Raise `ConfigError` when the file has no text.
+    Raise `ConfigError` if the file is binary.
     """
     for mark, encoding in _MARKS:
         if data.startswith(mark):
@@ -44,7 +44,7 @@ def decoded(path: Path, data: bytes) -> str:
 
 
 def as_utf_8(data: bytes) -> bytes:
-    """The same text in UTF-8 without a mark, if it begins with a mark or is in UTF-16."""
+    """Convert data that has a BOM or is UTF-16 to plain UTF-8. Return other data unchanged."""
     if data[:1] in (b"\xef", b"\xfe", b"\xff") or b"\0" in data[:2]:
         with suppress(ConfigError):
             return decoded(Path(), data).encode("utf-8", "surrogateescape")
