@@ -1,20 +1,20 @@
-"""One definition of what people and programs can do to a cluster.
+"""Base classes for actions: operations defined once for both the CLI and the HTTP API.
 
     a subclass of Action --cli/action_commands.py----> raftmq queue pause celery
-                         --http/action_endpoints.py--> POST /queues/%2F/celery/pause: its role, its
-                                                       name in the OpenAPI document and its record
-                                                       in the audit log
+                         --http/action_endpoints.py--> POST /queues/%2F/celery/pause, with its role,
+                                                       OpenAPI operation and audit log record
 
-The fields of the class are the parameters of the action. Those without a default are arguments of
-the command, the others are options; `fields.py` names the exceptions. Over HTTP they are in the
-path, the query or the body. The docstring is the help of the command. Its first paragraph also
-describes the path, so it names no options.
+The fields of the class are the action's parameters. On the command line, fields without a default
+become arguments and the others become options; `fields.py` provides overrides. Over HTTP they are
+taken from the path, the query or the body. The docstring is the command's help. Its first paragraph
+also describes the endpoint, so it must not mention command-line options.
 
-`__post_init__` raises `ConfigError` for a value that is not valid: the command then ends before it
-connects, and HTTP answers 400. An action that may take long says how far it is: see `progress.py`.
+`__post_init__` raises `ConfigError` for an invalid value, so that the command fails before it
+connects and the endpoint responds with 400. Long-running actions report progress through
+`progress.py`.
 
-A `ReadAction` changes nothing: it is a GET over HTTP, and its command can be repeated. What a node
-does by itself is a `NodeAction`, see `nodes.py`.
+A `ReadAction` has no side effects: it is a GET endpoint, and its command supports --watch.
+Operations that a node performs without a client session are `NodeAction`s (see `nodes.py`).
 """
 
 from __future__ import annotations
@@ -35,56 +35,56 @@ Arguments = Annotated[
     dict[str, Any],
     Meta(description='Arguments by their names, as in {"x-message-ttl": 60000}.'),
 ]
-"""Of a queue, an exchange or a binding."""
+"""The arguments of a queue, exchange or binding."""
 Settings = Annotated[
     dict[str, Any],
     Meta(min_length=1, description="By the names of arguments, without `x-`."),
 ]
-"""Of a policy."""
+"""The settings of a policy."""
 
 
 class DoneView(msgspec.Struct, frozen=True):
-    """What was asked for is done, and is on the disks of a majority of the nodes."""
+    """Confirmation that the change has been written to disk on a majority of nodes."""
 
     done: int = 1
 
 
 class Report(NamedTuple):
-    """What an action has done."""
+    """The outcome of an action, as the CLI prints it."""
 
     text: str
-    shown: Mapping[str, Any] = {}  #: the same for --json
+    shown: Mapping[str, Any] = {}  #: output for --json
 
 
 class Plan(NamedTuple):
-    """What an action would do."""
+    """A preview of an action's effect."""
 
-    text: str  #: as in "pause queue 'celery'", for questions and --dry-run
-    shown: Mapping[str, Any] = {}  #: the same for `--dry-run --json`
-    report: Report | None = None  #: in place of the action's, if only the plan knows what to say
-    is_harmless: bool = False  #: nothing is lost, so the command does not ask
-    is_needless: bool = False  #: there is nothing to do, and `text` says why
+    text: str  #: for prompts and --dry-run, such as "pause queue 'celery'"
+    shown: Mapping[str, Any] = {}  #: output for `--dry-run --json`
+    report: Report | None = None  #: overrides `Action.report` when only the plan has the details
+    is_harmless: bool = False  #: no data is lost, so the command skips the prompt
+    is_needless: bool = False  #: there is nothing to do; `text` gives the reason
 
 
 class Definition(msgspec.Struct, kw_only=True):
-    """What the command, the path and the record of every action are made from.
+    """Metadata from which an action's command, endpoint and audit record are generated.
 
-    Every subclass sets `command`, `method`, `path` and `role`.
+    Subclasses must set `command`, `method`, `path` and `role`.
     """
 
-    command: ClassVar[str]  #: behind `raftmq`, as in "queue pause"
+    command: ClassVar[str]  #: the words after `raftmq`, such as "queue pause"
     method: ClassVar[str]
-    path: ClassVar[str]  #: `{vhost}` is that of the command's URL; the other parts are fields
-    role: ClassVar[Role]  #: the least role that may do it
-    operation_name: ClassVar[str] = ""  #: in generated clients; "": as in `pauseQueue`
-    record: ClassVar[str] = ""  #: in the audit log; "": as in "pause queue"
-    recorded: ClassVar[Mapping[str, Any]] = {}  #: what the audit log says beside the fields
-    counted: ClassVar[tuple[str, ...]] = ()  #: fields of the answer that the audit log adds up
-    is_routine: ClassVar[bool] = False  #: applications do it all the time: the audit log omits it
+    path: ClassVar[str]  #: `{vhost}` is the client's virtual host; other placeholders are fields
+    role: ClassVar[Role]  #: minimum role required
+    operation_name: ClassVar[str] = ""  #: OpenAPI operation ID; "" derives one, like `pauseQueue`
+    record: ClassVar[str] = ""  #: name in the audit log; "" derives one, like "pause queue"
+    recorded: ClassVar[Mapping[str, Any]] = {}  #: extra values for the audit record
+    counted: ClassVar[tuple[str, ...]] = ()  #: result fields that the audit log sums
+    is_routine: ClassVar[bool] = False  #: routine for applications, so not audited
 
     @classmethod
     def help(cls) -> str:
-        """Return what the action does."""
+        """Return the help text of the action's command."""
         return getdoc(cls) or ""
 
     @classmethod
@@ -98,26 +98,26 @@ class Definition(msgspec.Struct, kw_only=True):
 
 
 class Action(Definition, kw_only=True):
-    """Something that can be done through a client of the cluster.
+    """An operation that is performed through a client session.
 
-    Every subclass defines `act` and `report`. It needs no `report` if its plan has one.
+    Subclasses must implement `act`, and also `report` unless their plan includes a report.
     """
 
-    asks_for_vhost: ClassVar[bool] = False  #: the query names the virtual host, and not the path
-    asks: ClassVar[bool] = False  #: the command asks before it acts, and has --yes
-    asks_scripts: ClassVar[bool] = True  #: false: it goes on without --yes where nobody can answer
-    body_name: ClassVar[str] = ""  #: of the body in the OpenAPI document; "": of the class
+    asks_for_vhost: ClassVar[bool] = False  #: the virtual host is in the query instead of the path
+    asks: ClassVar[bool] = False  #: the command prompts for confirmation and accepts --yes
+    asks_scripts: ClassVar[bool] = True  #: if false, --yes is not required without a terminal
+    body_name: ClassVar[str] = ""  #: OpenAPI name of the request body; "" uses the class name
 
     def plan(self, client: Client) -> Plan | None:
-        """Return what would be done, and change nothing. None: the command has no --dry-run."""
+        """Preview the action without changing anything, or return None if it has no dry run."""
         return None
 
     def act(self, client: Client) -> Any:
-        """Do it, and return the answer over HTTP."""
+        """Perform the action and return the body of the HTTP response."""
         raise NotImplementedError
 
     def report(self, client: Client, answer: Any) -> Report:
-        """Return what the command says when it is done. It raises if something is still wrong."""
+        """Return the command's output, or raise if the action did not have its intended effect."""
         raise NotImplementedError
 
     @classmethod
@@ -126,40 +126,41 @@ class Action(Definition, kw_only=True):
 
 
 class ReadAction(Action):
-    """Something that can be looked at.
+    """A read-only action.
 
-    Every subclass sets `command`, `path` and `operation_name`, and defines `act` and `text`. `act`
-    returns None if there is no such thing: then the subclass also defines `missing`.
+    Subclasses must set `command`, `path` and `operation_name`, and implement `act` and `text`. If
+    `act` can return None for an object that does not exist, they must also implement `missing`.
     """
 
     method: ClassVar[str] = "GET"
     role: ClassVar[Role] = Role.MONITOR
     ends_if_missing: ClassVar[bool] = False
-    """The command ends with an error if there is no such thing, and prints no `null` as JSON."""
+    """Whether a missing object is a command error, instead of `null` in JSON output."""
     shared_s: ClassVar[float] = 0.0
-    """Over HTTP, all who ask the same within so many seconds get one answer. It must not depend on
-    who asks."""
+    """Seconds for which identical HTTP requests share one response, which therefore must not depend
+    on the user.
+    """
 
     def act_in_command(self, client: Client) -> Any:
-        """Return the answer for the command, which may take longer than a request should."""
+        """Run the action for the CLI, where it may take longer than an HTTP request should."""
         return self.act(client)
 
     def text(self, answer: Any) -> str:
-        """Return the answer for people."""
+        """Format the result for a terminal."""
         raise NotImplementedError
 
     def note(self, client: Client, answer: Any) -> str:
-        """Return what people should know beside the answer. It goes to standard error."""
+        """Return a hint to print on standard error after the result."""
         return ""
 
     def rows(self, answer: Any) -> Iterable[object] | None:
-        """Return the lines of `-o jsonl`. None: the items of a list, or the answer alone."""
+        """Return the rows for `-o jsonl`, or None to use the list items or the whole result."""
         return None
 
     def missing(self, client: Client) -> str:
-        """Return the error if there is no such thing."""
+        """Return the error message for an object that does not exist."""
         raise NotImplementedError
 
     def hint(self) -> str:
-        """Return which command helps if there is no such thing."""
+        """Return a suggested next command for an object that does not exist."""
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""Binds a queue or an exchange to an exchange, and removes such bindings."""
+"""Actions that create and remove bindings."""
 
 from __future__ import annotations
 
@@ -18,16 +18,15 @@ Source = Annotated[str, Meta(description="The exchange that has the messages.")]
 
 
 class Binding(Action):
-    """What all actions about bindings have in common.
+    """Base class of the bind and unbind actions.
 
-    The command says what is bound, and whether the binding is made or removed. `Client` has a
-    method of the same words: `bind_queue` for `queue bind`.
+    The command name selects the `Client` method: `queue bind` calls `bind_queue`.
     """
 
     method = "POST"
     role = Role.APP
     is_routine = True
-    source_field: ClassVar[str]  #: the field that names the exchange with the messages
+    source_field: ClassVar[str]  #: name of the field that holds the source exchange
 
     name: str
     routing_key: RoutingKey = ""
@@ -53,7 +52,7 @@ class Binding(Action):
 
 
 class BindQueue(Binding, kw_only=True):
-    """Bind a queue to an exchange, so that it gets the messages that match."""
+    """Bind a queue to an exchange, so that it receives matching messages."""
 
     command = "queue bind"
     path = "/queues/{vhost}/{name}/bind"
@@ -63,14 +62,14 @@ class BindQueue(Binding, kw_only=True):
 
 
 class UnbindQueue(BindQueue):
-    """Remove the binding of a queue to an exchange with this routing key, if there is one."""
+    """Remove a queue's binding to an exchange, if one exists with this routing key."""
 
     command = "queue unbind"
     path = "/queues/{vhost}/{name}/unbind"
 
 
 class BindExchange(Binding, kw_only=True):
-    """Bind an exchange to a source exchange, so that it also gets the messages that match."""
+    """Bind an exchange to a source exchange, so that it receives matching messages."""
 
     command = "exchange bind"
     path = "/exchanges/{vhost}/{name}/bind"
@@ -80,7 +79,7 @@ class BindExchange(Binding, kw_only=True):
 
 
 class UnbindExchange(BindExchange):
-    """Remove the binding of an exchange to its source with this routing key, if there is one."""
+    """Remove an exchange's binding to a source exchange, if one exists with this routing key."""
 
     command = "exchange unbind"
     path = "/exchanges/{vhost}/{name}/unbind"

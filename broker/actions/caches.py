@@ -1,4 +1,4 @@
-"""Shows caches and their keys, deletes keys and empties caches."""
+"""Actions that inspect caches, delete keys and flush caches."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ CacheName = Annotated[
 
 
 class CachesView(msgspec.Struct, frozen=True):
-    """The caches of a virtual host, and statistics of the whole cluster."""
+    """The caches of a virtual host, with cluster-wide statistics."""
 
     caches: list[CacheView]
     totals: CacheTotals
 
 
 class ShowCaches(ReadAction):
-    """Show the caches of the virtual host, and statistics of the whole cluster.
+    """Show the caches in the virtual host and cluster-wide cache statistics.
 
-    The statistics count all virtual hosts since the nodes started.
+    The statistics cover all virtual hosts since the nodes were started.
     """
 
     command = "cache stats"
@@ -57,9 +57,9 @@ class ShowCaches(ReadAction):
 
 
 class ShowKey(ReadAction):
-    """Show one key: its version, its time to live, and the clients that have copies or wait.
+    """Show a cache key's version, TTL, cached copies and waiting clients.
 
-    Exit code 1 if there is no such key. Values are not shown, except numbers.
+    Only numeric values are shown. Exits with 1 if the key does not exist.
     """
 
     command = "cache show"
@@ -85,10 +85,10 @@ class ShowKey(ReadAction):
 
 
 class FlushCache(Action):
-    """Delete all keys of a cache, or those that begin with a prefix.
+    """Delete all keys in a cache, or only those that start with a prefix.
 
-    Afterwards no process reads an old copy. Changes that exist only in the memory of the owner of
-    a volatile cache are lost.
+    All cached copies are invalidated before this returns. In a volatile cache, changes that exist
+    only in the owner's memory are lost.
     """
 
     command = "cache flush"
@@ -115,9 +115,9 @@ class FlushCache(Action):
 
 
 class DeleteKey(Action):
-    """Delete one key of a cache.
+    """Delete a key from a cache.
 
-    Afterwards no process reads an old copy.
+    All cached copies are invalidated before this returns.
     """
 
     command = "cache delete"
@@ -134,7 +134,7 @@ class DeleteKey(Action):
 
     def plan(self, client: Client) -> Plan:
         seen = client.caches.show(self.key, self.cache)
-        if seen is None or not (seen.version or seen.owner):  # an owner has a value in memory
+        if seen is None or not (seen.version or seen.owner):  # an owner holds the value in memory
             raise NotFound(f"{self._text()} has no value; `raftmq cache stats` lists the caches")
         return Plan(f"delete {self._text()}", {"done": 0})
 
@@ -149,7 +149,7 @@ class DeleteKey(Action):
 
 
 def keys_text(seen: CacheView, prefix: str) -> str:
-    """Return the number of keys and the name of the cache."""
+    """Describe a set of keys by their count, cache name and prefix."""
     count = f"{'more than ' if seen.cut else ''}{seen.keys:,} key{'' if seen.keys == 1 else 's'}"
     that = f" that begin with '{printable(prefix)}'" if prefix else ""
     return f"{count} of cache '{printable(seen.cache)}'{that}"

@@ -1,4 +1,4 @@
-"""Caches on a terminal: one key in detail, and statistics of the whole cluster."""
+"""Terminal output for cache keys and cache statistics."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from broker.tables import Cell, Columns, fields, listed, table_of
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
 from broker.wire.status import age_text, process_text
 
-# Without a lease a session renews it before it reads, and delays nobody.
+# A session without a lease must renew it before reading, so it cannot delay a write.
 _COPIES: Final[Columns] = {
     "COPY": lambda copier: _session_text(copier.by),
     "LEASE": lambda copier: _span(copier.lives_ms) if copier.lives_ms else "none",
@@ -29,7 +29,7 @@ _STATES = {
 
 
 def cached_lines(seen: CachedView) -> str:
-    """Return a key with its copies and waiters."""
+    """Format a cache key with its cached copies and waiters."""
     value: Cell = f"{seen.size:,} bytes" if seen.number is None else f"the number {seen.number}"
     if not seen.version:
         value = "- (no value)"
@@ -54,7 +54,7 @@ def cached_lines(seen: CachedView) -> str:
 
 
 def totals_lines(total: CacheTotals) -> list[str]:
-    """Return the statistics of the whole cluster in lines."""
+    """Format the cluster-wide cache statistics."""
     clients = total.clients
     hits, misses = clients.get("hits", 0), clients.get("misses", 0)
     return fields(
@@ -93,5 +93,5 @@ def _session_text(party: CacheParty) -> str:
 
 
 def _span(ms: int) -> str:
-    """Return a duration. Short ones have tenths of a second, because leases are short."""
+    """Format a duration, with tenths of a second below 10 s because leases are short."""
     return f"{ms / 1000:.1f}s" if ms < 10_000 else age_text(ms / 1000)

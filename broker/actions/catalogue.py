@@ -1,4 +1,4 @@
-"""All actions. The command line and the HTTP API have what stands here."""
+"""The registry of all actions, from which the CLI and the HTTP API are generated."""
 
 from __future__ import annotations
 
@@ -51,5 +51,5 @@ ALL: Final[tuple[type[Definition], ...]] = (*OF_CLIENTS, *nodes.ACTIONS)
 
 
 def actions_of(kind: str) -> tuple[type[Action], ...]:
-    """Return the actions for the first word of their commands, as in "queue"."""
+    """Return the client actions of a command group, such as "queue"."""
     return tuple(each for each in OF_CLIENTS if each.command.partition(" ")[0] == kind)

@@ -1,4 +1,4 @@
-"""Lists exchanges, creates and deletes them."""
+"""Actions that list, create and delete exchanges."""
 
 from __future__ import annotations
 
@@ -36,10 +36,9 @@ EXCHANGES: Final[Columns] = {
 
 
 class ListExchanges(ReadAction):
-    """List the exchanges of all virtual hosts.
+    """List the exchanges in all virtual hosts.
 
-    The default exchange and amq.direct, amq.fanout and so on are listed only with --all. --json has
-    all exchanges.
+    The default exchange and the predeclared amq.* exchanges are listed only with --all or --json.
     """
 
     command = "exchange list"
@@ -61,7 +60,7 @@ class ListExchanges(ReadAction):
 
 
 class CreateExchange(Action):
-    """Create an exchange. Nothing changes if the same exchange exists."""
+    """Create an exchange, unless an identical one already exists."""
 
     command = "exchange create"
     method = "PUT"
@@ -89,7 +88,7 @@ class CreateExchange(Action):
 
 
 class DeleteExchange(Action):
-    """Delete an exchange with its bindings. Queues and their messages stay."""
+    """Delete an exchange and its bindings. Queues and their messages are kept."""
 
     command = "exchange delete"
     method = "DELETE"
@@ -100,7 +99,7 @@ class DeleteExchange(Action):
     name: str
 
     def plan(self, client: Client) -> Plan:
-        client.declare_exchange(self.name, passive=True)  # a wrong name is no success
+        client.declare_exchange(self.name, passive=True)  # fail on a mistyped name
         return Plan(f"delete exchange '{self.name}' with its bindings", {"exchange": self.name})
 
     def act(self, client: Client) -> DoneView:

@@ -1,4 +1,4 @@
-"""Common types of the fields of actions, and how a field appears in its action's command.
+"""Shared field types for actions, and annotations that control their command-line form.
 
 name: Annotated[str, InCommand(name="queue")]                  raftmq message show QUEUE
 durable: Annotated[bool, Meta(description="..."), ONLY_HTTP]   no option
@@ -16,13 +16,13 @@ Priority = Annotated[int, Meta(ge=0, le=9)]
 
 
 class InCommand(NamedTuple):
-    """A part of a field's annotation. Without it, the command has the field as it is."""
+    """An annotation that overrides how a field appears on the command line."""
 
-    name: str = ""  #: of the argument; "": that of the field
-    metavar: str = ""  #: of the value in the help; "": made from the name
-    is_option: bool = False  #: an option, although the field has no default or is a tuple
-    is_only_http: bool = False  #: the command does not have the field
-    is_only_command: bool = False  #: HTTP does not have the field
+    name: str = ""  #: argument name; "" uses the field name
+    metavar: str = ""  #: placeholder in the help; "" derives it from the name
+    is_option: bool = False  #: make a required or tuple field an option instead of an argument
+    is_only_http: bool = False  #: omit the field from the command
+    is_only_command: bool = False  #: omit the field from the HTTP endpoint
 
 
 ONLY_HTTP: Final = InCommand(is_only_http=True)
@@ -30,15 +30,15 @@ ONLY_COMMAND: Final = InCommand(is_only_command=True)
 
 
 class FieldType(NamedTuple):
-    """The type of a field, divided into its parts."""
+    """A field's type, split into the base type and its annotations."""
 
-    kind: Any  #: without its annotations
+    kind: Any  #: the type without annotations
     meta: Meta
     in_command: InCommand
 
 
 def parts_of(annotated: Any) -> FieldType:
-    """Return the parts of a field's type."""
+    """Split an `Annotated` type into its base type, `Meta` and `InCommand`."""
     notes = getattr(annotated, "__metadata__", ())
     return FieldType(
         get_args(annotated)[0] if notes else annotated,

@@ -1,4 +1,4 @@
-"""Shows the keys of a queue, and gives single keys a weight, limits or a hold."""
+"""Actions that list a queue's fairness keys and set their weights, limits and holds."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ def _key_text(key: str, queue: str) -> str:
 
 
 class ListKeys(ReadAction):
-    """List the keys of a queue, those with the most ready messages first.
+    """List a queue's fairness keys, ordered by the number of ready messages.
 
-    A message has its key in the header x-key. Running tasks include those that a worker has fetched
-    ahead. WAITS FOR names the limit that keeps the ready messages of a key back.
+    The fairness key is the value of a message's x-key header. RUNNING includes prefetched tasks.
+    BLOCKED BY names the limit or hold that is delaying the key's ready messages.
     """
 
     command = "queue keys"
@@ -88,10 +88,11 @@ class ListKeys(ReadAction):
 
 
 class SetKey(Action):
-    """Give a key in a queue a weight, or limits of its own.
+    """Set the weight, concurrency limit and rate limit of a fairness key.
 
-    This replaces all that the key had, and applies at once, also to messages that wait. Without
-    options the key is like all others again. The settings end with the queue.
+    The new settings replace all previous ones and apply immediately, including to waiting messages.
+    With no options, the key returns to the queue's defaults. The settings are deleted with the
+    queue.
 
     \b
       raftmq key set mail customer-17 --weight 3 --running 10 --rate 600/m
@@ -131,10 +132,10 @@ class SetKey(Action):
 
 
 class HoldKey(Action):
-    """Let a key in a queue wait for a time, while the others go on.
+    """Put a fairness key on hold for a time, without affecting other keys.
 
-    Its running tasks finish. This replaces an earlier hold, also one that a task has asked for: 0
-    ends it.
+    Running tasks are not interrupted. The hold replaces any previous one, including a hold
+    requested by a task. A time of 0 releases the hold.
 
     \b
       raftmq key hold mail customer-17 10m
@@ -153,7 +154,7 @@ class HoldKey(Action):
     ]
 
     def _seconds(self) -> float:
-        from broker.client.session.durations import duration  # the client starts slowly
+        from broker.client.session.durations import duration  # late, to keep startup fast
 
         try:
             return duration(str(self.time))

@@ -1,4 +1,4 @@
-"""Shows a lock."""
+"""The action that shows a single lock."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 class ShowLock(ReadAction):
-    """Show one lock: its holders with their tokens, and its waiters in their order.
+    """Show a lock's holders, their fencing tokens, and its waiters in order.
 
-    Exit code 1 if nobody holds it or waits for it.
+    Exits with 1 if the lock has no holders or waiters.
     """
 
     command = "lock show"

@@ -1,4 +1,4 @@
-"""Locks on a terminal: a list of locks, or one lock in detail."""
+"""Terminal output for locks."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _WAITERS: Final[Columns] = {
 
 
 def lock_lines(lock: LockView) -> str:
-    """Return a lock with its holders and waiters."""
+    """Format a lock with its holders and waiters."""
     known: list[tuple[str, Cell]] = [
         ("lock", lock.name),
         ("domain", lock.domain or "- (the default domain)"),
@@ -60,7 +60,7 @@ def lock_lines(lock: LockView) -> str:
 
 
 def holder_text(holder: LockHolder) -> str:
-    """Return a holder with its token, and for how long it has had the lock."""
+    """Describe a lock holder, including its fencing token and how long it has held the lock."""
     note = f", {holder.note!r}" if holder.note else ""
     since = age_text(holder.held_ms / 1000)
     return f"{party_text(holder.by)}, token {holder.token}, for {since}{note}"

@@ -1,4 +1,4 @@
-"""Shows a message."""
+"""The action that shows a single message."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class ShowMessage(ReadAction):
-    """Show one message with its history."""
+    """Show a message with its headers, body and timeline."""
 
     command = "message show"
     path = "/queues/{vhost}/{name}/messages/{id}"

@@ -1,4 +1,4 @@
-"""Messages on a terminal: a list of messages, or one message in detail."""
+"""Terminal output for messages."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ MESSAGES: Final[Columns] = {
     "PRI": lambda message: message.priority,
     "BYTES": lambda message: message.bytes,
 }
-"""NOTE stands early, so that a narrow terminal also shows who holds a message."""
+"""NOTE comes early so that the consumer of a message is visible in a narrow terminal."""
 PEEKED: Final[Columns] = {**MESSAGES, "BODY": lambda message: _short(message.body)}
 
 
 def message_text(message: MessageView) -> str:
-    """Return a message with its history."""
+    """Format a message with its timeline, headers and body."""
     held_by, revoked = None, "yes: the next worker tells its group, and does not run it"
     lost = "its worker went away: the next one tells those who wait for it, and does not run it"
     if (holder := message.holder) is not None:
@@ -76,7 +76,7 @@ def _moment(moment: Moment) -> str:
 
 
 def note_of(message: MessageView) -> str:
-    """Return the most important fact about a message, such as who holds it or when it is due."""
+    """Return the most relevant detail of a message, such as its consumer or due time."""
     if message.holder is not None:
         holder = message.holder
         verb = "runs at" if message.running else "held by"

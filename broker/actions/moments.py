@@ -1,6 +1,6 @@
-"""Reads a moment as people write it: `2h`, `13:05`, `yesterday`, `2030-01-31T08:00Z`, `deploy`.
+"""Parsing of time arguments: `2h`, `13:05`, `yesterday`, `2030-01-31T08:00Z`, `deploy`.
 
-A time without a zone is UTC, as all times that commands print.
+Times without a time zone are UTC, like all times that the commands print.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FORMS: Final = "write 2h, 13:05, today, 2030-01-31T08:00Z, Unix time in ms, depl
 DEPLOY: Final = "deploy"
 UNIX_S_LEAST: Final = 10**9
 UNIX_MS_LEAST: Final = 10**11
-"""From these numbers on, digits are a Unix time in seconds, or in milliseconds."""
+"""The smallest numbers that are read as a Unix time in seconds and in milliseconds."""
 UNIX_MS_MAX: Final = 253_402_300_800_000  #: the year 10000
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
@@ -33,29 +33,29 @@ _YEAR_MS: Final = 365 * DAY_MS
 _CALENDAR: Final = re.compile(
     r"(?P<day>\d{4}-\d\d-\d\d|today|yesterday)?[t ]?"
     r"(?:(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<part>\d{1,9}))?)?"
-    # In a query, a `+` that was not escaped arrives as a blank.
+    # An unescaped `+` in a query string arrives as a space.
     r"(?: ?(?:z|utc)| ?(?P<sign>[-+ ])(?P<hours>[01]\d|2[0-3])(?::?(?P<minutes>[0-5]\d))?)?)?",
     re.ASCII,
 )
-#: A word that belongs to a date or time of day, even in a form that `_CALENDAR` does not accept.
+#: Matches part of a date or time of day, even in a form that `_CALENDAR` does not accept.
 _TIME_WORD: Final = re.compile(r"today|yesterday|(?:\d\d?(?:[:.]\d\d)?)?[ap]m", re.ASCII)
 
 
 def check_moment(field: str, text: str) -> None:
-    """Raise `ConfigError` unless the text is empty or a moment."""
+    """Raise `ConfigError` unless `text` is empty or a valid time."""
     if text and _deploy_in(text) is None:
         unix_ms_of(field, text, now_ms())
 
 
 def check_not_split(field: str, text: str, words: Iterable[str]) -> None:
-    """Raise `ConfigError` if a search word is the rest of a time that was not quoted.
+    """Raise `ConfigError` if a search word looks like the remainder of an unquoted time.
 
     The shell splits `--since yesterday 13:05` into the value `yesterday` and the word `13:05`.
     """
     if not text or _deploy_in(text) is not None:
         return
     for word in words:
-        # A plain number is an id, although `13:05 0100` would parse as a time with an offset.
+        # Treat a plain number as an ID, although `13:05 0100` would parse as a time with an offset.
         if word.isdigit():
             continue
         whole = f"{text} {word}"
@@ -72,9 +72,10 @@ def check_not_split(field: str, text: str, words: Iterable[str]) -> None:
 
 
 def moment_ms(client: Client, field: str, text: str) -> int | None:
-    """Return the Unix time that a text means; None if it is empty.
+    """Parse a time or deploy reference into Unix milliseconds; return None if it is empty.
 
-    Raise `NotFound` if it names a deploy that nobody has marked.
+    Raises:
+        NotFound: If it refers to a deploy marker that does not exist.
     """
     if not text.strip():
         return None
@@ -91,7 +92,7 @@ def moment_ms(client: Client, field: str, text: str) -> int | None:
 
 
 def with_deploy_named(client: Client, text: str) -> str:
-    """Return `deploy:NAME` for `deploy`, which means another time after the next deploy."""
+    """Expand `deploy` to `deploy:NAME`, so that it keeps its meaning after the next deploy."""
     if _deploy_in(text) != "":
         return text
     return next((f"{DEPLOY}:{each.name}" for each in client.tasks.deploys()), text)
@@ -102,13 +103,13 @@ def now_ms() -> int:
 
 
 def _deploy_in(text: str) -> str | None:
-    """Return the name of the deploy that a text means; "": the last one; None: it means none."""
+    """Return the deploy name in `text`: "" for the latest deploy, None if it names no deploy."""
     word, _, name = text.strip().partition(":")
     return name.strip() if word.lower() == DEPLOY else None
 
 
 def unix_ms_of(field: str, text: str, now_ms: int) -> int:
-    """Return the Unix time that a text means at this time. Raise `ConfigError` if it is no time."""
+    """Parse a time relative to `now_ms` into Unix milliseconds, or raise `ConfigError`."""
     try:
         found = _read(" ".join(text.split()), now_ms)
     except (ValueError, OverflowError):
@@ -119,7 +120,7 @@ def unix_ms_of(field: str, text: str, now_ms: int) -> int:
 
 
 def _read(text: str, now_ms: int) -> int:
-    # Imported here, because commands that do not need the client start faster without it.
+    # Imported late to keep startup fast for commands that do not need the client.
     from broker.client.session.durations import duration
 
     if text.lower() == "now":
@@ -138,7 +139,7 @@ def _read(text: str, now_ms: int) -> int:
 
 
 def _is_compact_date(digits: str) -> bool:
-    """Return whether digits spell a date and a time of day, as in 203001310800."""
+    """Return whether the digits form a date and time of day, such as 203001310800."""
     found = _COMPACT_DATE.fullmatch(digits)
     if found is None:
         return False
@@ -147,7 +148,7 @@ def _is_compact_date(digits: str) -> bool:
 
 
 def _by_calendar(found: re.Match[str], now_ms: int) -> int:
-    """Return the Unix time. A time of day alone is the last one that has passed."""
+    """Convert a `_CALENDAR` match to Unix ms. A bare time means its most recent occurrence."""
     if not found["day"] and not found["hour"]:
         raise ValueError("neither a day nor a time")
     offset = timedelta(hours=int(found["hours"] or 0), minutes=int(found["minutes"] or 0))

@@ -1,9 +1,9 @@
-"""Adds nodes to a cluster and removes them, and changes which nodes lead shards.
+"""Actions that change cluster membership and shard leadership.
 
     raftmq cluster drain n1 --POST /cluster/drain--> any node --> the leader of shard 0
 
-No client is needed: the command posts what the action says to a node, which answers when the change
-is in force.
+These actions need no client session. The command posts the request to any node, which responds once
+the change has taken effect.
 """
 
 from __future__ import annotations
@@ -23,52 +23,52 @@ from broker.wire.access import Role
 from broker.wire.status import ClusterStatus, MemberStatus, ShardMove, decode_cluster
 
 MEMBERS_SAFE: Final = 3
-"""With fewer members, the cluster stops if one fails."""
+"""The minimum number of members that tolerates the failure of one."""
 
 Ask: TypeAlias = Callable[[str], bytes]
-"""Gets a path, and returns what a node answers."""
+"""A function that sends a GET request for a path and returns the response body."""
 NodeName = Annotated[str, InCommand(name="name")]
 
 
 class NodeChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A change of the list of nodes."""
+    """A request to change cluster membership."""
 
     node: str
-    address: str = ""  #: host:port for peers; only for `add`
+    address: str = ""  #: host:port for peer connections; used only by `add`
 
 
 class LeaderChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A change of the nodes that lead shards."""
+    """A request to change shard leadership."""
 
     node: str = ""  #: required, except for `rebalance` and `finalize`
     shards: tuple[Annotated[int, Meta(ge=0)], ...] = ()
-    """Only for `transfer`; []: all shards of which the node has a copy."""
+    """Used only by `transfer`. Empty means every shard of which the node has a replica."""
 
 
 class NodePlan(NamedTuple):
-    """What a change of nodes would do."""
+    """A preview of a membership or leadership change."""
 
     text: str
-    question: str = "Go on?"  #: "": the command does not ask
-    asks_scripts: bool = True  #: false: it goes on without --yes where nobody can answer
-    table: str = ""  #: for people, above the text
+    question: str = "Go on?"  #: "" skips the prompt
+    asks_scripts: bool = True  #: if false, --yes is not required without a terminal
+    table: str = ""  #: printed above `text`
 
 
 class NodeAction(Definition, kw_only=True):
-    """Something that a node does when it is asked over HTTP.
+    """An operation that a node performs in response to an HTTP request.
 
-    Every subclass sets `command` and `path`, and defines `request`.
+    Subclasses must set `command` and `path`, and implement `request`.
     """
 
     method = "POST"
     role = Role.ADMIN
 
     def plan(self, ask: Ask) -> NodePlan | None:
-        """Return what would be done. None: the command has neither --dry-run nor --yes."""
+        """Preview the change, or return None if the command has no --dry-run and --yes."""
         return None
 
     def request(self) -> NodeChange | LeaderChange:
-        """Return what is posted."""
+        """Return the request body to post."""
         raise NotImplementedError
 
     @classmethod
@@ -89,9 +89,10 @@ class NodeAction(Definition, kw_only=True):
 
 
 class AddNode(NodeAction):
-    """Let a new node join the cluster. It does not vote before `promote`.
+    """Allow a new node to join the cluster. It does not vote until it is promoted.
 
-    NAME must be new in this cluster. The other nodes reach the new one at HOST:PEERPORT.
+    NAME must not have been used in this cluster before. HOST:PEERPORT is the address at which the
+    other nodes can reach the new one.
     """
 
     command = "cluster add"
@@ -105,7 +106,7 @@ class AddNode(NodeAction):
 
 
 class PromoteNode(NodeAction):
-    """Make a node that has joined a full member, which votes and stores its share."""
+    """Promote a joined node to a full member that votes and stores its share of replicas."""
 
     command = "cluster promote"
     path = "/cluster/promote"
@@ -117,10 +118,10 @@ class PromoteNode(NodeAction):
 
 
 class RemoveNode(NodeAction):
-    """Remove a node for ever. The others take over its data, and it stops by itself.
+    """Remove a node permanently. The other nodes take over its data, and then it shuts down.
 
-    On a terminal the command asks first. Otherwise it needs --yes if fewer than three members
-    would remain.
+    In a terminal, the command asks for confirmation. Otherwise it requires --yes if fewer than
+    three members would remain.
     """
 
     command = "cluster remove"
@@ -145,10 +146,10 @@ class RemoveNode(NodeAction):
 
 
 class DrainNode(NodeAction):
-    """Let a node lead no shards, until `undrain`. Its clients move to other nodes.
+    """Move all shard leadership and clients off a node until it is undrained.
 
-    It stays a member and keeps its copies, also when it restarts. A client moves when its
-    exclusive queues are empty, because their messages are only on this node.
+    The node remains a member and keeps its replicas, and it stays drained after a restart. A client
+    moves only once its exclusive queues are empty, because their messages exist only on this node.
     """
 
     command = "cluster drain"
@@ -168,7 +169,7 @@ class DrainNode(NodeAction):
 
 
 class UndrainNode(NodeAction):
-    """Let a drained node lead its share of the shards again."""
+    """Allow a drained node to lead its share of shards again."""
 
     command = "cluster undrain"
     path = "/cluster/undrain"
@@ -184,9 +185,9 @@ class UndrainNode(NodeAction):
 
 
 class TransferLeaders(NodeAction, kw_only=True):
-    """Let another node lead shards of which it has a copy.
+    """Transfer the leadership of shards to a node that has replicas of them.
 
-    It leads them whenever it is well, until `rebalance` or another `transfer`.
+    The node leads these shards whenever it is healthy, until the next `rebalance` or `transfer`.
     """
 
     command = "cluster transfer"
@@ -217,10 +218,11 @@ class TransferLeaders(NodeAction, kw_only=True):
 
 
 class Rebalance(NodeAction):
-    """Spread the copies of shards and their leaders evenly over the nodes.
+    """Distribute shard replicas and leaders evenly across the nodes.
 
-    The command shows first how many shards and bytes move. Then the cluster moves them by itself,
-    also if nodes restart meanwhile. A copy is deleted only when the new one is complete.
+    The command first shows how many shards and bytes will move. The cluster then moves them in the
+    background, and continues even if nodes restart. An old replica is deleted only after the new
+    one is complete.
     """
 
     command = "cluster rebalance"
@@ -244,10 +246,10 @@ class Rebalance(NodeAction):
 
 
 class FinalizeUpgrade(NodeAction):
-    """Enable the features of the version that all nodes run. This cannot be undone.
+    """Enable the features of the version that all nodes are running. This cannot be undone.
 
-    It is only needed with --hold-upgrades, which lets the nodes return to the earlier version until
-    then.
+    This is needed only with --hold-upgrades, which keeps a rollback to the previous version
+    possible until the upgrade is finalized.
     """
 
     command = "cluster finalize"

@@ -1,4 +1,4 @@
-"""The nodes of a cluster on a terminal, and what a change of them would do."""
+"""Terminal output for cluster members and for previews of membership changes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.wire.status import ClusterStatus, ShardMove, printable
 
 
 def describe(seen: ClusterStatus) -> str:
-    """Return the list of nodes for a terminal."""
+    """Format the list of cluster members."""
     if not seen.version:
         state = "the cluster does not exist yet: start a majority of its nodes"
     elif seen.settled:
@@ -40,7 +40,7 @@ def describe(seen: ClusterStatus) -> str:
 
 
 def removal_text(name: str, left: int, cluster: str = "") -> str:
-    """Return how many members remain without a node, and how many of those can fail."""
+    """Describe how many members remain after a removal, and how many of them may fail."""
     where = f" in cluster '{printable(cluster)}'" if cluster else ""
     borne = (left - 1) // 2
     loss = f"{borne} of them can fail" if borne else "one more failure stops the cluster"
@@ -50,7 +50,7 @@ def removal_text(name: str, left: int, cluster: str = "") -> str:
 
 
 def spread_text(seen: ClusterStatus, moves: Sequence[ShardMove]) -> str:
-    """Return how many copies each member has, and how many it will have."""
+    """Format a table of each member's replica count before and after the moves."""
     comes = Counter(node for move in moves for node in move.comes)
     goes = Counter(node for move in moves for node in move.goes)
     rows = [
@@ -62,7 +62,7 @@ def spread_text(seen: ClusterStatus, moves: Sequence[ShardMove]) -> str:
 
 
 def moves_text(moves: Sequence[ShardMove]) -> str:
-    """Return how many shards and bytes move."""
+    """Describe how many shards and bytes will move."""
     copies = sum(len(move.comes) for move in moves)
     size = sum(len(move.comes) * (move.bytes or 0) for move in moves)
     silent = [move.shard for move in moves if move.bytes is None]

@@ -1,4 +1,4 @@
-"""Lists policies, sets and deletes them."""
+"""Actions that list, set and delete policies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 POLICY: Final = "/policies/{vhost}/{name}"
 NAMED_MAX: Final = 5
-"""Most queues that a question names."""
+"""Maximum number of queues named in a confirmation prompt."""
 
 
 POLICIES: Final[Columns] = {
@@ -35,14 +35,14 @@ POLICIES: Final[Columns] = {
 
 
 class PolicySetView(DoneView, frozen=True, kw_only=True):
-    """The policy is stored. It is not in effect everywhere if there are conflicts."""
+    """Confirmation that a policy was stored. Conflicts may keep it from applying everywhere."""
 
-    conflicts: list[PolicyConflict]  #: where it is shadowed, or shadows another policy
-    warnings: list[str]  #: the same as sentences; also if the policy matches nothing
+    conflicts: list[PolicyConflict]  #: where this policy shadows another, or is shadowed
+    warnings: list[str]  #: the conflicts in words, and a warning if the policy matches nothing
 
 
 class ListPolicies(ReadAction):
-    """List the policies of all virtual hosts."""
+    """List the policies in all virtual hosts."""
 
     command = "policy list"
     path = "/policies"
@@ -58,21 +58,21 @@ class ListPolicies(ReadAction):
 class SetPolicy(Action):
     """Set a policy for the queues and exchanges whose names match a pattern.
 
-    It replaces a policy of the same name. It applies at once, also to existing queues. PATTERN is
-    a regular expression that matches a part of the name.
+    The policy replaces any policy of the same name and applies immediately, including to existing
+    queues. PATTERN is a regular expression that may match any part of a name.
 
-    Policies are not merged: of those that match, only the one with the highest priority applies.
-    The output names every queue and exchange on which this policy is shadowed or shadows another.
+    Policies are not merged: if several match, only the one with the highest priority applies. The
+    output names every queue and exchange on which this policy is shadowed or shadows another.
 
     \b
       raftmq policy set ttl '^celery' message-ttl=1h max-length=100000
       raftmq policy set dead '^orders$' '{"dead-letter-exchange": "dlx"}'
 
-    Settings of queues: message-ttl, expires, deduplication-window (milliseconds, or 90s, 15m, 1h,
-    1d), max-length, max-length-bytes (or 10MB, 10MiB), overflow (drop-head, reject-publish,
+    Queue settings: message-ttl, expires, deduplication-window (milliseconds, or 90s, 15m, 1h, 1d),
+    max-length, max-length-bytes (bytes, or 10MB, 10MiB), overflow (drop-head, reject-publish,
     reject-publish-dlx), dead-letter-exchange, dead-letter-routing-key, delivery-limit, paused (true
-    or false), running, running-per-key, rate and rate-per-key (as in 50/s, 60/m, 1/5s), rate-margin
-    (a time). Of exchanges: alternate-exchange.
+    or false), running, running-per-key, rate and rate-per-key (such as 50/s, 60/m, 1/5s),
+    rate-margin (a duration). Exchange settings: alternate-exchange.
     """
 
     command = "policy set"
@@ -139,7 +139,7 @@ def _shown(result: PolicySetView) -> dict[str, Any]:
 
 
 class DeletePolicy(Action):
-    """Delete a policy. The next policy that matches takes its place."""
+    """Delete a policy. The matching policy with the next highest priority then applies."""
 
     command = "policy delete"
     method = "DELETE"

@@ -1,4 +1,4 @@
-"""Predicts what a change of policies does to the queues and exchanges of a cluster."""
+"""Prediction of how a policy change affects a cluster's queues and exchanges."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NOUNS: Final = {"queues": "queue", "exchanges": "exchange", "all": "queue or ex
 
 
 class PolicyEffects(NamedTuple):
-    """The consequences of setting some policies."""
+    """The predicted effects of setting one or more policies."""
 
     conflicts: list[PolicyConflict]
     unmatched: list[PolicyStatus]  #: policies that match nothing
@@ -44,7 +44,8 @@ def predict_effects(
 ) -> PolicyEffects:
     """Return the effects of setting these policies, without changing anything.
 
-    declared: queues and exchanges that are created together with the policies.
+    Args:
+        declared: Queues and exchanges that are created together with the policies.
     """
     # The cluster rejects an invalid policy with a precise error when it is set.
     changed = {(each.vhost, each.name): each for each in policies if _is_valid(each)}
@@ -101,11 +102,11 @@ def _is_valid(policy: PolicyStatus) -> bool:
 
 
 def dropped_at_once(queues: list[QueueStatus], pattern: str, values: dict[str, Any]) -> list[str]:
-    """Return the queues that lose messages by such a policy: they are too old, or too many."""
+    """Return the queues from which a policy's TTL or length limit would drop messages now."""
     try:
         matches = Pattern(pattern).matches
     except PatternFault:
-        return []  # the cluster says what is wrong with it
+        return []  # the cluster reports the error when the policy is set
     age_ms, count, in_bytes = (
         value if type(value := values.get(name)) is int else inf
         for name in ("message-ttl", "max-length", "max-length-bytes")

@@ -1,4 +1,4 @@
-"""Lets an action say how far it is. A command shows that in its terminal; over HTTP nobody does."""
+"""Progress reporting for actions. The CLI displays it, and the HTTP API ignores it."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ _LISTENER: Final[ContextVar[Callable[[str], None] | None]] = ContextVar("progres
 
 
 def say(text: str) -> None:
-    """Say what the action does now. This is cheap enough for each step of a loop."""
+    """Report the current step. This is cheap enough to call in every loop iteration."""
     if (listener := _LISTENER.get()) is not None:
         listener(text)
 
 
 def searching(left: int) -> None:
-    """Say how far a search in the history is. left: runs that it has not looked at."""
+    """Report the progress of a history search that has `left` runs still to scan."""
     say(f"searching the history: {left:,} runs to go")
 
 
 @contextmanager
 def told_to(listener: Callable[[str], None]) -> Iterator[None]:
-    """Hand what actions say in this block to a function."""
+    """Send the progress reports of actions in this block to `listener`."""
     token = _LISTENER.set(listener)
     try:
         yield

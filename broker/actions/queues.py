@@ -1,4 +1,4 @@
-"""Shows, creates, deletes, pauses and resumes queues."""
+"""Actions that show, create, delete, pause and resume queues."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ QUEUE: Final = "/queues/{vhost}/{name}"
 
 
 class QueueDeclared(msgspec.Struct, frozen=True):
-    """A queue that exists."""
+    """The state of a queue after it was declared."""
 
     name: str
     ready: int
@@ -30,9 +30,9 @@ class QueueDeclared(msgspec.Struct, frozen=True):
 
 
 class Removed(msgspec.Struct, frozen=True):
-    """The messages that were deleted with a queue."""
+    """The result of deleting a queue."""
 
-    messages: int  #: that were ready
+    messages: int  #: number of ready messages that were deleted
 
 
 def queue_status(client: Client, name: str) -> QueueStatus:
@@ -45,9 +45,9 @@ def queue_status(client: Client, name: str) -> QueueStatus:
 
 
 class ShowQueue(ReadAction):
-    """Show one queue with its messages and its rates.
+    """Show a queue's message counts and rates.
 
-    Below the numbers it says what holds messages back, and which command helps.
+    If messages are not being delivered, the output explains why and suggests a command.
     """
 
     command = "queue show"
@@ -64,9 +64,9 @@ class ShowQueue(ReadAction):
 
 
 class CreateQueue(Action):
-    """Create a queue. Nothing changes if the same queue exists.
+    """Create a queue, unless an identical one already exists.
 
-    A program that declares the same queue must give the same arguments.
+    Applications that declare the same queue must use the same arguments.
     """
 
     command = "queue create"
@@ -106,7 +106,7 @@ class CreateQueue(Action):
 
 
 class DeleteQueue(Action):
-    """Delete a queue with its messages and bindings."""
+    """Delete a queue, including its messages and bindings."""
 
     command = "queue delete"
     method = "DELETE"
@@ -130,7 +130,7 @@ class DeleteQueue(Action):
         return Plan(f"delete queue '{self.name}' with {with_what}", {"messages": inside})
 
     def act(self, client: Client) -> Removed:
-        client.declare_queue(self.name, passive=True)  # a wrong name is no success
+        client.declare_queue(self.name, passive=True)  # fail on a mistyped name
         return Removed(
             client.delete_queue(self.name, if_empty=self.if_empty, if_unused=self.if_unused)
         )
@@ -141,10 +141,11 @@ class DeleteQueue(Action):
 
 
 class PauseQueue(Action):
-    """Let a queue take messages and deliver none, until it is resumed.
+    """Pause a queue, so that it accepts messages but does not deliver them.
 
-    Workers finish what they have. A pause survives restarts. Limits go on: messages expire, and a
-    full queue drops or refuses some. To pause many queues, use a policy with paused=true.
+    Workers finish the tasks that they already have, and the pause survives restarts. Limits still
+    apply: messages expire, and a full queue drops or rejects messages. To pause many queues, use a
+    policy with paused=true.
     """
 
     command = "queue pause"
@@ -171,9 +172,9 @@ class PauseQueue(Action):
 
 
 class ResumeQueue(Action):
-    """Let a paused queue deliver again.
+    """Resume delivery from a paused queue.
 
-    Exit code 1 if a policy still pauses it.
+    Exits with 1 if a policy still pauses the queue.
     """
 
     command = "queue resume"

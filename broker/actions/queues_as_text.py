@@ -1,4 +1,4 @@
-"""A queue on a terminal: its numbers, and what holds its messages back."""
+"""Terminal output for a queue: its statistics, and hints about undelivered messages."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from broker.wire.status import QueueStatus, age_text
 
 
 def messages_text(count: int) -> str:
-    """Return a number of messages in words."""
+    """Format a message count, such as "1 message" or "2,000 messages"."""
     return "1 message" if count == 1 else f"{count:,} messages"
 
 
 def queue_text(seen: QueueStatus) -> str:
-    """Return the numbers of a queue, and what holds its messages back."""
+    """Format a queue's statistics, followed by any hints."""
     words = {
         "queue": seen.name,
         "virtual host": seen.vhost,
@@ -48,7 +48,7 @@ def queue_text(seen: QueueStatus) -> str:
 
 
 def _hints(seen: QueueStatus) -> list[str]:
-    """Return what holds messages back, and which command helps."""
+    """Return hints that explain why messages are waiting and which command to run next."""
 
     def command(verb: str, **options: str) -> str:
         return f"`{command_line(f'queue {verb}', seen.name, **options)}`"

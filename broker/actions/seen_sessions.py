@@ -1,4 +1,4 @@
-"""The sessions of a cluster, with the number of messages and locks that each holds."""
+"""Listing of sessions, with the number of messages and locks that each one holds."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 PAGES_MAX: Final = 20
-"""Pages of one queue's messages, or of locks, that are counted. What is beyond is left out."""
+"""Maximum number of pages read per queue, and for locks. Items beyond it are not counted."""
 
 
 class SeenSession(msgspec.Struct, frozen=True, kw_only=True):
-    """A session with what it holds in the client's virtual host."""
+    """A session, with the messages and locks that it holds in the caller's virtual host."""
 
     id: int
     user: str
     vhost: str
     node: str
-    program: str  #: a worker's name, or what the program calls itself
+    program: str  #: the worker's name, or the name that the client reported
     host: str
     pid: str
-    connected: bool  #: false: lost, and in its grace
-    messages: int | None = None  #: that it has not settled; None: of another virtual host
+    connected: bool  #: false while the session is in its grace period
+    messages: int | None = None  #: unacknowledged messages; None in other virtual hosts
     locks: int | None = None
 
 
 def seen_sessions(client: Client) -> list[SeenSession]:
-    """Return all sessions except that of the client, the oldest first."""
+    """Return all sessions except the caller's own, oldest first."""
     vhost = client.address.vhost
     sessions = msgspec.convert(client.inspect("sessions"), list[SessionStatus])
     try:
         messages, locks = _messages(client), _locks(client)
-    except AccessRefused:  # the user may see no messages
+    except AccessRefused:  # the user is not allowed to read messages
         vhost, messages, locks = "", Counter(), Counter()
     return [
         SeenSession(
@@ -61,12 +61,12 @@ def seen_sessions(client: Client) -> list[SeenSession]:
 
 
 def _program_of(client: dict[str, str], info: dict[str, Any]) -> str:
-    """Return what to call a program, as far as it has said."""
+    """Return the best display name that a client has reported."""
     return str(info.get("worker") or client.get("name") or client.get("program") or "?")
 
 
 def _messages(client: Client) -> Counter[int]:
-    """By session: messages of the virtual host that it has."""
+    """Count the in-flight messages in the virtual host, by session."""
     held: Counter[int] = Counter()
     for queue in msgspec.convert(client.inspect("queues"), list[QueueStatus]):
         if queue.vhost != client.address.vhost or queue.exclusive or not queue.checked_out:
@@ -82,7 +82,7 @@ def _messages(client: Client) -> Counter[int]:
 
 
 def _locks(client: Client) -> Counter[int]:
-    """By session: locks of the virtual host that it holds."""
+    """Count the held locks in the virtual host, by session."""
     held: Counter[int] = Counter()
     after = None
     for _ in range(PAGES_MAX):

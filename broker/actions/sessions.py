@@ -1,4 +1,4 @@
-"""Ends sessions."""
+"""The action that ends a client's session."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ if TYPE_CHECKING:
 
 
 class EndSession(Action):
-    """End a session: others get its messages and its locks.
+    """End a session, which requeues its messages and releases its locks.
 
-    The program can connect again at once, as workers do. To keep it out, use `raftmq user`.
+    The client can reconnect immediately, and Celery workers do. To lock a client out, use `raftmq
+    user`.
     """
 
     command = "session end"

@@ -1,4 +1,4 @@
-"""Formats commands that users paste into a shell, so that every value arrives unchanged."""
+"""Shell quoting for the commands that hints suggest, so that they can be pasted safely."""
 
 from __future__ import annotations
 

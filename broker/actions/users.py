@@ -1,4 +1,4 @@
-"""Lists users, shows and deletes them."""
+"""Actions that list, show and delete users."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ USER: Final = "/users/{name}"
 
 
 def user_named(client: Client, name: str) -> UserView:
-    """Return a user with the user's roles."""
+    """Return the user with this name, or raise `NotFound`."""
     for seen in client.users():
         if seen.name == name:
             return seen
@@ -25,12 +25,12 @@ def user_named(client: Client, name: str) -> UserView:
 
 
 def roles_text(seen: UserView) -> str:
-    """Return the roles of a user in words."""
+    """Format a user's roles by virtual host."""
     return ", ".join(f"{role} in {vhost}" for vhost, role in seen.grants.items()) or "none"
 
 
 def old_until(seen: UserView) -> str | None:
-    """Return until when the old password is valid."""
+    """Format the time at which the user's previous password expires, if there is one."""
     return moment_text(seen.old_until_ms) if seen.old_until_ms else None
 
 
@@ -57,7 +57,7 @@ class ListUsers(ReadAction):
 
 
 class ShowUser(ReadAction):
-    """Show a user."""
+    """Show a user's roles and password status."""
 
     command = "user show"
     path = USER
@@ -77,7 +77,7 @@ class ShowUser(ReadAction):
 
 
 class DeleteUser(Action):
-    """Delete a user, and end the user's sessions."""
+    """Delete a user and end their sessions."""
 
     command = "user delete"
     method = "DELETE"

@@ -1,1 +1,1 @@
-"""Actions on Celery's tasks and workers, shared by the command line and the HTTP API."""
+"""Actions on Celery tasks and workers, shared by the CLI and the HTTP API."""

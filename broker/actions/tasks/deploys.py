@@ -1,4 +1,4 @@
-"""Marks and lists the deploys of an application."""
+"""Actions that create and list deploy markers."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ DEPLOYS: Final[Columns] = {
 
 
 class MarkDeploy(Action):
-    """Note that a new version of the application runs from now on.
+    """Record a deploy marker for a new version of the application.
 
-    NAME is a commit or a version. Charts get a line at this time, and `--since deploy` means it.
-    The same name again within ten minutes is the same deploy, so each machine may run the command.
+    NAME is a commit or version. The dashboard draws the marker on its charts, and `--since deploy`
+    refers to it. Repeating a name within ten minutes has no effect, so every machine can run the
+    command.
     """
 
     command = "deploy mark"
@@ -61,7 +62,7 @@ class MarkDeploy(Action):
 
 
 class ListDeploys(ReadAction):
-    """List the deploys that were marked, the newest first."""
+    """List the deploy markers, newest first."""
 
     command = "deploy list"
     path = "/deploys"

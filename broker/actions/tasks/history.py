@@ -1,4 +1,4 @@
-"""Searches the history of tasks, counts its failures and runs, and sets its limits."""
+"""Actions that search the task history, compute statistics and set its retention limits."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OFF: Final = "off"
 
 
 class _Search(RunFilters, ReadAction, kw_only=True):
-    """A look at runs. Its command also takes the words to search for as arguments."""
+    """Base class of history searches, whose commands also take search words as arguments."""
 
     role = Role.APP
     asks_for_vhost = True
@@ -48,7 +48,7 @@ class _Search(RunFilters, ReadAction, kw_only=True):
         self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
 
     def _why_none(self, client: Client) -> str:
-        """Return a hint for somebody who has found nothing."""
+        """Return a hint that explains why a search may have found nothing."""
         if self.worker and "@" not in self.worker:
             return "--worker needs the whole name, as in w1@web1; a part of it is found as a word"
         if meant := _similar_task(client, self.task.strip()):
@@ -60,7 +60,7 @@ class _Search(RunFilters, ReadAction, kw_only=True):
 
 
 def _similar_task(client: Client, name: str) -> str:
-    """Return the task of the last hour that a misspelt name may mean; "" if the name is right."""
+    """Return the task from the last hour that a misspelled name most resembles, or ""."""
     if not name or "*" in name:
         return ""
     parts = name.count(".") + 1
@@ -72,10 +72,13 @@ def _similar_task(client: Client, name: str) -> str:
 
 
 class ListRuns(_Search, kw_only=True):
-    """Search the history of tasks: the runs that have ended, the newest first.
+    """List finished task runs from the task history, newest first.
 
-    WORDS are whole words of a task's name, arguments, worker or error, or an id. So `raftmq task
-    history 4711` shows what became of order 4711. `raftmq task show` has all about one task.
+    WORDS match an ID, or whole words in a task's name, arguments, worker or error. For example,
+    `raftmq task list 4711` shows what happened to order 4711.
+
+    For the details of one task, use `raftmq task show`. For tasks that have not finished yet, use
+    `raftmq queue browse`.
     """
 
     command = "task history"
@@ -127,11 +130,11 @@ class ListRuns(_Search, kw_only=True):
 
 
 class ListFailures(_Search, kw_only=True):
-    """Count the failed tasks by their cause, the most frequent first.
+    """Count failed tasks by failure cause, most frequent first.
 
-    A cause is the error and its message, with # in place of numbers and ids. Failed tasks are those
-    in the states failure, rejected and lost; `--state retry` counts the causes of retries. Beyond
-    the 200 most frequent causes, the rest are summed up by task and exception class.
+    A cause is the exception and its message, with numbers and IDs replaced by #. By default the
+    states failure, rejected and lost are counted; use `--state retry` for the causes of retries.
+    Causes beyond the 200 most frequent are grouped by task and exception class.
     """
 
     command = "task failures"
@@ -148,7 +151,7 @@ class ListFailures(_Search, kw_only=True):
         return [cause for cause in causes if self.selects_task(cause.task)]
 
     def act_in_command(self, client: Client) -> list[FailureCause]:
-        # People use the commands below the table after they have deployed the fix.
+        # The suggested commands are typically run after a fix, when `deploy` means a later time.
         self.since = with_deploy_named(client, self.since)
         self.until = with_deploy_named(client, self.until)
         return self.act(client)
@@ -175,11 +178,11 @@ class ListFailures(_Search, kw_only=True):
 
 
 class ShowNumbers(ReadAction, kw_only=True):
-    """Count the runs of each task name, with their failures, run times and waiting times.
+    """Show run counts, failures, run times and wait times for each task name.
 
-    Without --since, these are the numbers of the last hour; they go back a week at most. `--sort
-    slow` shows which tasks are slow, and `--sort busy` which keep the workers busy. Counts are
-    exact; medians and the times within which 95 % end are exact to an eighth.
+    The statistics cover the last hour by default, and go back at most a week. Use `--sort slow` to
+    find slow tasks and `--sort busy` to find those that use the most worker time. Counts are exact;
+    medians and 95th percentiles are accurate to within 12.5%.
     """
 
     command = "task numbers"
@@ -246,7 +249,7 @@ class ShowNumbers(ReadAction, kw_only=True):
 
 
 class ShowHistorySize(ReadAction):
-    """Show how much the history of tasks has, in all virtual hosts, and its limits."""
+    """Show the size and limits of the task history, across all virtual hosts."""
 
     command = "task history-size"
     path = "/history/size"
@@ -261,10 +264,11 @@ class ShowHistorySize(ReadAction):
 
 
 class SetHistoryLimits(Action):
-    """Set how long the cluster keeps the history of tasks, and how large it may be.
+    """Set the retention period and maximum size of the task history.
 
-    The oldest runs are deleted first, within seconds. The command asks if the new limits delete
-    runs now. The numbers of tasks do not depend on these limits.
+    Runs that exceed the limits are deleted within seconds, oldest first. The command asks for
+    confirmation if the new limits would delete runs immediately. Task statistics are not affected
+    by these limits.
     """
 
     command = "task history-limits"
@@ -325,7 +329,7 @@ class SetHistoryLimits(Action):
 
 
 def _duration_ms(field: str, text: str) -> int:
-    # Imported here, because commands that do not need the client start faster without it.
+    # Imported late to keep startup fast for commands that do not need the client.
     from broker.client.session.durations import duration
 
     try:
@@ -339,7 +343,7 @@ def _duration_ms(field: str, text: str) -> int:
 def _keep_ms(text: str) -> int:
     if text.lower() in (OFF, "0"):
         return 0
-    if text.replace(".", "").isdigit():  # who writes 30 may mean days, and would lose all
+    if text.replace(".", "").isdigit():  # 30 may mean days, but would be read as seconds
         raise ConfigError(f"keep '{excerpt(text)}' has no unit: write 12h, 30d or {OFF}")
     keep_ms = _duration_ms("keep", text)
     if keep_ms > wire.HISTORY_MS_MAX:

@@ -1,4 +1,4 @@
-"""The history of tasks and their numbers, for people."""
+"""Terminal output for the task history and task statistics."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
     from broker.client.tasks.runs import TaskRun
 
 CELL_MAX: Final = 60
-"""Characters of arguments or of an error in a table."""
+"""Maximum length of the arguments or the error in a table cell, in characters."""
 IS_OFF: Final = "the history is off; `raftmq task history-limits --keep 7d` switches it on"
 
 
 def clock_text(unix_ms: int) -> str:
-    """Return a time in UTC, without the zone, and without the day if that is today."""
+    """Format a time in UTC without the zone, omitting the date if it is today."""
     text = moment_text(unix_ms).removesuffix(" UTC")
     return text.partition(" ")[2] if unix_ms // DAY_MS == now_ms() // DAY_MS else text
 
 
 def seconds_text(seconds: float | None) -> str | None:
-    """Return a run time or a waiting time: 0.4ms, 12ms, 2.1s, 95s, 12m, 3.5h."""
+    """Format a run time or wait time: 0.4ms, 12ms, 2.1s, 95s, 12m, 3.5h."""
     if seconds is None:
         return None
     units = (("h", 3600, 7200), ("m", 60, 120), ("s", 1, 0.9995), ("ms", 0.001, 0))
@@ -41,12 +41,12 @@ def counted(count: int, noun: str) -> str:
 
 
 def why_text(run: TaskRun) -> str:
-    """Return the error of a run with its message, or why it ended without running."""
+    """Return a run's exception and message, or the reason why the task did not run."""
     return ": ".join(filter(None, (run.error, run.message.partition("\n")[0])))
 
 
 def traceback_lines(traceback: str) -> list[str]:
-    """Return a traceback line by line: a terminal must not obey what a task has said."""
+    """Split a traceback into lines, escaping control characters that a task may have emitted."""
     return [printable(line) for line in traceback.rstrip().splitlines()]
 
 
@@ -70,7 +70,7 @@ RUNS: Final[Columns] = {
 
 
 def runs_text(runs: Sequence[TaskRun]) -> str:
-    """Return a table of runs, and below it the tracebacks that they have."""
+    """Format a table of runs, followed by their tracebacks."""
     lines = [table_of(runs, RUNS, kept=3)]
     for run in runs:
         if run.traceback:
@@ -90,7 +90,7 @@ CAUSES: Final[Columns] = {
 
 
 def causes_text(causes: Sequence[FailureCause], limit: int) -> str:
-    """Return a table of the first causes, and how many more there are."""
+    """Format a table of the first `limit` failure causes, and a count of the rest."""
     text, rest = table_of(causes[:limit], CAUSES, kept=3), causes[limit:]
     if not rest:
         return text
@@ -98,7 +98,7 @@ def causes_text(causes: Sequence[FailureCause], limit: int) -> str:
     return f"{text}\n... and {counted(len(rest), 'more cause')} with {runs}; --limit shows more"
 
 
-# --- numbers ------------------------------------------------------------------------------
+# --- statistics ---------------------------------------------------------------------------
 
 ORDERS: Final[Mapping[str, Callable[[TaskFigures], Any]]] = {
     "runs": lambda each: -each.runs,
@@ -111,7 +111,7 @@ ORDERS: Final[Mapping[str, Callable[[TaskFigures], Any]]] = {
 
 
 def _share(figures: Figures) -> str | None:
-    """Return how many of the runs failed. Neither 0% nor 100% is the result of rounding."""
+    """Format the failure rate, without ever rounding to 0% or 100%."""
     if not figures.failed:
         return None
     percent = 100 * figures.failed / figures.runs
@@ -137,7 +137,7 @@ NUMBERS: Final[Columns] = {
 
 
 def numbers_text(numbers: TaskNumbers, until: str) -> str:
-    """Return the sums, and a table with a line for each task name. until: as it was asked for."""
+    """Format the totals and a row per task name. `until` is the option as the user typed it."""
     span = f"since {moment_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
     total = numbers.total
     if not total.runs:
@@ -174,7 +174,7 @@ def size_text(size: HistorySize) -> str:
 
 
 def extent_text(size: HistorySize) -> str:
-    """Return which runs the history can have."""
+    """Describe the period that the history covers."""
     if not size.keep_ms:
         return IS_OFF
     if size.oldest_ms is None:

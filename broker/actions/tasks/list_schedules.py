@@ -1,4 +1,4 @@
-"""Lists the periodic tasks, and the tasks with an ETA."""
+"""The action that lists periodic tasks and tasks with an ETA."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class ListSchedule(ReadAction):
-    """List the periodic tasks with their last and next runs, and the tasks with an ETA.
+    """List periodic tasks with their last and next runs, and tasks with an ETA.
 
-    The periodic tasks are those of `celery beat -S raftmq`. The first lines say which scheduler is
-    active.
+    Periodic tasks are shown for `celery beat -S raftmq`. The output starts with the scheduler that
+    is currently active.
     """
 
     command = "schedule list"

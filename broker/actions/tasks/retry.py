@@ -38,27 +38,27 @@ if TYPE_CHECKING:
 
 FORCE: Final = "force runs it all the same"
 NOT_SHOWN: Final = "(...)"
-"""Replaces the arguments in lists if it is unknown whether the original sender hid them."""
+"""Displayed instead of the arguments if the original sender may have hidden them."""
 
 
 class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where to run a task again."""
+    """Options for retrying a single task."""
 
     vhost: Name = "/"
-    queue: Name = ""  #: the queue for the new message; "": where the task was before
-    force: bool = False  #: also if it was sent again before, or has succeeded since it failed
+    queue: Name = ""  #: destination queue; defaults to the task's original queue
+    force: bool = False  #: retry even if the task was already retried or has since succeeded
 
 
 class NewRun(NamedTuple):
-    """The task that runs in place of another."""
+    """The new task that was sent as a retry."""
 
     task_id: str
-    queue: str  #: or the routing key
-    already: bool = False  #: it was sent before
+    queue: str  #: the queue or routing key
+    already: bool = False  #: an earlier retry had already sent it
 
 
 def send_again(client: Client, id: str, how: Again, origin: str) -> NewRun:
-    """Send a task like one that has ended. origin: the sender, as workers show it."""
+    """Retry a finished task under a new ID. `origin` is the sender that workers display."""
     past = past_of(client, id, searching)
     if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(
@@ -103,7 +103,7 @@ def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> Ne
 
 
 def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int]:
-    """Return the message of a failed run and its priority: from the history, or from its result."""
+    """Return a failed run's message and priority, from the history or else from its result."""
     at_ms = run.ended_ms
     wanted = TaskFilter(task_id=run.task_id, states=FAILED, since_ms=at_ms, until_ms=at_ms + 1)
     for _, kept in client.tasks.kept(wanted):
@@ -161,7 +161,7 @@ def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     new_id, content, options = message_of(task, origin)
     content.headers |= _displayed_arguments(result, past.last)
-    # A cluster that is being upgraded from a version without the history has no such record.
+    # A cluster that is being upgraded from a version without task history cannot audit this.
     with suppress(PreconditionFailed):
         client.tasks.size()  # raises before an old node receives an operation that it cannot decode
         again.announce(client, TaskFilter(task_id=id), 1)

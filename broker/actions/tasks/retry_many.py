@@ -1,4 +1,4 @@
-"""Runs the failed tasks again that meet some filters."""
+"""The action that retries all failed tasks that match a set of filters."""
 
 from __future__ import annotations
 
@@ -27,38 +27,39 @@ NAMES_SHOWN: Final = 3
 
 
 class RerunTask(msgspec.Struct, frozen=True):
-    """A failed task, and the one that runs in its place."""
+    """The IDs of a failed task and of its retry."""
 
     task_id: str
     new_id: str
 
 
 class RerunView(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of the failed runs that meet the filters. Each is in one of the first five."""
+    """The outcome of a bulk retry. Each matching run is in one of the first five counts."""
 
-    sent: int  #: with `dry_run`: so many would be sent
-    already: int  #: they were sent again before, or their id ran again or is in a queue
-    succeeded: int  #: a task with the same id has succeeded since
-    without_message: int  #: their message was too large for the history, or they were never sent
-    without_queue: int  #: their queue does not exist any more
-    lost: int  #: of those that are sent: they were lost, and may have done some of their work
-    names: dict[str, int]  #: those that are sent, by task name
-    tasks: list[RerunTask]  #: the first 100 that are sent
+    sent: int  #: retried; with `dry_run`, would be retried
+    already: int  #: skipped: retried before, or the same ID has run again or is queued
+    succeeded: int  #: skipped: a task with the same ID has since succeeded
+    without_message: int  #: skipped: the message was too large for the history, or never sent
+    without_queue: int  #: skipped: the queue no longer exists
+    lost: int  #: retried tasks that were lost with a worker and may have partly run
+    names: dict[str, int]  #: number of retried tasks, by task name
+    tasks: list[RerunTask]  #: the first 100 retried tasks
     since_ms: int
     until_ms: int
-    """With these as `since` and `until`, a request after a dry run sends no other tasks."""
+    """Pass these as `since` and `until` after a dry run to retry no additional tasks."""
     dry_run: bool
 
 
 class RunAgain(RunFilters, kw_only=True):
-    """Run failed tasks again, each once, with the messages that the history has kept.
+    """Retry failed tasks, once each, from the messages stored in the task history.
 
-    Choose them with filters, or name one TASK_ID. Each new task goes to the queue in which the old
-    one failed. It has a new id, the old task as its parent, all its retries, its chain and its
-    callbacks. A run that was sent again before, or whose task has succeeded since, is left out.
+    Select tasks with filters, or give a single TASK_ID. Each retry is sent to the queue in which
+    the task failed. It has a new ID, the failed task as its parent, a reset retry count, and the
+    original chain and callbacks. Tasks that were already retried or have since succeeded are
+    skipped.
 
-    With a TASK_ID the command does not ask, and prints the new id. A task that has not failed
-    needs the result backend of RaftMQ and result_extended=True.
+    With a TASK_ID, the command prints the new ID without asking for confirmation. Rerunning a task
+    that has not failed requires RaftMQ's result backend and result_extended=True.
     """
 
     command = "task again"
@@ -101,7 +102,7 @@ class RunAgain(RunFilters, kw_only=True):
             if not others and self.since.strip().lower() == DEPLOY:
                 text += "; --since deploy means the last one, and `raftmq deploy list` has others"
             return Plan(text, shown, is_needless=True)
-        # Tasks that fail while the command waits for an answer are not what somebody agrees to.
+        # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
         names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
         notes = [", ".join(names[:NAMES_SHOWN]) + (", ..." if names[NAMES_SHOWN:] else "")]

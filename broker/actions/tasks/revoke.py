@@ -1,4 +1,4 @@
-"""Revokes Celery's tasks, and deletes their results."""
+"""Actions that revoke Celery tasks and delete their results."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 class RevokedView(msgspec.Struct, frozen=True):
     """The result of revoking tasks."""
 
-    removed: int  #: waiting messages
-    marked: int  #: messages at workers; the broker drops them if they come back
+    removed: int  #: waiting messages that were removed
+    marked: int  #: in-flight messages, which are dropped if they are requeued
     dry_run: bool
 
 
 class RevokeTasks(Action):
-    """Remove waiting tasks from all queues.
+    """Revoke tasks by removing their waiting messages from all queues.
 
-    A task that a worker has goes on; if its message comes back, the broker drops it. `celery
-    control revoke --terminate` stops a running task.
+    A task that is already on a worker continues, but is dropped if it is requeued. To stop a
+    running task, use `celery control revoke --terminate`.
     """
 
     command = "task revoke"
@@ -70,10 +70,10 @@ class RevokeTasks(Action):
 
 
 class ForgetTask(Action):
-    """Delete the result of a task, so that nobody can read it any more.
+    """Delete a task's stored result.
 
-    The result is there if the Celery application has the result backend of RaftMQ. The task itself
-    goes on if it waits or runs, and then stores a new result.
+    This applies to Celery applications that use RaftMQ as their result backend. A waiting or
+    running task is not affected, and stores a new result when it finishes.
     """
 
     command = "task forget"

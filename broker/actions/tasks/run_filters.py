@@ -1,4 +1,4 @@
-"""The fields that choose runs from the history. They are the same in every command and path."""
+"""The filters for task runs that all history commands and endpoints share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 STATES: Final = {
     "failed": FAILED,
     **{name: (EndState(number),) for number, name in enumerate(STATE_NAMES)},
-    CRASHED: (EndState.RETRY,),  # with `CRASH_ERROR`
+    CRASHED: (EndState.RETRY,),  # combined with `CRASH_ERROR`
 }
 _ALSO: Final = {"succeeded": "success", "retried": "retry", "failures": "failure"}
 
@@ -47,7 +47,7 @@ TaskName = Annotated[
 
 
 class RunFilters(Action, kw_only=True):
-    """An action on the runs that meet all filters that are given."""
+    """Base class of actions on the runs that match all given filters."""
 
     since: Since = ""
     until: Until = ""
@@ -97,7 +97,7 @@ class RunFilters(Action, kw_only=True):
         return CRASHED in self.state.lower()
 
     def wanted(self, client: Client) -> TaskFilter:
-        """Return the filter for the cluster."""
+        """Build the `TaskFilter` to send to the cluster."""
         since_ms, until_ms = span_of(client, self.since, self.until)
         return TaskFilter(
             since_ms=since_ms or 0,
@@ -116,19 +116,19 @@ class RunFilters(Action, kw_only=True):
         )
 
     def selects_task(self, name: str) -> bool:
-        """Whether a task name that the cluster has returned also passes `exact_task`.
+        """Return whether a task name from the cluster also matches `exact_task`.
 
-        Nodes match names as patterns, which selects a superset. Narrowing it here works with nodes
-        of every version.
+        Nodes match names as patterns, which selects a superset. Narrowing the result here works
+        with nodes of every version.
         """
         return self.exact_task in ("", name)
 
     def are_failed(self) -> bool:
-        """Whether `state` names no other states than those of failed tasks."""
+        """Return whether `state` contains only failure states."""
         return set(states_in(self.state)) <= set(FAILED)
 
     def filters(self) -> dict[str, str]:
-        """Return the filters that are given, by their names over HTTP."""
+        """Return the non-empty filters, keyed by their HTTP parameter names."""
         given = {each.encode_name: getattr(self, each.name) for each in _FIELDS}
         return {name: value for name, value in given.items() if value.strip()}
 
@@ -142,7 +142,7 @@ FILTER_NAMES: Final = tuple(field.encode_name for field in _FIELDS)
 
 
 def span_of(client: Client, since: str, until: str) -> tuple[int | None, int]:
-    """Return the Unix times of two moments; None and 0 for those that are not given."""
+    """Parse `since` and `until` into Unix ms. If empty, they become None and 0 respectively."""
     since_ms, until_ms = moment_ms(client, "since", since), moment_ms(client, "until", until)
     if since_ms and until_ms and since_ms > until_ms:
         raise ConfigError(
@@ -152,7 +152,7 @@ def span_of(client: Client, since: str, until: str) -> tuple[int | None, int]:
 
 
 def states_in(text: str) -> tuple[EndState, ...]:
-    """Return the states that a text names. Raise `ConfigError` for an unknown one."""
+    """Parse a list of state names. Raise `ConfigError` if one is unknown."""
     found: list[EndState] = []
     for word in text.lower().replace(",", " ").split():
         states = STATES.get(_ALSO.get(word, word))

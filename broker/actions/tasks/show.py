@@ -1,4 +1,4 @@
-"""All that is known about one task, as `raftmq task show` and `GET /tasks/{id}` return it."""
+"""The details of a single task, for `raftmq task show` and `GET /tasks/{id}`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
 
 
 class TaskPlace(msgspec.Struct, frozen=True):
-    """A message of a task."""
+    """The location of one of a task's messages."""
 
     queue: str
     id: int
@@ -31,13 +31,13 @@ class TaskPlace(msgspec.Struct, frozen=True):
 
 
 class TaskResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a task in the result backend. Null: not known.
+    """A task's entry in the result backend. Unknown fields are null.
 
-    Celery stores the fields from `name` on only with the setting `result_extended`.
+    Celery stores `name` and the fields after it only if `result_extended` is enabled.
     """
 
     status: str  #: SUCCESS, FAILURE, STARTED, RETRY, REVOKED, ...
-    result: Any = None  #: of a failure: exc_type, exc_message, exc_module
+    result: Any = None  #: for a failure: exc_type, exc_message and exc_module
     traceback: str | None = None
     date_done: str | None = None
     name: str | None = None
@@ -45,46 +45,46 @@ class TaskResult(msgspec.Struct, frozen=True, kw_only=True):
     kwargs: Any = None
     worker: str | None = None
     retries: int | None = None
-    queue: str | None = None  #: the routing key of the task's message
-    exchange: str | None = None  #: the exchange of its message; null: stored by an older version
+    queue: str | None = None  #: routing key of the task's message
+    exchange: str | None = None  #: null if an older version stored the result
     priority: int | None = None
-    argsrepr: str | None = None  #: `args` as lists show them; null: stored by an older version
-    kwargsrepr: str | None = None  #: the same for `kwargs`
+    argsrepr: str | None = None  #: `args` for display; null if an older version stored the result
+    kwargsrepr: str | None = None  #: `kwargs` for display
     raftmq_run: list[int] | None = None
-    """The run that stored it: publish time and id of its message, and its retries."""
-    raftmq_unsent: bool = False  #: it was never sent, because an earlier task did not succeed
+    """The run that stored the result: its message's publish time and ID, and its retry count."""
+    raftmq_unsent: bool = False  #: never sent, because an earlier task did not succeed
 
 
 class TaskLoss(msgspec.Struct, frozen=True):
-    """The worker with which a task was lost."""
+    """The worker that was running a task when the task was lost."""
 
-    worker: str  #: "": not known
-    at_ms: int  #: when the worker was lost, or else when the task was ended
+    worker: str  #: "" if unknown
+    at_ms: int  #: when the worker was lost or, if that is unknown, when the task was finalized
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a task, its messages, its result and its runs."""
+    """A task's state, messages, result and runs."""
 
     task_id: str
-    found: list[TaskPlace]  #: its messages
+    found: list[TaskPlace]  #: locations of the task's messages
     state: str
     """SCHEDULED, QUEUED, CHECKED_OUT, STARTED or a custom state; RETRY, CRASHED; SUCCESS, FAILURE,
     REVOKED, REJECTED, IGNORED, LOST, MERGED, DEAD; UNKNOWN."""
-    worker: str = ""  #: the worker that has the task, or had it last
+    worker: str = ""  #: the worker that has the task or last had it
     since_ms: int | None = None  #: when that worker received the task
-    due_ms: int | None = None  #: when a scheduled task runs
-    result: TaskResult | None = None  #: null: there is no result, or the user may not see it
-    task: str = ""  #: its name, from its message or the history
-    arguments: str = ""  #: from there too, as Celery's `argsrepr` and `kwargsrepr` give them
-    runs: list[TaskRun] = []  #: from the history, the newest first; for the role app
-    lost: TaskLoss | None = None  #: null: it was not lost with a worker
-    again_id: str = ""  #: the task that was sent in its place after it failed
+    due_ms: int | None = None  #: when a scheduled task is due
+    result: TaskResult | None = None  #: null if there is no result or the user may not read it
+    task: str = ""  #: task name, from the message or the history
+    arguments: str = ""  #: Celery's `argsrepr` and `kwargsrepr`, from the same source
+    runs: list[TaskRun] = []  #: from the history, newest first; requires the app role
+    lost: TaskLoss | None = None  #: null unless the task was lost with a worker
+    again_id: str = ""  #: ID of the task that was sent to retry this one
 
 
 def look_up(
     client: Client, task_id: str, report_of: Callable[[int], Report] | None = None
 ) -> TaskLookup:
-    """Return the evidence about a task, with its result from the cluster but without history."""
+    """Look up a task's messages and stored result, without reading the history."""
 
     def read_result() -> dict[str, Any] | None:
         result = None
@@ -133,9 +133,10 @@ def view_of(found: TaskLookup) -> TaskView:
 
 
 def result_of(data: bytes | None, *, exact: bool = False) -> TaskResult | None:
-    """Decode a task's result from the result store, with its error redacted.
+    """Decode a task's result from the result store, and redact secrets in its error.
 
-    exact: see `decode_task_json`.
+    Args:
+        exact: See `decode_task_json`.
     """
     try:
         return _redacted(decode_task_json(data, TaskResult, exact=exact)) if data else None

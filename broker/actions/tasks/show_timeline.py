@@ -1,4 +1,4 @@
-"""Tells what has happened to a task or a group, and what it waits for."""
+"""The action that returns the timeline of a task or group."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ LISTED_MAX: Final = 10_000
 
 
 class TellStory(ReadAction):
-    """Show what has happened to a task, a group or a chord, and what it waits for.
+    """Show the timeline of a task, group or chord, and what it is waiting for.
 
-    ID is that of a task, of a group, or of a task that is not sent yet, as `chord(...)` and
-    `chain(...)` return it. Exit code 1 if nothing is known of it.
+    ID may also identify a task that has not been sent yet, as returned by `chord(...)` or
+    `chain(...)`. Exits with 1 if the ID is unknown.
     """
 
     command = "task story"

@@ -1,4 +1,4 @@
-"""Lists the Celery workers that went away."""
+"""The action that lists disconnected Celery workers."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 LISTED_MAX: Final = 10
-"""Lost tasks that the text lists of one worker."""
+"""Maximum number of lost or requeued tasks shown per worker in text output."""
 NAMED_MAX: Final = 100
-"""Lost tasks whose messages are read, because no other worker has ended them yet."""
+"""Maximum number of tasks not yet finalized whose names are read from their messages."""
 
 _PLACE: Final[Columns] = {
     "TASK ID": lambda each: each.task_id or None,
@@ -35,10 +35,10 @@ BACK: Final[Columns] = {"WENT BACK": lambda each: each.task or None, **_PLACE}
 
 
 class ListGoneWorkers(ReadAction):
-    """List the workers that went away in the last day, and what became of their tasks.
+    """List the workers that disconnected in the last 24 hours, and what happened to their tasks.
 
-    A worker that went without a goodbye was killed, or cut off from the cluster. Tasks that went
-    back run on another worker. Tasks that were lost had begun, and have failed.
+    A worker that disconnected unexpectedly was killed or lost its connection to the cluster.
+    Requeued tasks run on another worker; lost tasks had already started and count as failed.
     """
 
     command = "worker gone"
@@ -73,7 +73,7 @@ class ListGoneWorkers(ReadAction):
 
 
 def _name_tasks(client: Client, unended: list[LostTask]) -> None:
-    """Take names and ids of tasks from their messages, if the user may see those."""
+    """Fill in task names and IDs from their messages, if the user may read those."""
     by_queue: dict[str, dict[int, list[LostTask]]] = {}
     for task in unended[:NAMED_MAX]:
         by_queue.setdefault(task.queue, {}).setdefault(task.message, []).append(task)

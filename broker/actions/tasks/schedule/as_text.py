@@ -1,4 +1,4 @@
-"""Periodic tasks and tasks with an ETA, for a terminal."""
+"""Terminal output for periodic tasks and tasks with an ETA."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NO_SCHEDULER: Final = (
 
 
 def schedule_text(view: ScheduleView) -> str:
-    """Return the schedulers, their entries, and the tasks with an ETA."""
+    """Format the schedulers, their entries and the tasks with an ETA."""
     lines = [printable(each.sentence) for each in view.schedulers] or [NO_SCHEDULER]
     if view.entries:
         lines += ["", table_of(view.entries, _entry_columns(view))]

@@ -1,4 +1,4 @@
-"""Reads what the schedulers have stored, and finds the last task of each entry."""
+"""Reading of the schedulers' stored entries and of the latest task of each entry."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ from broker.wire.queues import MessageView
 from broker.wire.tasks import TaskFilter
 
 ANSWER_S: Final = 3.0
-"""For the last tasks of all entries."""
+"""Time budget for looking up the latest tasks of all entries."""
 LATE_MS: Final = 5000
-"""An entry is overdue so long after its time, if a scheduler is active."""
+"""How long after its due time an entry counts as overdue, if a scheduler is active."""
 CLOCKS_MS: Final = 300_000
-"""The clock of a scheduler may be so far ahead of the cluster's."""
+"""How far a scheduler's clock may be ahead of the cluster's."""
 APPLICATIONS_MAX: Final = 100
 QUEUES_MAX: Final = 200
 
 
 class ScheduleReader:
-    """Makes one answer."""
+    """Builds the `ScheduleView` for a single request."""
 
     def __init__(self, client: Client) -> None:
         self._client, self._limits = client, Limits(ANSWER_S)
@@ -51,7 +51,7 @@ class ScheduleReader:
         self._now_ms = int(time.time() * 1000)
 
     def view(self, limit: int) -> ScheduleView:
-        """limit: most tasks with an ETA."""
+        """Return the schedule, with at most `limit` tasks that have an ETA."""
         locks = {each.name: each for each in self._client.locks.list(DOMAIN, limit=LOCKS_MAX).locks}
         names = sorted({*locks, *described_names(self._client.results)})
         if len(names) > APPLICATIONS_MAX:
@@ -104,7 +104,7 @@ class ScheduleReader:
             return [entry for entry, _ in read]
         past = Past(self._client, self._limits)
         traces = present(self._now.find(list(sent)))
-        # The search for a recent task is short, so those come first.
+        # Start with the most recent tasks, whose searches are the shortest.
         for id in sorted(sent.keys() - traces.keys(), key=sent.__getitem__, reverse=True):
             if self._limits.is_over():
                 self._limits.miss("There was no time to look for the last task of every entry.")
@@ -117,7 +117,7 @@ class ScheduleReader:
         return [replace(entry, last=lines.get(record.task_id)) for entry, record in read]
 
     def _explained(self, line: TaskLine) -> TaskLine:
-        """Return a task without its traceback, and with why its queue delivers nothing."""
+        """Strip a task's traceback, and add a note if its queue is not delivering."""
         why = self._now.obstacle(line.queue) if line.message_id is not None else ""
         note = line.note or (f"queue {line.queue} {why}" if why and not line.worker else "")
         return replace(line, traceback="", note=note)
@@ -135,9 +135,9 @@ class ScheduleReader:
         return [self._explained(self._now.trace(message).line) for message in first]
 
     def _messages(self, queue: str, size: int) -> Iterator[MessageView]:
-        """Yield the scheduled messages of a queue, the next first."""
+        """Yield a queue's scheduled messages in order of their due time."""
         after: tuple[int, ...] | None = None
-        with suppress(NotFound):  # it was deleted meanwhile
+        with suppress(NotFound):  # the queue was deleted concurrently
             while True:
                 page = self._client.browse(queue, "scheduled", after, size, preview=0)
                 yield from page.messages
@@ -146,7 +146,7 @@ class ScheduleReader:
 
 
 def _entry(name: str, entry: DescribedEntry, record: Record, overdue_ms: int) -> EntryView:
-    """overdue_ms: the entry is overdue if its next time is before this."""
+    """Build the view of an entry, which is overdue if it was due before `overdue_ms`."""
     next_us = record.next_us
     if not next_us and record.due_us and entry.every_us:
         next_us = record.due_us + entry.every_us

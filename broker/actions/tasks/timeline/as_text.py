@@ -1,4 +1,4 @@
-"""The story of a task or a group, for a terminal."""
+"""Terminal output for the timeline of a task or group."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
 
 
 def word_of(state: str) -> str:
-    """Return a state for people."""
+    """Return the display name of a task state."""
     return state.replace("_", " ")
 
 

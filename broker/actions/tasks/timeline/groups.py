@@ -1,12 +1,12 @@
-"""Finds the parts of a group, and how far its chord is.
+"""Collection of a group's members (its parts) and of the progress of its chord.
 
-    the history          parts that have ended
-    the queues           parts that are under way, or dead
-    the result store     with the backend of RaftMQ: a chord's size and count; a saved group's ids
-    celery.chord_unlock  with a backend that polls: the ids of a chord's parts
+    task history         parts that have finished
+    queues               parts that are waiting, running or dead-lettered
+    result store         with RaftMQ's backend: a chord's size and count, and a saved group's IDs
+    celery.chord_unlock  with a polling backend: the IDs of a chord's parts
 
-A part that is a chain or a chord has no message until its last task is sent. Until then an earlier
-task of it, a step, stands in its place.
+A part that is itself a chain or chord has no message until its last task is sent. Until then, it is
+represented by one of its earlier tasks, called a step.
 """
 
 from __future__ import annotations
@@ -41,35 +41,39 @@ from broker.wire.tasks import TaskFilter
 
 CHORD_KEY: Final = "chord-unlock-"
 GROUP_KEY: Final = "celery-taskset-meta-"
-"""Before a group's id: the keys of its chord and of its list of parts, as Celery names them."""
+"""Celery's key prefixes for a group's chord state and for its saved list of parts."""
 UNLOCK: Final = "celery.chord_unlock"
 GROUP: Final = "celery.group"
 
 RUNS_MAX: Final = 10_000
-"""Runs of one group that are read. Beyond them, only those that went wrong are."""
+"""Maximum number of runs read per group. Beyond it, only unsuccessful runs are read."""
 WRONG_MAX: Final = 1000
 SAVED_BYTES_MAX: Final = 1 << 20
-"""A larger list of parts is not decoded."""
+"""Maximum size of a saved list of parts. Larger lists are not decoded."""
 PUBLISH_MS: Final = 20
-"""To send one part takes no longer. So it follows from any part when the first one was sent."""
+"""Upper bound on the time to publish one part, used to estimate when the first was sent."""
 _WRONG: Final = tuple(EndState[name.upper()] for name in (*views.BROKEN, views.IGNORED))
 
 
 class Gathering:
-    """All that is found of one group."""
+    """Collects the available information about one group."""
 
     def __init__(self, client: Client, past: Past, now: Present, limits: Limits, id: str) -> None:
         self._client, self._past, self._now, self._limits, self._id = client, past, now, limits, id
         self._traces: list[Trace] = []
-        self._ids: list[str] = []  #: of all parts, if some list has them
+        self._ids: list[str] = []  #: IDs of all parts, if a list of them was found
         self._body: Follower | None = None
         self._later: set[str] = set()
-        """The tasks that follow the group. Celery may give the body the group's id as well."""
+        """IDs of the tasks after the group. Celery may give the chord body the group's ID too."""
         self._unread: list[Unread] = []
         self._has_all_runs = True
 
     def story(self, known: Iterable[Trace], limit: int, now_ms: int) -> GroupStory | None:
-        """Return the group; None if nothing shows that it was sent. known: some of its traces."""
+        """Return the group's progress, or None if there is no evidence that it was sent.
+
+        Args:
+            known: Traces of the group that the caller has already read.
+        """
         self._add(known)
         self._read_saved()
         since_ms = self._read_history()
@@ -78,7 +82,7 @@ class Gathering:
         is_over = body.state != views.NOT_SENT if body else False
         if not is_over and not (progress and progress.ended):
             self._read_queues()
-            # A part that has ended meanwhile was in neither place when that was read.
+            # A part that finished between the two reads was in neither the history nor a queue.
             wanted = TaskFilter(leads_to=self._id, since_ms=since_ms)
             self._add(self._past.runs(wanted, WRONG_MAX).traces)
             self._ask_for_missing()
@@ -128,7 +132,7 @@ class Gathering:
                     self._ids = list(dict.fromkeys(_ids_in(results)))
 
     def _read_history(self) -> int:
-        """Read the runs that have ended, and return when the newest one did."""
+        """Read the group's finished runs, and return the time from which to read newer ones."""
         runs = self._past.runs(TaskFilter(leads_to=self._id), RUNS_MAX)
         self._add(runs.traces)
         self._has_all_runs = runs.is_whole
@@ -154,7 +158,7 @@ class Gathering:
                 self._add([self._now.trace(self._now.whole(message) if is_wanted else message)])
 
     def _window(self) -> Window:
-        """Return since when parts may have been sent."""
+        """Return the period in which the group's parts can have been published."""
         firsts = [
             trace.line.sent_ms - PUBLISH_MS * (10 + index)
             for trace in self._traces
@@ -175,7 +179,7 @@ class Gathering:
                 self._note_body(followers_in({"chord": body}, self._id))
 
     def _ask_for_missing(self) -> None:
-        """Ask by their ids for the tasks that should have a message, or a result."""
+        """Look up by ID the tasks that should have a message or result but were not found."""
         missing = [line for line in self._parts() if line.state in _OPEN]
         ids = dict.fromkeys(line.task_id for line in missing)
         for trace in present(self._traces).values():
@@ -185,7 +189,7 @@ class Gathering:
         self._add(self._adopted(self._now.find(list(ids))))
 
     def _adopted(self, traces: list[Trace]) -> list[Trace]:
-        """Return traces of listed parts as parts of this group, whatever their messages say."""
+        """Assign the traces of listed parts to this group, regardless of their message headers."""
         ids = set(self._ids)
         return [
             each._replace(line=replace(each.line, group_id=self._id))
@@ -211,10 +215,10 @@ class Gathering:
         return current_line(traces, self._past.results([id]))
 
     def _body_members(self) -> list[Trace]:
-        """Return the tasks of a body that is a group. Celery gives them the header's group id.
+        """Return the tasks of a chord body that is a group, which share the header's group ID.
 
-        Unlike a part, such a task is not followed by the body. But the preview of a message may
-        omit the followers, so a task must have run, or must have been sent by a part.
+        Unlike a part, such a task does not have the body as a follower. Because a message preview
+        may omit the followers, the task must also have run or have been sent by a part.
         """
         if self._body is None or self._body.task != GROUP:
             return []
@@ -234,7 +238,7 @@ class Gathering:
     # --- counting -------------------------------------------------------------------------
 
     def _part_behind(self, trace: Trace) -> Follower | None:
-        """Return the part of this group of which a task is a step."""
+        """Return the part of this group that a task is a step of, if any."""
         for each in trace.followers:
             if each.header_id == self._id or each.task_id in self._later:
                 return None
@@ -243,18 +247,18 @@ class Gathering:
         return None
 
     def _parts(self) -> list[TaskLine]:
-        """Return each part as it is now."""
+        """Return the current state of each part."""
         own = present(each for each in self._traces if each.line.group_id == self._id)
         members = {each.line.task_id for each in self._body_members()}
         later = self._later | members
         parts = {id: trace.line for id, trace in own.items() if id not in later}
         steps: dict[Follower, list[Trace]] = {}
         for trace in present(t for t in self._traces if t.line.group_id != self._id).values():
-            # Once the body is sent, such a step can only belong to a chain within the body.
+            # Once the body has been sent, such a step can only belong to a chain in the body.
             if (part := self._part_behind(trace)) is not None and not members:
                 steps.setdefault(part, []).append(trace)
         for part, traces in steps.items():
-            # A task that has replaced itself ends as ignored, and its id goes to the last step.
+            # A task that replaced itself finishes as ignored, and the last step inherits its ID.
             if part.task_id not in parts or parts[part.task_id].state == "ignored":
                 parts[part.task_id] = _stand_in(part, traces)
         missing = [id for id in self._ids if id not in parts]
@@ -273,7 +277,7 @@ class Gathering:
         seen = [line for line in parts if line.state != views.UNKNOWN]
         ended = sum(line.state in views.ENDED for line in seen)
         others = len(seen) - ended
-        # The chord has counted parts that the history does not show, but no uncounted ones.
+        # The chord's count may include parts missing from the history, but never ignored ones.
         uncounted = sum(line.state == views.IGNORED for line in seen)
         ended = max(ended, min(counted + uncounted, size - others))
         is_sending = progress is not None and not progress.size
@@ -291,11 +295,11 @@ class Gathering:
 
 
 _OPEN: Final = (*views.RUNS_AGAIN, "ignored", views.NOT_SENT, views.UNKNOWN)
-"""A part in these states may have a message that no search has found."""
+"""States in which a part may have a message that the searches did not find."""
 
 
 def _stand_in(part: Follower, steps: list[Trace]) -> TaskLine:
-    """Return a part that is not sent yet, as the step that it waits for or that has failed."""
+    """Represent an unsent part by the step that it is waiting for, or that has failed."""
     going = [
         each.line for each in steps if each.line.state in (*views.IN_QUEUES, *views.RUNS_AGAIN)
     ]
@@ -309,7 +313,7 @@ def _stand_in(part: Follower, steps: list[Trace]) -> TaskLine:
 
 
 def _ids_in(results: list[Any], depth: int = 0) -> Iterator[str]:
-    """Yield the ids of tasks in what Celery's `as_tuple` gives: ((id, parent), results or None)."""
+    """Yield the task IDs in the output of Celery's `as_tuple`: ((id, parent), results or None)."""
     for each in results:
         match each:
             case [_, list(inner)] if depth < 8:

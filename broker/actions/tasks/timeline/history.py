@@ -1,4 +1,4 @@
-"""Reads ended runs and stored results for one answer, within limits."""
+"""Time-limited reading of finished runs and stored results for a single request."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from broker.wire.task_ends import RESULT_KEY
 from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
 
 SEARCH_S: Final = 1.5
-"""One search ends after this time."""
+"""Time limit for one search."""
 ANSWER_S: Final = 8.0
-"""After this time, each further search of the answer makes only its first step."""
+"""Time limit for the request. After it, each further search performs only its first step."""
 STEP_ROWS: Final = 500
 RESULTS_MAX: Final = 1000
 RESULTS_AT_ONCE: Final = 20
 
 
 class Limits:
-    """The time that is left for an answer, and what it could not see."""
+    """The remaining time budget of a request, and notes on what had to be skipped."""
 
     def __init__(self, seconds: float = ANSWER_S) -> None:
         self._ends = time.monotonic() + seconds
@@ -35,24 +35,24 @@ class Limits:
         return time.monotonic() >= self._ends
 
     def search_ends(self) -> float:
-        """Return when a search that begins now must end, by `time.monotonic`."""
+        """Return the `time.monotonic` deadline for a search that starts now."""
         return min(self._ends, time.monotonic() + SEARCH_S)
 
     def miss(self, gap: str) -> None:
-        """Note what could not be seen, as a sentence."""
+        """Record a note for the user about information that is missing from the response."""
         if gap not in self.gaps:
             self.gaps.append(gap)
 
 
 class Runs(NamedTuple):
-    """What a search has found, the newest first."""
+    """The runs found by a search, newest first."""
 
     traces: list[Trace]
     is_whole: bool
 
 
 class Past:
-    """What the cluster knows of tasks that have ended."""
+    """Reads finished runs, stored results and disconnected workers from the cluster."""
 
     def __init__(self, client: Client, limits: Limits) -> None:
         self._client, self._limits = client, limits
@@ -70,7 +70,7 @@ class Past:
             limits.miss("Ended runs are not shown, because the history is switched off.")
 
     def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> Runs:
-        """Return the newest runs that meet a filter."""
+        """Return up to `most` runs that match a filter, newest first."""
         if not self.is_kept:
             return Runs([], False)
         found: list[Trace] = []
@@ -94,14 +94,17 @@ class Past:
         return msgspec.convert(value, FoundTasks)
 
     def gone_workers(self) -> list[GoneWorker]:
-        """Return the workers that disconnected in the last day; none if the nodes are too old."""
+        """Return the workers that disconnected in the last day, or [] if the nodes are too old."""
         try:
             return self._client.tasks.gone_workers()
         except Refused:
             return []
 
     def results(self, task_ids: Sequence[str]) -> list[Trace]:
-        """Return those of the first tasks whose end is in the result backend of RaftMQ."""
+        """Return traces for the tasks that have a final result in RaftMQ's result backend.
+
+        Only the first `RESULTS_MAX` IDs are looked up, and only until the time limit.
+        """
         found: list[Trace | None] = []
         ends = self._limits.search_ends()
         usable = [id for id in task_ids[:RESULTS_MAX] if is_key(RESULT_KEY + id)]
@@ -114,5 +117,5 @@ class Past:
 
 
 def is_key(key: str) -> bool:
-    """Whether the result store can have this key."""
+    """Return whether a key is short enough for the result store."""
     return len(key.encode()) <= KEY_BYTES_MAX

@@ -1,4 +1,4 @@
-"""Says which hold or limit of its key keeps a ready message back: see `broker/queues/keys/`."""
+"""Explanations of which hold or limit is delaying a ready message (see `broker/queues/keys/`)."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from broker.wire.queues import MessageView
 from broker.wire.status import age_text
 
 ASKED_MAX: Final = 50
-"""Keys that one answer asks for one by one, because they are not among a queue's largest."""
+"""Maximum number of keys fetched individually because they are not among a queue's largest."""
 
 
 class KeyWaits:
-    """The keys of queues, read once for one answer."""
+    """A per-request cache of the state of each queue's fairness keys."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._queues: dict[str, KeysView] = {}
-        self._texts: dict[tuple[str, str], str] = {}  #: by queue and key
+        self._texts: dict[tuple[str, str], str] = {}  #: keyed by (queue, fairness key)
         self._asked = 0
 
     def why(self, message: MessageView) -> str:
-        """Return what keeps a ready message back; "" if nothing does, or if that is not known."""
+        """Describe the hold or limit that is delaying a ready message, or return "" if unknown."""
         queue, given = message.queue, message.headers.get(KEY)
         key = "" if key_fault(given) else str(given)
         if queue not in self._queues:
@@ -40,7 +40,7 @@ class KeyWaits:
     def _read(self, queue: str, key: str | None) -> KeysView:
         try:
             seen = self._client.queue_keys(queue, KEYS_LISTED_MAX, key=key)
-        except NotFound:  # it was deleted meanwhile
+        except NotFound:  # the queue was deleted concurrently
             return KeysView()
         self._texts |= {(queue, each.key): _text(each, seen) for each in seen.keys}
         return seen

@@ -1,8 +1,8 @@
-"""Finds the messages of tasks for one answer, within limits.
+"""Time-limited searches for task messages in the queues, for a single request.
 
-The cluster finds a message by the id of its task, but not by its group or its parent. For those
-this module looks through the queues. Ready messages of one priority are in the order of their
-publishes, so it passes over those of a deep queue that are too old, by bisection.
+The cluster indexes messages by task ID, but not by group or parent, so this module scans the queues
+for those. Ready messages of the same priority are in publish order, which lets the scan skip the
+old messages of a long queue by bisection.
 """
 
 from __future__ import annotations
@@ -28,30 +28,31 @@ from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueStatus
 
 LOOKED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "parked": 1000}
-"""Messages that one search looks at in all queues, by state. The states are in the order in which
-a message has them, so that one which moves on meanwhile is seen."""
+"""Maximum number of messages that one search scans across all queues, by state. The states are in
+lifecycle order, so that a message that advances during the scan is still found.
+"""
 PAGE: Final = 100
 PREVIEW: Final = 4096
-"""Characters of each body that a search reads."""
+"""Number of characters read from each message body during a search."""
 FOUND_MAX: Final = 256
-"""Tasks whose messages are asked for by their ids."""
+"""Maximum number of tasks whose messages are looked up by ID."""
 STATE_WORDS: Final = {"checked_out": "checked out", "parked": "dead"}
 _ID_MAX: Final = (1 << 63) - 1
 
 
 class Window(NamedTuple):
-    """When the wanted messages were published."""
+    """The period in which the messages of interest were published."""
 
     since_ms: int = 0
     until_ms: int = 1 << 62
 
 
 class Unread(NamedTuple):
-    """Messages that a search had no room for."""
+    """A queue and state that a search could not scan completely."""
 
     queue: str
     state: str
-    messages: int  #: in this state
+    messages: int  #: total number in this state
     looked: int
 
     @property
@@ -62,7 +63,7 @@ class Unread(NamedTuple):
 
 
 class Present:
-    """What is in the queues of the client's virtual host."""
+    """Reads task messages from the queues of the client's virtual host."""
 
     def __init__(self, client: Client, limits: Limits) -> None:
         self._client, self._limits = client, limits
@@ -70,7 +71,7 @@ class Present:
 
     @cached_property
     def queues(self) -> dict[str, QueueStatus]:
-        """The queues that can have tasks, by name."""
+        """The queues that can contain tasks, by name."""
         every = msgspec.convert(self._client.inspect("queues"), list[QueueStatus])
         vhost = self._client.address.vhost
         return {each.name: each for each in every if each.vhost == vhost and not each.exclusive}
@@ -84,7 +85,7 @@ class Present:
         return workers
 
     def trace(self, message: MessageView) -> Trace:
-        """Return the task of a message."""
+        """Return the trace of the task in a message."""
         worker = self._workers.get(message.holder.session) if message.holder else None
         queue = self.queues.get(message.queue)
         trace = trace_of_message(message, worker, has_consumers=not queue or bool(queue.consumers))
@@ -93,7 +94,7 @@ class Present:
         return trace
 
     def whole(self, message: MessageView) -> MessageView:
-        """Return a message with as much of its body as the cluster shows."""
+        """Return a message with as much of its body as the cluster will return."""
         if len(message.body) < PREVIEW:
             return message
         return self._message(message.queue, message.id) or message
@@ -105,7 +106,7 @@ class Present:
             return None
 
     def find(self, task_ids: Sequence[str]) -> list[Trace]:
-        """Return the messages of the first of these tasks."""
+        """Look up the messages of tasks by ID, up to `FOUND_MAX` and the time limit."""
         found: list[Trace] = []
         ends = self._limits.search_ends()
         places = self._client.find_tasks(task_ids[:FOUND_MAX]).values()
@@ -117,7 +118,7 @@ class Present:
         return found
 
     def search(self, window: Window, preview: int, unread: list[Unread]) -> Iterator[MessageView]:
-        """Yield messages of tasks. unread: gets what there was no room for."""
+        """Yield task messages from all queues, and append incomplete scans to `unread`."""
         for state, left in LOOKED_MAX.items():
             ends = self._limits.search_ends()
             counts = {name: _count(queue, state) for name, queue in self.queues.items()}
@@ -136,9 +137,9 @@ class Present:
     def _pages(
         self, queue: str, state: str, window: Window, preview: int
     ) -> Iterator[tuple[list[MessageView], bool]]:
-        """Yield the pages of a queue, each with whether it is the last one."""
+        """Yield (messages, whether this is the last page) for each page of a queue."""
         after: tuple[int, ...] | None = None
-        with suppress(NotFound):  # it was deleted meanwhile
+        with suppress(NotFound):  # the queue was deleted concurrently
             while True:
                 page = self._client.browse(queue, state, after, PAGE, preview=preview)
                 yield page.messages, page.next is None
@@ -152,7 +153,11 @@ class Present:
                         after = last.priority, self._last_before(last, window.since_ms)
 
     def _last_before(self, known: MessageView, since_ms: int) -> int:
-        """Return the id of the last ready message before a time. known: one before that time."""
+        """Return the ID of the last ready message published before `since_ms`.
+
+        Args:
+            known: Any message that was published before that time.
+        """
 
         def first_behind(id: int) -> int | None:
             after = known.priority, min(id, _ID_MAX)
@@ -168,7 +173,7 @@ class Present:
         return last_of(known.id, first_behind)
 
     def obstacle(self, name: str) -> str:
-        """Return why a queue delivers nothing, as in "has no consumer"; "" if it does."""
+        """Return why a queue is not delivering, such as "has no consumer", or "" if it is."""
         queue = self.queues.get(name)
         if queue is not None and queue.is_paused:
             return f"is paused{queue.pause_text}"
@@ -176,15 +181,17 @@ class Present:
 
 
 def _count(queue: QueueStatus, state: str) -> int:
-    """Return how many messages a queue may have in a state, when a search comes to it."""
+    """Estimate how many messages a queue will have in a state when the scan reaches it."""
     moving = queue.consumers and queue.ready if state == "checked_out" else 0
     return int(getattr(queue, state) or moving)
 
 
 def last_of(first: int, first_behind: Callable[[int], int | None]) -> int:
-    """Return the highest number of a set, with some two questions for each of its bits.
+    """Find the largest number in a set, using about two lookups per bit.
 
-    first: a number of the set. first_behind: its lowest number above a given one, or None.
+    Args:
+        first: Any number in the set.
+        first_behind: Returns the smallest number in the set above its argument, or None.
     """
     last, step = first, 1
     while (found := first_behind(last + step - 1)) is not None:

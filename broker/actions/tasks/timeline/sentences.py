@@ -1,6 +1,7 @@
-"""Says in words how a task or a group is, and what it waits for.
+"""Human-readable summaries of the state of a task or group.
 
-The sentences have durations and no times of day, because a node does not know the reader's zone.
+The summaries use durations rather than times of day, because a node does not know the reader's time
+zone.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from broker.wire.status import age_text
 from broker.wire.task_ends import cut
 
 Obstacle: TypeAlias = Callable[[str], str]
-"""A queue -> why it delivers nothing, or ""."""
+"""A function that returns why a named queue is not delivering, or "" if it is."""
 
 NO_CONSUMER: Final = "has no consumer"
 NAMED_MAX: Final = 3
-"""Queues or workers that one sentence names."""
+"""Maximum number of queues or workers named in one summary."""
 ERROR_MAX: Final = 120
 
 _ENDS: Final = {
@@ -33,20 +34,20 @@ _ENDS: Final = {
     "ignored": ("raised Ignore", "raised Ignore"),
     "merged": ("was merged into another call", "were merged into other calls"),
 }
-"""How a run ended -> the words for one, and for several."""
+"""The singular and plural phrases for each outcome of a run."""
 
 
 class Tally(NamedTuple):
-    """How far a group is."""
+    """The progress of a group."""
 
-    parts: Sequence[TaskLine]  #: those that were found
+    parts: Sequence[TaskLine]  #: the parts that were found
     size: int
     is_size_exact: bool
     ended: int
     is_ended_exact: bool
-    counted: int | None  #: by the result backend of RaftMQ
-    is_sending: bool  #: that backend has parts of the chord, but not its size
-    deep: Sequence[str]  #: queues whose ready messages were not all looked at
+    counted: int | None  #: parts counted by RaftMQ's result backend
+    is_sending: bool  #: the backend has parts of the chord, but not yet its size
+    deep: Sequence[str]  #: queues whose ready messages were not scanned completely
 
     @property
     def unseen(self) -> int:
@@ -54,13 +55,13 @@ class Tally(NamedTuple):
 
 
 def duration_text(ms: float) -> str:
-    """Return a length of time: 35ms, 1.5s, 12m."""
+    """Format a duration: 35ms, 1.5s, 12m."""
     ms = max(0, ms)
     return f"{ms:.0f}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 9950 else age_text(ms / 1000)
 
 
 def error_text(line: TaskLine) -> str:
-    """Return the error of a run in one short line, or why it ended; "" if there is none."""
+    """Return a run's error or the reason for its final state as one short line, or ""."""
     return cut(": ".join(filter(None, (line.error, " ".join(line.message.split())))), ERROR_MAX)
 
 
@@ -81,7 +82,7 @@ def _due(due_ms: int | None, now_ms: int) -> str:
 
 
 def state_text(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
-    """Return how a task is, as the words that follow its name."""
+    """Describe a task's state as a phrase that follows its name."""
     note = f": {line.note}" if line.note else ""
     match line.state:
         case views.RUNNING:
@@ -113,7 +114,7 @@ def _end_text(line: TaskLine) -> str:
 
 
 def task_sentence(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
-    """Return how a task is."""
+    """Summarize a task's state in a sentence."""
     name = line.task or "The task"
     if line.retries:
         name = f"Retry {line.retries} of {line.task or 'the task'}"
@@ -123,7 +124,7 @@ def task_sentence(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
 
 
 def unsent_sentence(name: str, before: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
-    """Return why a task or a group has no message. before: the task that it depends on."""
+    """Explain why a task or group has no message, given the task `before` that it depends on."""
     how = state_text(before, obstacle, now_ms).rstrip(".")
     if before.state in views.BROKEN:
         return f"{name} was not sent, because {before.task} {how}."
@@ -133,7 +134,7 @@ def unsent_sentence(name: str, before: TaskLine, obstacle: Obstacle, now_ms: int
 
 
 def events_of(runs: Sequence[TaskLine], obstacle: Obstacle, now_ms: int) -> Iterator[StoryEvent]:
-    """Yield what has happened in the runs of a task, which come in their order."""
+    """Yield the timeline events for a task's runs, which must be in chronological order."""
     sent_ms = None
     for run in runs:
         if run.sent_ms is not None and run.sent_ms != sent_ms:
@@ -150,7 +151,7 @@ def events_of(runs: Sequence[TaskLine], obstacle: Obstacle, now_ms: int) -> Iter
 
 
 def group_sentence(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: int) -> str:
-    """Return how far a group is, what it waits for, and what follows for its chord."""
+    """Summarize a group's progress, what it is waiting for, and the effect on its chord."""
     by_state: dict[str, list[TaskLine]] = {}
     for part in tally.parts:
         by_state.setdefault(part.state, []).append(part)
@@ -203,7 +204,7 @@ def _queue_clauses(
 
 
 def _why(parts: Sequence[TaskLine]) -> str:
-    """Return the notes of the parts that wait in one queue, the most frequent first."""
+    """Summarize the notes of the parts waiting in one queue, most frequent first."""
     notes = Counter(part.note for part in parts if part.note).most_common()
     if not notes:
         return ""
@@ -249,10 +250,10 @@ def _missing_clauses(
 
 
 def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: int) -> str:
-    """Return what follows for the body of a chord; "" if it is none, or only waits."""
+    """Describe the outlook for a chord's body; return "" if there is none or it is just waiting."""
     if body is not None and body.state != views.NOT_SENT:
         text = f"The body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
-        # Only a repair sends the body of a chord with a failed part.
+        # A chord with a failed part sends its body only after that part was retried.
         is_repaired = body.sent_ms and any(part.state in views.BROKEN for part in tally.parts)
         return f"Retries of the failed parts succeeded. {text}" if is_repaired else text
     if body is None and tally.counted is None:
@@ -261,7 +262,7 @@ def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: in
     states = {part.state for part in tally.parts}
     if broken := [part for part in tally.parts if part.state in views.BROKEN]:
         text = f"The {name} does not run, because a part did not succeed."
-        # A worker of its queue stores the end of a task that was removed or lost.
+        # A removed or lost task is finalized by a worker that consumes from its queue.
         queues = {part.queue for part in broken if part.state in ("revoked", "lost")}
         idle = sorted(queue for queue in queues if obstacle(queue) == NO_CONSUMER)
         if idle and tally.counted is not None and tally.counted < tally.size:

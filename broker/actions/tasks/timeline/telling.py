@@ -1,10 +1,11 @@
-"""Finds out what an id stands for, and puts its story together.
+"""Construction of a timeline from an ID, which may identify one of three things.
 
     it has a message, a run or a result        a task
-    it is the group of other tasks             a group, or the header of a chord
-    it is among the followers of other tasks   a task that is not sent yet
+    other tasks have it as their group ID      a group, or the header of a chord
+    other tasks list it as a follower          a task that has not been sent yet
 
-Messages are read before the history, so that a task which ends meanwhile is in one of them.
+Messages are read before the history, so that a task that finishes in between is found in at least
+one of them.
 """
 
 from __future__ import annotations
@@ -43,23 +44,23 @@ PARENTS_MAX: Final = 20
 CHILDREN_MAX: Final = 10_000
 LEADS_MAX: Final = 20
 LARGE_MAX: Final = 20
-"""Large messages that are read again as a whole, in the search for a task that is not sent."""
+"""Maximum number of large messages read in full while searching for an unsent task."""
 SLACK_MS: Final = 2000
-"""For the clocks of workers, and for the way of a message or a settlement."""
+"""Allowance for worker clock skew and for the transit time of a message or acknowledgement."""
 
 
 class Teller:
-    """Makes one story."""
+    """Builds the timeline for a single ID."""
 
     def __init__(self, client: Client, id: str, limit: int) -> None:
-        """limit: most tasks in each list."""
+        """Prepare a timeline with at most `limit` tasks in each list."""
         self._client, self._id, self._limit = client, id, limit
         self._limits = Limits()
         self._past, self._now = Past(client, self._limits), Present(client, self._limits)
         self._now_ms = int(time.time() * 1000)
 
     def story(self) -> Story:
-        """Raise `NotFound` if nothing is known of the id."""
+        """Return the timeline, or raise `NotFound` if the ID is unknown."""
         runs = self._runs()
         leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
         if was_sent(runs):
@@ -97,7 +98,7 @@ class Teller:
     # --- a task that was sent -------------------------------------------------------------
 
     def _runs(self) -> list[Trace]:
-        """Return the runs and messages of the task, the oldest first."""
+        """Return the task's runs and messages, oldest first."""
         messages = self._now.find([self._id])
         runs = self._past.runs(TaskFilter(task_id=self._id), RUNS_MAX, tracebacks=True).traces
         if len(runs) == RUNS_MAX:
@@ -112,7 +113,7 @@ class Teller:
         awaited = _follower(leads, self._id)
         group_id = task.group_id or _group_behind(followers)
         if any(each.line.group_id == group_id and _follower([each], self._id) for each in leads):
-            group_id = ""  # Celery may give the body of a chord the id of its header
+            group_id = ""  # Celery may give a chord's body the group ID of its header
         return self._told(
             task_sentence(task, obstacle, self._now_ms),
             task=task,
@@ -128,8 +129,11 @@ class Teller:
     def _with_lost_workers(
         self, events: Iterable[StoryEvent], lines: list[TaskLine]
     ) -> list[StoryEvent]:
-        """Add the workers that were lost with the task unacknowledged. They could not record a run,
-        and the broker does not know whether they had started it."""
+        """Add an event for each worker that was lost while the task was unacknowledged.
+
+        Such a worker could not record a run, and the broker does not know whether it had started
+        the task.
+        """
         merged, places = list(events), {(line.queue, line.message_id) for line in lines}
         for worker in self._past.gone_workers():
             held = worker.went_back
@@ -148,7 +152,7 @@ class Teller:
         return merged
 
     def _parents(self, task: TaskLine) -> list[TaskLine]:
-        """Return the tasks from the root down to the parent of a task."""
+        """Return a task's ancestors, from the root down to its parent."""
         found: dict[str, TaskLine] = {task.task_id: task}
         id = task.parent_id
         while id and id not in found:
@@ -195,7 +199,7 @@ class Teller:
     # --- a task that was not sent ---------------------------------------------------------
 
     def _leads_in_queues(self) -> list[Trace]:
-        """Return the first message that names the id as its group, or among its followers."""
+        """Find the first queued message that has the ID as its group or as a follower."""
         unread: list[Unread] = []
         large: set[str] = set()
         is_some_cut = False
@@ -219,11 +223,11 @@ class Teller:
         return []
 
     def _lead(self, trace: Trace, body: str) -> Trace | None:
-        """Return the trace of a message if its task leads to the id."""
+        """Return the trace of a message if the ID is its group or one of its followers."""
         if trace.line.group_id == self._id or any(self._id in f.ids for f in trace.followers):
             return trace
         if len(self._id) >= 32 and self._id in body and not body.startswith("["):
-            # A node decodes no pickle. But no such id stands in a message by chance.
+            # Nodes never unpickle messages, but an ID this long cannot appear by coincidence.
             self._limits.miss("The messages are not JSON, so the id may also be an argument.")
             return trace._replace(followers=(Follower(self._id, "", trace.line.group_id),))
         return None
@@ -231,11 +235,15 @@ class Teller:
     def _of_unsent(
         self, awaited: Follower | None, leads: list[Trace], stored: list[Trace]
     ) -> Story:
-        """Tell of a task without a message or a run. stored: its result or record, if any."""
+        """Build the timeline of a task that has no message or run.
+
+        Args:
+            stored: The task's stored result or history record, if any.
+        """
         obstacle, before = self._now.obstacle, self._before(leads)
         header_id = awaited.header_id if awaited is not None else ""
         if not header_id and before and before[0].group_id:
-            header_id = before[0].group_id  # an earlier chord of its chain
+            header_id = before[0].group_id  # an earlier chord in the same chain
         header = self._group(header_id, leads)
         task = unsent(awaited) if awaited is not None else stored[0].line
         if stored:
@@ -253,7 +261,7 @@ class Teller:
         return self._told(sentence, task=task, before=before, header=header, parents=parents)
 
     def _before(self, leads: list[Trace]) -> list[TaskLine]:
-        """Return the tasks that the id follows and that have not succeeded, or the last one."""
+        """Return the preceding tasks that have not succeeded, or else the most recent one."""
         if not leads:
             return []
         newest = leads[0]
@@ -272,5 +280,5 @@ def _follower(leads: list[Trace], id: str) -> Follower | None:
 
 
 def _group_behind(followers: tuple[Follower, ...]) -> str:
-    """Return the group of which a task's chain is a part."""
+    """Return the ID of the group that contains a task's chain, or ""."""
     return next((f.group_id for f in followers if f.group_id not in ("", f.header_id)), "")

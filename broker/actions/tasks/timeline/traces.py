@@ -1,4 +1,4 @@
-"""Brings rows of the history, messages and stored results into one form."""
+"""Conversion of history rows, messages and stored results into a common form, the `Trace`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _LAST: Final = ("merged", "success")
 
 
 class Trace(NamedTuple):
-    """One sign of a task."""
+    """One piece of evidence about a task: a run, a message or a stored result."""
 
     line: TaskLine
     followers: tuple[Follower, ...] = ()
@@ -44,14 +44,14 @@ class Trace(NamedTuple):
 
 
 class SeenWorker(NamedTuple):
-    """A worker, as it last described itself."""
+    """A worker's name and running tasks, from its most recent report."""
 
     name: str
-    begun_ms: Mapping[str, int]  #: of the tasks that it runs, by id
+    begun_ms: Mapping[str, int]  #: start time of each running task, by ID
 
 
 def trace_of_row(row: EndedTask) -> Trace:
-    """Return a run that has ended."""
+    """Return the trace of a finished run from the history."""
     end = row.end
     line = _line(
         end,
@@ -70,7 +70,7 @@ def trace_of_row(row: EndedTask) -> Trace:
 def trace_of_message(
     message: MessageView, worker: SeenWorker | None, *, has_consumers: bool = True
 ) -> Trace:
-    """Return a task that is in a queue. worker: the one that holds it, if it reports its name."""
+    """Return the trace of a queued message, given its consumer's report if there is one."""
     end = end_of(message.headers, EndState.SUCCESS, message.published_ms)
     due_ms, holder = status.eta_ms(message), message.holder
     name, begun_ms = "", worker.begun_ms.get(end.task_id) if worker else None
@@ -101,7 +101,7 @@ def _line(end: TaskEnd, **more: Any) -> TaskLine:
         arguments=end.arguments,
         sent_ms=end.sent_ms or None,
         retries=end.retries,
-        # Celery makes a task without a parent the parent of its own retry.
+        # Celery makes a task that has no parent the parent of its own retry.
         parent_id="" if end.parent_id == end.task_id else end.parent_id,
         root_id=end.root_id or end.task_id,
         group_id=end.group_id,
@@ -124,13 +124,13 @@ def _note_for(message: MessageView, found: Status) -> str:
 
 
 def body_of(message: MessageView) -> tuple[Any, Any, Any] | None:
-    """Return a task's args, kwargs and links; None unless they are JSON, and were read whole."""
+    """Return a task's args, kwargs and links, or None if the body is truncated or not JSON."""
     body: tuple[Any, Any, Any] | None = json_of(message.body, tuple[Any, Any, Any])
     return body
 
 
 def json_of(data: bytes | str | None, kind: Any) -> Any:
-    """Return a value of this type; None if the data are something else, such as a pickle."""
+    """Decode JSON as `kind`, or return None for any other data, such as a pickle."""
     try:
         return decode_task_json(data, kind) if data else None
     except UNREADABLE:
@@ -138,7 +138,7 @@ def json_of(data: bytes | str | None, kind: Any) -> Any:
 
 
 def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
-    """Return a task of which only its result is known; None unless that says how it ended."""
+    """Return the trace of a stored result, or None unless the result has a final state."""
     stored = json_of(data, dict[str, Any]) or {}
     evidence = status.of_result({**stored, "status": str(stored.get("status"))})
     if (state := evidence.status.value) not in views.ENDED:
@@ -161,7 +161,7 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
 
 
 def unsent(follower: Follower) -> TaskLine:
-    """Return a task that has no message yet."""
+    """Return the `TaskLine` for a follower that has not been sent yet."""
     return TaskLine(
         task_id=follower.task_id,
         task=follower.task,
@@ -172,21 +172,24 @@ def unsent(follower: Follower) -> TaskLine:
 
 
 def age_of(trace: Trace) -> tuple[int, int, int]:
-    """Sort key of a task's traces, the oldest first. A retry may end before the run that sent it
-    has reported its end, so the time of the publish counts first."""
+    """Return a sort key that orders a task's traces from oldest to newest.
+
+    The publish time comes first, because a retry may finish before the run that sent it has been
+    recorded.
+    """
     line = trace.line
     return line.sent_ms or line.ended_ms or 0, line.retries, line.ended_ms or 1 << 62
 
 
 def was_sent(traces: Iterable[Trace]) -> bool:
-    """Return whether these traces of a task show a message or a run."""
+    """Return whether a task's traces include a message or an actual run."""
     return not all(is_failed_body(each.line.sent_ms, each.line.error) for each in traces)
 
 
 def is_settled(message: Trace, runs: list[Trace]) -> bool:
-    """Whether a message was settled between reading it and reading its task's runs.
+    """Return whether a message was settled between reading it and reading the task's runs.
 
-    After a retry it stands in for the next message, until that has a run too.
+    After a retry, the message represents its successor until that has a run of its own.
     """
     line, seen_ms = message.line, message.evidence.at_ms
     has_later_run = any(run.line.retries > line.retries for run in runs)
@@ -200,7 +203,7 @@ def is_settled(message: Trace, runs: list[Trace]) -> bool:
 
 
 def present(traces: Iterable[Trace]) -> dict[str, Trace]:
-    """Return the trace of each task that has its current status."""
+    """Return the trace that determines the current status of each task, by task ID."""
     by_task: dict[str, dict[Evidence, Trace]] = {}
     for trace in traces:
         by_task.setdefault(trace.line.task_id, {}).setdefault(trace.evidence, trace)
@@ -208,10 +211,10 @@ def present(traces: Iterable[Trace]) -> dict[str, Trace]:
 
 
 def current_line(traces: list[Trace], stored: list[Trace]) -> TaskLine:
-    """Return one task as it is now. stored: its result, if it has one."""
+    """Return a task's current state, given its traces and its stored result, if any."""
     (line,) = (each.line for each in present(traces).values())
     if line.state in (views.RUNNING, views.HELD):
-        return line  # its run follows its result within milliseconds, and has all details
+        return line  # the run record follows the result within milliseconds and is more detailed
     state = present([*traces, *stored]).get(line.task_id, Trace(line)).line.state
     return (
         line if state == line.state else replace(line, state=state, note="from its stored result")
@@ -219,12 +222,12 @@ def current_line(traces: list[Trace], stored: list[Trace]) -> TaskLine:
 
 
 def attention_of(line: TaskLine) -> tuple[int, int, int]:
-    """Sort key of tasks: what is wrong first, then what is under way, and successes last."""
+    """Return a sort key that puts problems first, then unfinished tasks, then successes."""
     rank = _ORDER.index(line.state) if line.state in _ORDER else len(_ORDER) + (line.state in _LAST)
     return rank, line.group_index or 0, line.sent_ms or 0
 
 
 def listed(lines: Iterable[TaskLine], limit: int) -> TaskList:
-    """Return the first tasks, and the counts of all."""
+    """Return the `limit` tasks that most need attention, with counts of all tasks by state."""
     ordered = sorted(lines, key=attention_of)
     return TaskList(tasks=ordered[:limit], states=dict(Counter(line.state for line in ordered)))

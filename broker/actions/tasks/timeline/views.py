@@ -1,4 +1,4 @@
-"""The story of a task or a group, as programs and people get it. Times are Unix time in ms."""
+"""Response types for the timeline of a task or group. Times are Unix milliseconds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WAITING: Final = "waiting"
 SCHEDULED: Final = "scheduled"
 DEAD: Final = "dead"
 UNKNOWN: Final = "unknown"
-"""These and the outcomes of runs are the values of `Status`."""
+"""Together with the outcomes of runs, these are the values of `Status`."""
 NOT_SENT: Final = "not_sent"
 
 RUNS_AGAIN: Final = ("retry", CRASHED)
@@ -22,81 +22,82 @@ UNDER_WAY: Final = (RUNNING, HELD, WAITING, SCHEDULED)
 IN_QUEUES: Final = (*UNDER_WAY, DEAD)
 ENDED: Final = tuple(name for name in STATE_NAMES if name != "retry")
 BROKEN: Final = ("failure", "lost", "revoked", "rejected")
-"""A task that ends so fails its chord, and ends its chain."""
+"""Final states that fail a task's chord and stop its chain."""
 IGNORED: Final = "ignored"
-"""Celery does not count such a task as a part of its chord."""
+"""Celery does not count an ignored task toward its chord."""
 
 
 class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of a task, or its message. Null and "": it has not happened, or nobody knows."""
+    """One run or message of a task. Null or "" means not yet happened, or unknown."""
 
     task_id: str
-    task: str = ""  #: its name
+    task: str = ""  #: task name
     state: str
-    """As in the history: success, failure, retry, crashed, rejected, revoked, lost, ignored,
-    merged. With a message: scheduled, waiting, held (by a worker), running, dead. Otherwise:
-    not_sent, unknown."""
+    """For a finished run: success, failure, retry, crashed, rejected, revoked, lost, ignored or
+    merged. For a message: scheduled, waiting, held (reserved by a worker), running or dead.
+    Otherwise: not_sent or unknown.
+    """
     arguments: str = ""
     queue: str = ""
-    message_id: int | None = None  #: of its message in that queue
+    message_id: int | None = None  #: ID of the message in `queue`
     worker: str = ""
     sent_ms: int | None = None
-    due_ms: int | None = None  #: its ETA
-    begun_ms: int | None = None  #: of a held task: when its worker got it
+    due_ms: int | None = None  #: the task's ETA
+    begun_ms: int | None = None  #: start time; for a held task, when its worker received it
     ended_ms: int | None = None
-    retries: int = 0  #: before this run
+    retries: int = 0  #: number of retries before this run
     parent_id: str = ""
     root_id: str = ""
     group_id: str = ""
     group_index: int | None = None
-    error: str = ""  #: the name of the exception's class
-    message: str = ""  #: of the error, or why it ended without running
+    error: str = ""  #: exception class name
+    message: str = ""  #: exception message, or the reason why the task did not run
     traceback: str = ""
-    note: str = ""  #: for people
+    note: str = ""  #: human-readable explanation
 
 
 class StoryEvent(msgspec.Struct, frozen=True):
-    """Something that has happened to a task."""
+    """An event in a task's timeline."""
 
-    at_ms: int | None  #: null: it is so now
-    state: str  #: that the task has from then on
+    at_ms: int | None  #: null for the current state
+    state: str  #: the task's state after the event
     text: str
 
 
 class TaskList(msgspec.Struct, frozen=True, kw_only=True):
-    """Some tasks, each as it is now. Those that need attention come first."""
+    """Tasks in their current state, with those that need attention first."""
 
-    tasks: list[TaskLine] = []  #: at most `limit`
-    states: dict[str, int] = {}  #: how many were found in each state, also beyond the limit
+    tasks: list[TaskLine] = []  #: at most `limit` tasks
+    states: dict[str, int] = {}  #: number of tasks in each state, including unlisted ones
 
 
 class GroupStory(msgspec.Struct, frozen=True, kw_only=True):
-    """A group, or the header of a chord."""
+    """The progress of a group or chord header."""
 
     group_id: str
-    sentence: str  #: how far it is, and what it waits for
-    size: int  #: its parts
-    is_size_exact: bool  #: false: there may be more
+    sentence: str  #: summary of its progress and of what it is waiting for
+    size: int  #: number of parts
+    is_size_exact: bool  #: false if there may be more parts
     ended: int
-    unseen: int  #: parts of which nothing was found
-    counted: int | None  #: parts that the result backend of RaftMQ has counted for its chord
-    body: TaskLine | None  #: of its chord
+    unseen: int  #: number of parts that were not found
+    counted: int | None  #: parts that RaftMQ's result backend has counted toward the chord
+    body: TaskLine | None  #: the chord's body
     parts: TaskList
 
 
 class Story(msgspec.Struct, frozen=True, kw_only=True):
-    """What has happened to a task or a group, and what it waits for."""
+    """The timeline of a task or group, including what it is waiting for."""
 
     id: str
     sentence: str
     now_ms: int
-    task: TaskLine | None = None  #: as it is now; null: the id is that of a group
-    runs: list[TaskLine] = []  #: its runs and messages, the oldest first
-    events: list[StoryEvent] = []  #: the same in words
-    parents: list[TaskLine] = []  #: the root first
-    before: list[TaskLine] = []  #: if it is not sent yet: the tasks that must end first
-    after: list[TaskLine] = []  #: tasks that are sent when it has succeeded
-    children: TaskList = TaskList()  #: the tasks that it has sent
-    header: GroupStory | None = None  #: of the chord that it waits or waited for
-    group: GroupStory | None = None  #: that it is, or of which it is a part
-    gaps: list[str] = []  #: what could not be seen
+    task: TaskLine | None = None  #: current state; null if the ID identifies a group
+    runs: list[TaskLine] = []  #: runs and messages, oldest first
+    events: list[StoryEvent] = []  #: the runs as human-readable events
+    parents: list[TaskLine] = []  #: ancestors, starting with the root
+    before: list[TaskLine] = []  #: for an unsent task, the tasks that must finish first
+    after: list[TaskLine] = []  #: tasks that will be sent when this one succeeds
+    children: TaskList = TaskList()  #: tasks that this one has sent
+    header: GroupStory | None = None  #: for a chord body, the chord's header
+    group: GroupStory | None = None  #: the group with this ID, or the group that contains the task
+    gaps: list[str] = []  #: notes on information that is missing from this response
