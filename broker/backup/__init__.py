@@ -1,1 +1,1 @@
-"""Creates, verifies and restores backups. The commands are in `broker.cli`."""
+"""Creation, verification and restoration of backups. The commands are in `broker.cli`."""

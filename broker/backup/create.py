@@ -1,12 +1,12 @@
-"""Makes a backup: a file with all that a source gives of each shard.
+"""Creation of a backup file from the parts that a source provides for each shard.
 
-    bodies of each shard       the long part
-    --> round after round      the state of all shards, and what their logs have got meanwhile
-    --> the last three rounds  settled | least | until: see `take`
-    --> verified, and only then called by its name
+    bodies of each shard       the slowest phase
+    --> repeated rounds        the state of all shards, and the log entries added since
+    --> the last three rounds  settled | least | until (see `take`)
+    --> verification           only then is the file renamed to its final name
 
-The source is a running cluster (`broker/cli/commands/backup_source.py`), or the disks that are left
-of one (`surviving_disks.py`).
+The source is a running cluster (`broker/cli/commands/backup_source.py`) or the surviving disks of
+one (`surviving_disks.py`).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ROUNDS_MAX: Final = 50
 
 
 class PartSource(Protocol):
-    """A cluster that gives parts of a backup."""
+    """A source from which the parts of a backup can be fetched."""
 
     info: BackupTicket
 
@@ -42,7 +42,7 @@ class PartSource(Protocol):
 
 
 class BackupSummary(NamedTuple):
-    """What a backup has, for people."""
+    """A summary of a backup's contents, for display."""
 
     cluster: str
     until_ms: int
@@ -52,7 +52,7 @@ class BackupSummary(NamedTuple):
 
 
 def described(file: Path, kept: BackupSummary) -> str:
-    """What people read of a whole backup."""
+    """Format the summary of a complete backup."""
     lost = f"\n{kept.losses}" if kept.losses else ""
     return (
         f"{file}: cluster '{printable(kept.cluster)}' as it was at {moment_text(kept.until_ms)}; "
@@ -68,9 +68,13 @@ def made(
     losses: str = "",
     before_verifying: Callable[[], None] = lambda: None,
 ) -> BackupSummary:
-    """Make a backup. Raise `OSError` if the file cannot be written.
+    """Create and verify a backup, and return its summary.
 
-    losses: what may be missing, for people.
+    Args:
+        losses: A human-readable description of the data that may be missing.
+
+    Raises:
+        OSError: If the file cannot be written.
     """
     info = source.info
     began_ms = time.time_ns() // 1_000_000
@@ -86,9 +90,12 @@ def made(
 
 
 def checked(file: Path, say: Callable[[str], None]) -> BackupSummary:
-    """Read a whole backup, and make the state of each shard as `raftmq restore` does.
+    """Verify a backup by rebuilding the state of every shard, as `raftmq restore` does.
 
-    Raise `BackupBroken`, `FormatTooNew` or `OSError`.
+    Raises:
+        BackupBroken: If the file is damaged or incomplete.
+        FormatTooNew: If reading it requires a later version.
+        OSError: If the file cannot be read.
     """
     with Backup(file) as opened:
         cluster = restored(opened)
@@ -102,14 +109,14 @@ def checked(file: Path, say: Callable[[str], None]) -> BackupSummary:
 
 
 def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], None]) -> BackupEnd:
-    """Fetch all parts, and return the `BackupEnd`.
+    """Fetch all parts of a backup, and return its `BackupEnd`.
 
-    A round brings all shards to where their leaders are. Whatever happened before a round is in all
-    shards after it. So with the last three rounds the shards fit together:
+    Each round catches up with the leaders of all shards, so anything that happened before a round
+    is present in every shard after it. The last three rounds therefore define a consistent cut:
 
-        settled   of transfers that arrived later, the arrival may be missing: they stay
-        least     what came before counts, also if the leaders' clocks differ
-        until     the time between the last two rounds: each shard counts as it was then
+        settled   transfers completed after this are kept, because their arrival may be missing
+        least     entries up to this are always included, even if the leaders' clocks differ
+        until     the time between the last two rounds; each shard is restored as of this time
     """
     taking = NewParts(source, add)
     taking.fetch_bodies(say)
@@ -134,17 +141,17 @@ def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], No
 
 
 class NewParts:
-    """What a new backup has of each shard."""
+    """Fetches the parts of a new backup and tracks the progress of each shard."""
 
     def __init__(self, source: PartSource, add: Callable[[Any], None]) -> None:
-        """add: takes a part of the backup."""
+        """Prepare to fetch from `source`, passing each part to `add`."""
         self._source, self._add = source, add
         self.has = dict.fromkeys((*range(1, source.info.shards), TOPOLOGY), BackupProgress())
-        """Shard 0 is asked last, so it has all that the others refer to."""
-        self.now_ms = 0  #: the nodes' time at the last answer
+        """Shard 0 is fetched last, so that it includes everything the others refer to."""
+        self.now_ms = 0  #: cluster time in the most recent response
 
     def fetch_bodies(self, say: Callable[[str], None]) -> None:
-        """Fetch all bodies up to the checkpoints, which are most of a backup."""
+        """Fetch all bodies up to the checkpoints. These make up most of a backup."""
         found = 0
         for shard in self.has:
             while True:
@@ -155,9 +162,10 @@ class NewParts:
                 say(f"shard {shard}: {found:,} messages and values are here, {answer.left:,} left")
 
     def fetch_newest(self) -> None:
-        """Fetch all that the leaders have applied when they are first asked.
+        """Fetch everything that each leader had applied when this round first reached it.
 
-        The shards are asked in turn: a leader keeps its log only for who goes on asking.
+        Shards are polled round-robin, because a leader retains its log only while requests keep
+        arriving.
         """
         reach: dict[int, int] = {}
         while not reach or any(
@@ -167,7 +175,7 @@ class NewParts:
                 reach.setdefault(shard, self._fetch(shard).applied)
 
     def has_checkpoints_of(self, earlier: Mapping[int, BackupProgress]) -> bool:
-        """Return whether the state of each shard is still the one of an earlier round."""
+        """Return whether every shard still has the same checkpoint as in an earlier round."""
         return all(has.checkpoint == earlier[shard].checkpoint for shard, has in self.has.items())
 
     def _fetch(self, shard: int, *, only_bodies: bool = False) -> BackupAnswer:

@@ -1,13 +1,13 @@
-"""The file of a backup: what `raftmq backup` writes, and how it is read and verified.
+"""The backup file format, with its writer and its verifying reader.
 
     "raftmq backup\\n" | record | record | ...       record: length u32 | CRC-32 u32 | msgpack
 
-    BackupHeader                                    which cluster, and by which version
-    CheckpointPart, BodiesPart, EntriesPart ...     of all shards: see broker/cluster/backup.py
-    BackupEnd                                       up to where each shard counts, and a hash of all
+    BackupHeader                                    source cluster and RaftMQ version
+    CheckpointPart, BodiesPart, EntriesPart ...     for all shards (see broker/cluster/backup.py)
+    BackupEnd                                       the cut-off for each shard, and a file digest
 
-Numbers are little-endian. A file is written under another name, and gets its own when all of it is
-on disk and verified. So a file with the right name is a whole backup.
+Integers are little-endian. A backup is written under a temporary name and renamed only after it has
+been fsynced and verified, so a file with the final name is always complete.
 """
 
 from __future__ import annotations
@@ -34,51 +34,57 @@ FORMAT: Final = 1
 _HEAD: Final = Struct("<II")
 DIGEST_BYTES: Final = 16
 MODE: Final = 0o600
-"""The file has passwords' hashes and everybody's messages."""
+"""The file contains password hashes and the messages of all users."""
 
 T = TypeVar("T")
 Part = TypeVar("Part", CheckpointPart, BodiesPart, EntriesPart)
 
 
 class BackupBroken(RaftMQError):
-    """This is not a whole backup; the text says why."""
+    """The file is not a complete, intact backup."""
 
 
 class BackupHeader(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """The first record. `format` stays its first field in all versions."""
+    """The first record of a backup. `format` must remain its first field in all versions."""
 
     format: int
-    cluster: str  #: its name
+    cluster: str  #: cluster name
     shards: int
-    version: str  #: of the node that was asked first
-    began_ms: int  #: Unix time
-    losses: str = ""  #: what may be missing, if the file was made of the disks that were left
+    version: str  #: RaftMQ version of the first node contacted
+    began_ms: int  #: Unix time in milliseconds
+    losses: str = ""  #: what may be missing, if the backup was made from surviving disks
 
 
 class ShardEnd(msgspec.Struct, frozen=True, array_like=True):
-    """Up to where a shard counts."""
+    """The point up to which a shard is restored."""
 
     shard: int
-    checkpoint: int  #: index of its state; 0: the log has all from its first entry on
+    checkpoint: int  #: log index of the checkpoint; 0 if the log is complete from its first entry
     settled: int
-    """Transfers that arrived after this entry are sent again: perhaps the file does not have the
-    arrival."""
-    least: int  #: entries up to this one count in any case, later ones by their time
+    """Transfers completed after this entry are resent, because the file may not include their
+    arrival.
+    """
+    least: int  #: entries up to this index are always restored; later ones depend on their time
 
 
 class BackupEnd(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """The last record."""
+    """The last record of a backup."""
 
-    until_ms: int  #: entries from this time on do not count
+    until_ms: int  #: entries from this time on are not restored
     shards: list[ShardEnd]
-    digest: bytes = b""  #: of all bytes before this record
+    digest: bytes = b""  #: hash of all bytes before this record
 
 
 class NewBackup:
-    """A file that is being written. It has its name only after `finish`."""
+    """A backup file that is being written. `finish` gives it its final name."""
 
     def __init__(self, path: Path, header: BackupHeader) -> None:
-        """Raise `OSError`, or `ConfigError` if there is another kind of file."""
+        """Create the temporary file and write the header.
+
+        Raises:
+            ConfigError: If `path` exists and is not a backup.
+            OSError: If the file cannot be written.
+        """
         if path.exists() and not _begins_like_one(path):
             raise ConfigError(f"{path} exists and is no backup: choose another name")
         self.path = path
@@ -101,21 +107,21 @@ class NewBackup:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Remove the file, unless it is finished."""
-        with suppress(OSError):  # a full disk refuses here again what it has refused before
+        """Delete the temporary file if the backup was not finished."""
+        with suppress(OSError):  # on a full disk, closing repeats the failed write
             self._file.close()
         self.partial.unlink(missing_ok=True)
 
     def add(self, record: Any) -> None:
-        """Add a record, or a part as it has come. Raise `OSError`."""
+        """Append a record or a fetched part. Raise `OSError` if the write fails."""
         data = msgspec.msgpack.encode(record)
         self._write(_HEAD.pack(len(data), crc32(data)))
         self._write(data)
 
     def finish(self, end: BackupEnd, verify: Callable[[Path], T]) -> T:
-        """Write the end, verify the file, and give it its name. Raise `OSError`.
+        """Write the last record, verify the file, and rename it to its final name.
 
-        Return what `verify` has found.
+        Return the result of `verify`. Raise `OSError` if a write fails.
         """
         self.add(msgspec.structs.replace(end, digest=self._digest.digest()))
         self._file.flush()
@@ -133,7 +139,7 @@ class NewBackup:
 
 
 def _remove_abandoned(path: Path) -> None:
-    """Remove what earlier commands have left that were killed while they wrote this file."""
+    """Delete temporary files left behind by killed attempts to write this backup."""
     for partial in path.parent.glob(f".{escape(path.name)}.*.part"):
         with suppress(OSError):
             file = os.open(partial, os.O_RDWR)
@@ -145,7 +151,7 @@ def _remove_abandoned(path: Path) -> None:
 
 
 def _lock(file: int) -> bool:
-    """Show that a process writes this file. Return False if another one does, or may do."""
+    """Lock a file to mark it as in use. Return False if another process may be writing it."""
     try:
         import fcntl
     except ImportError:  # on Windows
@@ -163,14 +169,14 @@ def _begins_like_one(path: Path) -> bool:
 
 
 class _PartHead(msgspec.Struct, frozen=True, array_like=True):
-    """The first fields of a part, which is all that is read of it at first."""
+    """The leading fields of a part, which are all that the first pass decodes."""
 
     tag: int
     shard: int
 
 
 class _Extent(NamedTuple):
-    """Where a part is in the file."""
+    """The position of a part in the file."""
 
     offset: int
     length: int
@@ -183,10 +189,10 @@ _HEADER_TAG, _END_TAG = 8, 9
 
 
 class Backup:
-    """A whole backup: all of its bytes are those that were written."""
+    """An open backup file whose checksums have been verified."""
 
     def __init__(self, path: Path) -> None:
-        """Read the file once. Raise `BackupBroken`, or `OSError`."""
+        """Read and check the whole file. Raise `BackupBroken` or `OSError` on failure."""
         self._file: BinaryIO = path.open("rb")
         self._parts: dict[tuple[int, int], list[_Extent]] = {}
         self.size = 0
@@ -208,7 +214,7 @@ class Backup:
         self._file.close()
 
     def parts(self, kind: type[Part], shard: int) -> Iterator[Part]:
-        """Yield the parts of one kind, in the order in which they came."""
+        """Yield a shard's parts of one kind, in the order in which they were written."""
         decoder = msgspec.msgpack.Decoder(kind)
         for offset, length in self._parts.get((kind.__struct_config__.tag, shard), ()):  # type: ignore[arg-type]
             self._file.seek(offset)

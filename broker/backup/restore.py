@@ -1,6 +1,6 @@
-"""Makes the data directory of a node of a new cluster, with the shards of a backup.
+"""Creation of a new node's data directory from the shards in a backup.
 
-It is filled in a folder within it, and gets its files when all is on disk.
+The files are written to a subdirectory and moved into place once they are complete.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from raftlog.write import CHUNK_BYTES_MAX, GroupWrite, Mark
 
 FILLED: Final = "restoring"
 WRITE_BYTES: Final = 4 << 20
-"""Bodies that are written at a time."""
+"""Number of body bytes written per batch."""
 
 
 def fill(
@@ -46,7 +46,12 @@ def fill(
     cluster: RestoredCluster,
     say: Callable[[str], None],
 ) -> None:
-    """Make the data directory. Raise `ConfigError` if it is in use, or a `StoreError`."""
+    """Populate the data directory from a backup.
+
+    Raises:
+        ConfigError: If the directory already contains a node's data.
+        StoreError: If the store cannot be opened or written.
+    """
     path = Path(config.data_dir)
     path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
     lock = take_lock(path)
@@ -56,7 +61,7 @@ def fill(
             raise ConfigError(
                 f"{path} has the data of a node already: set another --data-dir, or move it away"
             )
-        shutil.rmtree(partial, ignore_errors=True)  # of an earlier try that was killed
+        shutil.rmtree(partial, ignore_errors=True)  # left by an earlier attempt that was killed
         charter = msgspec.structs.replace(
             founding_charter(config), cluster=id, secured=cluster.is_secured
         )
@@ -65,7 +70,7 @@ def fill(
             store.write_meta(RESTORED, msgspec.json.encode(_record(config, backup)))
             store.write_meta(SECURED, ON if cluster.is_secured else OFF)
             store.write_meta(NAME, encode_charter(charter))
-        # A directory without this file is a new one, so it comes last.
+        # The data file is moved last, because a directory without it counts as new.
         for name in ("journal", DATA_FILE):
             (partial / name).replace(path / name)
         sync_directory(path)
@@ -92,7 +97,7 @@ def write_shards(
     cluster: RestoredCluster,
     say: Callable[[str], None],
 ) -> None:
-    """Write the shards of this node."""
+    """Write the shards of which this node has a replica."""
     for number, members in voters(config).items():
         _install(store, backup, cluster.shards[number], Membership(tuple(sorted(members))), say)
 
@@ -104,7 +109,7 @@ def _install(
     membership: Membership,
     say: Callable[[str], None],
 ) -> None:
-    """Write a shard like a snapshot that comes from a leader: bodies, state, installation."""
+    """Install a shard the same way as a leader's snapshot: bodies, then state, then the mark."""
     number, index, state = shard.number, shard.index, shard.state
     waiting: list[tuple[int, bytes]] = []
     size = done = 0
@@ -126,7 +131,7 @@ def _install(
 
 
 def _record(config: Config, backup: Backup) -> AuditRecord:
-    """Return what the audit log of the new cluster says at each start of this node."""
+    """Return the audit record of the restore, which the node logs every time it starts."""
     header = backup.header
     what = {
         "from_cluster": header.cluster,
@@ -147,5 +152,5 @@ def _record(config: Config, backup: Backup) -> AuditRecord:
 def _login_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except (KeyError, OSError):  # a user in a container may have no name
         return str(os.getuid())

@@ -1,12 +1,12 @@
-"""Makes the state of a new cluster of the parts of a backup.
+"""Reconstruction of a new cluster's state from the parts of a backup.
 
-    checkpoint --entries, one after the other--> the state at one time --> sessions end --> saved
-                                                                           nodes are forgotten
+    checkpoint --replay entries--> point-in-time state --> close sessions --> snapshot
+                                                           drop old members
 
-Each shard is taken as it was at the same time of day, `BackupEnd.until_ms`. The clocks of its
-leaders may differ by a little, and a message may be on its way from one shard to another. So the
-sender keeps what may not have arrived, and the receiver forgets what the sender has not sent yet:
-such a message can come twice, and is never lost.
+Every shard is restored to the same wall-clock time, `BackupEnd.until_ms`. The leaders' clocks may
+differ slightly, and a message may be in transit between two shards. The sending shard therefore
+keeps transfers that may not have arrived, and the receiving shard forgets those that the sender has
+not yet sent. Such a message can be duplicated, but is never lost.
 """
 
 from __future__ import annotations
@@ -51,25 +51,25 @@ _NO_NODES: Final = msgspec.Raw(b"\x90")
 
 @dataclass(slots=True)
 class RestoredShard:
-    """The state of one shard in a new cluster."""
+    """The restored state of one shard."""
 
     number: int
-    index: int  #: the last entry that is in the state
+    index: int  #: index of the last entry included in the state
     term: int
-    state: bytes  #: a snapshot of its machine
-    needed: array[int]  #: ids of the bodies that belong to it, ascending
+    state: bytes  #: snapshot of the state machine
+    needed: array[int]  #: IDs of the bodies that the state refers to, in ascending order
 
 
 class RestoredCluster(NamedTuple):
-    """A new cluster, before it has nodes."""
+    """The restored state of a cluster, before any nodes are assigned."""
 
-    shards: list[RestoredShard]  #: in order
-    is_secured: bool  #: clients must log in
+    shards: list[RestoredShard]  #: ordered by shard number
+    is_secured: bool  #: whether clients must log in
 
 
 @dataclass(slots=True)
 class ReplayedShard:
-    """A shard's machine with the entries that count, and the last one of them."""
+    """A shard's state machine after replay, with the index and term of the last applied entry."""
 
     machine: ShardMachine
     index: int = 0
@@ -77,7 +77,7 @@ class ReplayedShard:
 
 
 def restored(backup: Backup) -> RestoredCluster:
-    """Return the state of all shards. Raise `BackupBroken` or `FormatTooNew`."""
+    """Rebuild the state of all shards. Raise `BackupBroken` or `FormatTooNew` on failure."""
     config = Config(shards=backup.header.shards)
     ends = sorted(backup.end.shards, key=lambda end: end.shard)
     if [end.shard for end in ends] != list(range(backup.header.shards)):
@@ -106,7 +106,7 @@ def restored(backup: Backup) -> RestoredCluster:
 
 
 def _replayed(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
-    """Return a shard's machine with all entries that count."""
+    """Load a shard's checkpoint and replay its entries up to the cut-off."""
     number = end.shard
     replay = ReplayedShard(new_machine(config, MACHINES, number), end.checkpoint)
     if index := end.checkpoint:
@@ -121,7 +121,7 @@ def _replayed(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
         for entry in entries.entries:
             at = entry.index
             if at <= replay.index:
-                continue  # it is in the checkpoint; its bodies may be needed
+                continue  # already in the checkpoint; stored only for its bodies
             if at != replay.index + 1:
                 raise BackupBroken(f"entry {replay.index + 1} of shard {number} is missing")
             batch = Batch(entry.data) if has_commands(entry) else None
@@ -143,7 +143,7 @@ def _commands(batch: Batch, keeps_transfers: bool) -> list[AnyCommand]:
 
 
 def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
-    """End all sessions, by one more entry in each shard; return the indexes of these entries."""
+    """Close all sessions with one extra entry per shard, and return those entries' indexes."""
     zero = replays[TOPOLOGY].machine
     indexes = [replay.index + 1 for replay in replays]
     registry = zero[MetadataMachine].registry
@@ -160,9 +160,11 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
 
 
 def _of_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> bytes:
-    """Return the state without the old nodes, and with what shards know of one another corrected.
+    """Remove the old members from a snapshot, and reconcile its inter-shard sessions.
 
-    transfers: the session of a shard at the others -> the numbers of its outstanding transfers.
+    Args:
+        transfers: The sequence numbers of each shard's outstanding transfers, keyed by the
+            session ID that the shard uses on other shards.
     """
     state = _state.decode(snapshot)
     sessions = [
@@ -173,7 +175,7 @@ def _of_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> bytes:
 
 
 def _corrected(session: SessionState, outstanding: range) -> SessionState:
-    """Let a shard do again what it may have to, and what will come under numbers used before."""
+    """Adjust deduplication state so that resent transfers and reused numbers are accepted."""
     return replace(
         session,
         floor=min(session.floor, outstanding.start),
@@ -183,7 +185,7 @@ def _corrected(session: SessionState, outstanding: range) -> SessionState:
 
 
 def bodies_of(backup: Backup, shard: RestoredShard) -> Iterator[list[tuple[int, bytes]]]:
-    """Yield all bodies that a shard needs, each once. Raise `BackupBroken` if one is missing."""
+    """Yield each body that a shard needs exactly once. Raise `BackupBroken` if one is missing."""
     needed, found = shard.needed, bytearray(len(shard.needed))
 
     def new(bodies: Sequence[tuple[int, Any]]) -> list[tuple[int, bytes]]:

@@ -1,7 +1,7 @@
-"""The disks that a cluster has left: which copy of each shard is the best, and a backup of them.
+"""Selection of the best replica of each shard from surviving disks, as a backup source.
 
-The best copy is the one that would win an election. Its log counts to the end: an entry there may
-have been confirmed.
+The best replica is the one that would win an election. Its entire log is used, because even an
+entry not marked as committed may have been confirmed to a client.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from raftlog.storage import GroupStorage
 from raftlog.store.store import LmdbStore
 
 READ_BYTES: Final = 4 << 20
-"""Entries that are read at a time."""
+"""Number of bytes of log entries read per batch."""
 
 
 class Disk(NamedTuple):
-    """The directory of a stopped node."""
+    """The opened data directory of a stopped node."""
 
     node: str
     store: LmdbStore
@@ -43,16 +43,16 @@ class Disk(NamedTuple):
 
 
 class ShardCopy(NamedTuple):
-    """One disk's copy of a shard. The greatest is the best."""
+    """One disk's replica of a shard. Replicas compare by term and last index; greater is better."""
 
-    term: int  #: of its last entry
+    term: int  #: term of the last entry
     last: int
-    commit: int  #: entries up to this one were on most disks, as far as this one knows
+    commit: int  #: highest index that this replica knows to be committed
     node: str
     group: GroupStorage
 
     def written_ms(self) -> int:
-        """Return the time of the last entry that has one; 0 if there was none."""
+        """Return the time of the last timestamped entry, or 0 if there is none."""
         for index in range(self.last, self.group.first_index() - 1, -1):
             if has_commands(entry := self.group.entry(index)):
                 return int(Batch(entry.data).now_ms)
@@ -63,7 +63,7 @@ class ShardCopy(NamedTuple):
 
 
 class _StateHead(msgspec.Struct, frozen=True, array_like=True):
-    """The first fields of a `MachineState`, which is all that is needed to show its time."""
+    """The leading fields of a `MachineState`, which suffice to read its time."""
 
     format: int
     shard: int
@@ -72,18 +72,18 @@ class _StateHead(msgspec.Struct, frozen=True, array_like=True):
 
 
 def copies_of(disks: Sequence[Disk]) -> dict[int, list[ShardCopy]]:
-    """Return the copies of each shard, the best first."""
+    """Return the replicas of each shard, best first."""
     copies: dict[int, list[ShardCopy]] = {number: [] for number in range(disks[0].charter.shards)}
     for disk in disks:
         for number, group in disk.store.storages.items():
             last, commit = group.last_index(), group.initial_state()[0].commit
-            if last:  # an empty replica knows nothing
+            if last:  # skip empty replicas
                 copies[number].append(ShardCopy(group.term(last), last, commit, disk.node, group))
     return {n: sorted(each, key=lambda c: c[:2], reverse=True) for n, each in copies.items()}
 
 
 def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> bool:
-    """Return whether the nodes of these disks could go on as they are."""
+    """Return whether these disks form a quorum for every shard, so that no recovery is needed."""
     here = {raft_id(disk.node) for disk in disks}
     for found in copies.values():
         voters = found[0].group.initial_state()[1].voters if found else ()
@@ -93,10 +93,10 @@ def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> b
 
 
 class DiskSource:
-    """Gives the parts of a backup from the best copies, as a cluster's leaders would."""
+    """A backup source that reads from the best replicas instead of from live leaders."""
 
     def __init__(self, cluster: str, copies: dict[int, list[ShardCopy]]) -> None:
-        """cluster: its name. A shard without a copy is empty in the backup."""
+        """Prepare a source for the named cluster. A shard with no replica is backed up as empty."""
         self.info = BackupTicket(cluster, len(copies), __version__, "")
         self._copies = {number: found[0] for number, found in copies.items() if found}
         written_ms = max((copy.written_ms() for copy in self._copies.values()), default=0)
@@ -113,11 +113,11 @@ class DiskSource:
         return self._reader.answer(self._shards[shard], request, self._now_ms)
 
     def close(self) -> None:
-        """Free the memory: the backup has all parts."""
+        """Release the shards' memory once all parts have been fetched."""
         self._shards.clear()
 
     def _opened(self, number: int) -> Shard:
-        """Return a shard with all entries of its log applied, committed or not."""
+        """Open a shard and apply its entire log, including uncommitted entries."""
         copy, config = self._copies[number], Config(shards=self.info.shards)
         shard = open_shard(config, MACHINES, number, copy.group, SeededChance(0), config.node_id)
         while shard.applied < copy.last:

@@ -1,13 +1,13 @@
-"""Packs rows of the history into a block, with a summary by which a search passes over it.
+"""Packing of task history rows into blocks, with summaries that let searches skip them.
 
     value     zlib of msgpack [EndedTask, ...]
     summary   msgpack [kinds, prints, causes, masks_ids]
-      kinds   each different (virtual host, queue, task, state, error)
-      prints  3 bytes of the CRC-32 of each different word, id, worker, key and cause
-      causes  msgpack [(kind, FailureCause), ...] of the failed tasks
+      kinds   each distinct (virtual host, queue, task, state, error)
+      prints  fingerprints: 3 bytes of the CRC-32 of each distinct word, ID, worker, key and cause
+      causes  msgpack [(kind, FailureCause), ...] for the failed tasks
 
-A block whose prints lack what a search wants does not have it. One in some thousand has the prints
-by chance, and is read in vain.
+A block that lacks the fingerprint of a search term cannot contain the term. False positives occur
+in one of several thousand blocks and cost only an unnecessary read.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, add_causes
 
 BLOCK_ROWS: Final = 512
 BLOCK_BYTES: Final = 96 << 10
-"""A block is full with so many rows or bytes. To pack one takes the leader some milliseconds."""
+"""A block is full at this many rows or bytes. Packing one takes the leader a few milliseconds."""
 FOLDED_BLOCK_CAUSES: Final = 5
-"""Causes of each kind that a block still lists when a search folds the rare ones."""
+"""Number of causes per kind that a block still lists when a search folds the rare ones."""
 
 Kind: TypeAlias = tuple[str, str, str, int, str]
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a block has, without its rows."""
+    """An index of a block's contents, stored next to its rows."""
 
     kinds: tuple[Kind, ...]
     prints: bytes
     causes: bytes
-    masks_ids: bool = False  #: false in blocks of earlier releases, which have only plain causes
+    masks_ids: bool = False  #: false in blocks from earlier releases, whose causes are not masked
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -54,17 +54,17 @@ _SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
 
 
 def words_of(text: str) -> list[bytes]:
-    """Return the words of a text, in lower case. Punctuation and blanks divide them."""
+    """Split a string into lowercase words at punctuation and whitespace."""
     return text.lower().encode().translate(_SPACES).split()
 
 
 def text_of(end: TaskEnd) -> str:
-    """Return all of a record in which a search looks for words."""
+    """Return the searchable text of a run record."""
     return f"{end.task} {end.arguments} {end.worker} {end.key} {end.error} {end.message}"
 
 
 def print_of(item: bytes) -> bytes:
-    """Return what stands for an item in `Summary.prints`."""
+    """Return the fingerprint that represents an item in `Summary.prints`."""
     return _prints((item,))
 
 
@@ -80,7 +80,7 @@ def kind_of(row: EndedTask) -> Kind:
 
 
 def block_length(rows: list[Row], start: int) -> int:
-    """Return how many rows from `start` on fill a block; 0 if they are too few."""
+    """Return how many rows from `start` fill a block, or 0 if there are not enough."""
     size = 0
     for count, row in enumerate(rows[start : start + BLOCK_ROWS], start=1):
         size += len(row[3]) + ROW_BYTES
@@ -94,17 +94,17 @@ def _joined(rows: Iterable[Row]) -> bytes:
 
 
 def decoded(rows: Iterable[Row]) -> list[EndedTask]:
-    """Return rows that are still in memory, as a block gives them."""
+    """Decode in-memory rows into the same form that `rows_in` returns for a block."""
     return _decode_rows(_joined(rows))
 
 
 def rows_in(value: bytes) -> list[EndedTask]:
-    """Return the rows of a block, the oldest first."""
+    """Decode the rows of a block, oldest first."""
     return _decode_rows(zlib.decompress(value))
 
 
 def sealed(first: int, rows: list[Row]) -> HistorySeal:
-    """Return the command that replaces these rows. first: the number of the first one."""
+    """Build the command that replaces rows with a block. `first` is the first row's number."""
     data = _joined(rows)
     return HistorySeal(
         first, len(rows), _encode(_summary(_decode_rows(data))), zlib.compress(data, 1)
@@ -137,7 +137,7 @@ def _causes(rows: list[EndedTask]) -> bytes:
 
 
 def with_masked_ids(packed: bytes) -> bytes:
-    """Return the causes of a block of an earlier release, as a new block would have them."""
+    """Mask random IDs in the causes of a block that an earlier release wrote."""
     causes: dict[Kind, dict[tuple[str, str], FailureCause]] = {}
     for kind, failure in decode_causes(packed):
         failure.cause = mask_random_ids(failure.cause)
@@ -146,7 +146,7 @@ def with_masked_ids(packed: bytes) -> bytes:
 
 
 def with_rare_causes_folded(packed: bytes) -> bytes:
-    """Return the causes of a block with only the most frequent ones of each kind."""
+    """Fold a block's rare causes, keeping only the most frequent ones of each kind."""
     causes: dict[Kind, list[FailureCause]] = {}
     for kind, failure in decode_causes(packed):
         causes.setdefault(kind, []).append(failure)

@@ -1,4 +1,4 @@
-"""The cause of a failure: what stays of its error if numbers and ids are left out."""
+"""Derivation of failure causes: error messages with their numbers and IDs masked."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from broker.wire.task_ends import STATE_NAMES, TaskEnd
 from broker.wire.tasks import EndedTask, FailureCause
 
 CAUSE_MAX: Final = 160
-"""Characters of a message that count."""
+"""Number of characters of an error message that contribute to its cause."""
 
 _VARYING: Final = re.compile(
     r"(?P<status>\b(?:[Ss]tatus(?: code)?|HTTP(?: Error)?|Errno|[Ss]ignal|[Ee]xitcode):? \d{1,3}\b"
@@ -19,22 +19,22 @@ _VARYING: Final = re.compile(
     r"|[\w.+-]{1,64}@[\w-]+\.[\w.-]+"
     r"|\d+(?:\.\d+)*"
 )
-"""UUIDs, hexadecimal ids, mail addresses and numbers. A status or an error code is kept."""
+"""Matches UUIDs, hex IDs, email addresses and numbers. Status and error codes are preserved."""
 
 _MIXED_TOKEN: Final = re.compile(r"(?<![A-Za-z#])(?=[A-Za-z#]{6})[A-Za-z#][a-z]*[A-Z#][A-Za-z#]*")
-"""Six or more letters and masked numbers that are not just one word."""
+"""Matches six or more letters and masked numbers that do not form a single word."""
 _PIECE: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|#")
 _PREFIX: Final = re.compile(r"(?<=[a-z]_)")
 _VOWELS: Final = frozenset("aeiouyAEIOUY")
 
 
 def cause_of(end: TaskEnd) -> str:
-    """Return the cause, as in `LookupError: there is no order #`."""
+    """Return a run's failure cause, such as `LookupError: there is no order #`."""
     return mask_random_ids(plain_cause_of(end))
 
 
 def plain_cause_of(end: TaskEnd) -> str:
-    """Return the cause with its random ids, which is how earlier releases stored and printed it."""
+    """Return a failure cause with random IDs unmasked, as earlier releases stored and showed it."""
     line = end.message[:CAUSE_MAX].partition("\n")[0]
     text = _VARYING.sub(lambda found: found["status"] or "#", line).strip()
     kind = end.error or STATE_NAMES[end.state]
@@ -42,9 +42,9 @@ def plain_cause_of(end: TaskEnd) -> str:
 
 
 def mask_random_ids(cause: str) -> str:
-    """Replace ids such as the one in `req_hKKb3Kks` in a plain cause, whose numbers are masked.
+    """Mask IDs such as the one in `req_hKKb3Kks` in a cause whose numbers are already masked.
 
-    This is a second pass so that it also works on the causes in blocks of earlier releases.
+    This is a separate pass so that it also works on causes in blocks from earlier releases.
     """
     kind, separator, text = cause.partition(": ")
     return kind + separator + _MIXED_TOKEN.sub(_masked, text)
@@ -74,7 +74,7 @@ def _is_nonword(piece: str) -> bool:
 
 
 def failure_of(row: EndedTask) -> FailureCause:
-    """Return one failure, to which others with its cause can be added."""
+    """Return a `FailureCause` for a single run, to be merged with others of the same cause."""
     end = row.end
     return FailureCause(
         task=end.task,

@@ -1,4 +1,4 @@
-"""Decides whether a row of the history meets a filter, and whether a block can have such a row."""
+"""Matching of task history rows and block summaries against a search filter."""
 
 from __future__ import annotations
 
@@ -21,10 +21,12 @@ def _takes_kind(searched_vhost: str, wanted: TaskFilter, kind: Kind) -> bool:
 
 
 class Sieve:
-    """A filter, prepared for one step of a search in one virtual host."""
+    """A `TaskFilter` compiled for one search step in one virtual host."""
 
     def __init__(self, vhost: str, wanted: TaskFilter, oldest_ms: int) -> None:
-        """oldest_ms: the history is not to show earlier tasks, though a block may have them."""
+        """Compile a filter that also excludes runs before `oldest_ms`, which blocks may still
+        hold.
+        """
         self._wanted = wanted
         self.since_ms = max(wanted.since_ms, oldest_ms)
         self.until_ms = wanted.until_ms or 1 << 63
@@ -34,7 +36,7 @@ class Sieve:
         names = (wanted.worker, wanted.key, *ids)
         has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
         self.needs_rows = any(names) or bool(self._text) or has_plain_cause
-        """Whether the kinds, times and causes in a block's summary cannot decide the filter."""
+        """Whether the filter needs the rows, because a block's summary cannot decide it."""
         self._prints = [print_of(name.encode()) for name in names if name]
         self._cause_print = print_of(wanted.cause.encode())
         self._id_print = print_of(self._text.encode())
@@ -42,7 +44,7 @@ class Sieve:
         self.takes_kind = cache(partial(_takes_kind, vhost, wanted))
 
     def may_be_in(self, summary: Summary) -> bool:
-        """Whether a block can have a row that meets the filter, at whatever time."""
+        """Return whether a block may contain a matching row, ignoring the time range."""
         has = summary.prints.__contains__
         if not all(map(has, self._prints)):
             return False
@@ -59,7 +61,7 @@ class Sieve:
         return self._wanted.cause in ("", cause)
 
     def takes(self, row: EndedTask) -> bool:
-        """Whether a row meets the filter."""
+        """Return whether a row matches the filter."""
         end, wanted = row.end, self._wanted
         if not self.since_ms <= row.ended_ms < self.until_ms or not self.takes_kind(kind_of(row)):
             return False

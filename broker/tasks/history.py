@@ -1,10 +1,10 @@
-"""The history of one shard: a row for each ended task, the newest in memory, the others in the log.
+"""A shard's task history: a row per finished run, with older rows packed into log blocks.
 
     numbers     1 ...                                      first ...
-    rows        (forgotten) [ block ] [ block ] [ block ]  row row row row
+    rows        (deleted)   [ block ] [ block ] [ block ]  row row row row   (in memory)
                   HistoryTrim ^                  HistorySeal ^
 
-Of a block the state has 40 bytes: where it is in the log, its first row, its times and its size.
+The state holds only 40 bytes per block: its log position, first row number, time range and size.
 """
 
 from __future__ import annotations
@@ -22,13 +22,15 @@ Row: TypeAlias = tuple[int, str, str, bytes]
 """An `EndedTask` whose `TaskEnd` is still encoded."""
 
 ROW_BYTES: Final = 32
-"""What a row counts beside its record."""
+"""Bytes of overhead counted per row, in addition to its record."""
 OPEN_BYTES_MAX: Final = 64 << 20
-"""With so much in memory, further tasks are only counted. A leader seals rows long before."""
+"""Limit on unsealed rows in memory. Beyond it, runs are counted but not added to the history. A
+leader normally seals rows long before this.
+"""
 
 
 class HistoryState(msgspec.Struct, frozen=True, array_like=True):
-    """The history in a checkpoint."""
+    """The checkpointed form of a `ShardHistory`."""
 
     first: int = 1
     rows: list[Row] = []
@@ -44,46 +46,46 @@ def _column() -> array[int]:
 
 @dataclass(slots=True)
 class ShardHistory:
-    """The rows and blocks of one shard, the oldest first. Their times never go back."""
+    """The rows and blocks of one shard, oldest first. Their timestamps never decrease."""
 
-    first: int = 1  #: the number of `rows[0]`
+    first: int = 1  #: row number of `rows[0]`
     rows: list[Row] = field(default_factory=list)
-    open_bytes: int = 0  #: of `rows`
-    ids: array[int] = field(default_factory=_column)  #: of each block: its `HistorySeal`
-    firsts: array[int] = field(default_factory=_column)  #: the number of its first row
+    open_bytes: int = 0  #: size of `rows`
+    ids: array[int] = field(default_factory=_column)  #: command ID of each block's `HistorySeal`
+    firsts: array[int] = field(default_factory=_column)  #: number of each block's first row
     oldest_ms: array[int] = field(default_factory=_column)
     newest_ms: array[int] = field(default_factory=_column)
-    ends: array[int] = field(default_factory=_column)  #: bytes of all blocks ever, up to this one
-    bytes_before: int = 0  #: of the forgotten blocks
-    is_off: bool = False  #: no rows are added
-    limits_index: int = 0  #: the entry of shard 0 whose limits the last trim has followed
+    ends: array[int] = field(default_factory=_column)  #: cumulative size up to each block
+    bytes_before: int = 0  #: total size of the deleted blocks
+    is_off: bool = False  #: whether recording is disabled
+    limits_index: int = 0  #: index of the shard 0 entry whose limits the last trim applied
 
     @property
     def next(self) -> int:
-        """The number of the next row."""
+        """The number that the next row will get."""
         return self.first + len(self.rows)
 
     @property
     def lowest(self) -> int:
-        """The number of the oldest row that is kept."""
+        """The number of the oldest retained row."""
         return self.firsts[0] if self.firsts else self.first
 
     @property
     def since_ms(self) -> int | None:
-        """The time of that row; None if there is none."""
+        """The time of the oldest retained row, or None if the history is empty."""
         if self.oldest_ms:
             return self.oldest_ms[0]
         return self.rows[0][0] if self.rows else None
 
     def bytes_since(self, at_ms: int) -> int:
-        """Return the size of the blocks that have a row of this time or a later one."""
+        """Return the total size of the blocks that contain rows from `at_ms` or later."""
         at = bisect_left(self.newest_ms, at_ms)
         if at == len(self.ends):
             return 0
         return self.ends[-1] - (self.ends[at - 1] if at else self.bytes_before)
 
     def first_since(self, at_ms: int) -> int:
-        """Return the number of the first row in these blocks, or behind all blocks."""
+        """Return the first row number of the blocks from `at_ms` on, or of the in-memory rows."""
         at = bisect_left(self.newest_ms, at_ms)
         return self.firsts[at] if at < len(self.firsts) else self.first
 
@@ -93,7 +95,7 @@ class ShardHistory:
             self.open_bytes += len(row[3]) + ROW_BYTES
 
     def seal(self, id: int, first: int, count: int, size: int) -> None:
-        """Replace the oldest rows by the block with this id, if it is made of them."""
+        """Replace the oldest in-memory rows with a block, unless it was built from other rows."""
         if first != self.first or not 0 < count <= len(self.rows):
             return
         self.ends.append((self.ends[-1] if self.ends else self.bytes_before) + size)
@@ -104,7 +106,7 @@ class ShardHistory:
         self._drop_rows(count)
 
     def trim(self, before: int) -> int:
-        """Forget the rows with lower numbers, but no part of a block. Return the bytes freed."""
+        """Delete the rows numbered below `before`, in whole blocks. Return the bytes freed."""
         gone = len(self.ids) if before >= self.first else bisect_right(self.firsts, before) - 1
         freed = 0
         if gone > 0:
@@ -140,12 +142,12 @@ class ShardHistory:
 
 
 def size_of(rows: list[Row]) -> int:
-    """Return how many bytes these rows count."""
+    """Return the size of these rows in bytes, including overhead."""
     return sum([len(row[3]) for row in rows]) + ROW_BYTES * len(rows)
 
 
 def history_from(state: HistoryState) -> ShardHistory:
-    """Return the history that had this state."""
+    """Rebuild a history from its checkpointed form."""
     ids, firsts, oldest_ms, newest_ms, ends = map(numbers_from, state.columns or 5 * [b""])
     return ShardHistory(
         *(state.first, state.rows, size_of(state.rows), ids, firsts, oldest_ms, newest_ms, ends),

@@ -1,8 +1,8 @@
-"""The state machine for what one shard knows of tasks: numbers, history and workers.
+"""The state machine for a shard's task statistics, task history and workers.
 
-The queues of the shard tell it each end, in the entry that settles the task's message. So a run
-counts exactly once, and the same on every replica. Shard 0 has the deploys and the limits of the
-history instead.
+The shard's queues report each finished run in the same log entry that settles the task's message,
+so a run is counted exactly once and identically on every replica. Shard 0 stores the deploy markers
+and the history limits instead.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ from broker.wire.pressure import HISTORY
 from broker.wire.task_ends import EndState, decode_end, encode_end
 
 DEPLOYS_MAX: Final = 2000
-"""Deploys that the cluster keeps for each virtual host."""
+"""Maximum number of deploy markers per virtual host."""
 CLUSTER_DEPLOYS_MAX: Final = 10_000
-"""Deploys of all virtual hosts. Beyond this, the virtual host with the most loses its oldest."""
+"""Maximum number of deploy markers overall. Beyond it, the largest virtual host's oldest goes."""
 SAME_DEPLOY_MS: Final = 600_000
-"""Within this time, a mark with the name of the last one is the same deploy."""
-NO_MESSAGE: Final = 0  #: no message has this id
+"""Period within which repeating the latest marker's name refers to the same deploy."""
+NO_MESSAGE: Final = 0  #: never the ID of a real message
 
 
 class HistoryLimits(msgspec.Struct, frozen=True, array_like=True):
-    """How much history the cluster keeps."""
+    """The retention limits of the task history."""
 
     keep_ms: int = wire.HISTORY_MS
     bytes_max: int = wire.HISTORY_BYTES
-    index: int = 0  #: the entry of shard 0 that has set them
+    index: int = 0  #: index of the shard 0 entry that set the limits
 
 
 class TasksState(msgspec.Struct, frozen=True, array_like=True):
-    """The machine in a checkpoint."""
+    """The checkpointed form of a `TaskMachine`."""
 
     numbers: ShardNumbers = msgspec.field(default_factory=ShardNumbers)
     history: HistoryState = msgspec.field(default_factory=HistoryState)
@@ -55,7 +55,9 @@ _decoder = msgspec.msgpack.Decoder(TasksState)
 
 
 class TaskMachine(Machine, TaskLedger):
-    """Numbers, history and workers of one shard. A checkpoint replaces the parts with new ones."""
+    """A shard's task statistics, history and workers. Loading a checkpoint replaces these
+    objects.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -63,13 +65,13 @@ class TaskMachine(Machine, TaskLedger):
         self.numbers = ShardNumbers()
         self.history = ShardHistory()
         self.workers = ShardWorkers()
-        self.deploys: list[wire.Deploy] = []  #: by their times
+        self.deploys: list[wire.Deploy] = []  #: sorted by time
         self.limits = HistoryLimits()
         self.recent_retries = RecentRetries()
 
     @property
     def is_used(self) -> bool:
-        """Whether the shard has any task names, workers or deploys."""
+        """Whether the shard has recorded any task names, disconnected workers or deploys."""
         return bool(self.numbers.trends or self.workers.gone or self.deploys)
 
     @property
@@ -86,7 +88,7 @@ class TaskMachine(Machine, TaskLedger):
             wire.RunRecord: self._record,
         }
 
-    # --- what the queues tell -------------------------------------------------------------
+    # --- events from the queues -----------------------------------------------------------
 
     def ended(self, vhost: str, queue: str, message: int, end: bytes) -> None:
         record, now_ms = decode_end(end), self._context.now_ms
@@ -168,7 +170,7 @@ class TaskMachine(Machine, TaskLedger):
         if count > DEPLOYS_MAX or len(deploys) > CLUSTER_DEPLOYS_MAX:
             del deploys[next(at for at, each in enumerate(deploys) if each.vhost == largest)]
 
-    # --- what stays in the log ------------------------------------------------------------
+    # --- records retained in the log ------------------------------------------------------
 
     def ids_between(self, low: int, high: int) -> array[int]:
         blocks = self.history.ids_between(low, high)

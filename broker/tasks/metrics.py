@@ -1,6 +1,6 @@
-"""Prometheus metrics of tasks and workers, for the shards that a node leads.
+"""Prometheus metrics for tasks and workers, from the shards that a node leads.
 
-The counts are those of the shard, so they go on when its leader changes or all nodes restart.
+The counters are replicated shard state, so they survive failovers and full cluster restarts.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from broker.wire.plans import TOPOLOGY
 from broker.wire.status import NodeStatus
 
 ALWAYS: Final = ("success", "failure", "retry", "lost")
-"""States that have a series before their first run, which a rate would not see otherwise."""
+"""States exported even at zero, because `rate()` would otherwise miss their first run."""
 _OF_TASK: Final = ("vhost", "task", "shard")
 
 
 def task_families(status: NodeStatus) -> Iterator[Metric]:
-    """Return the metrics of the shards that this node leads."""
+    """Yield the task and worker metric families for the shards that this node leads."""
     serving = [each.shard for each in status.shards if each.in_service]
     led = {number: status.tasks[number] for number in serving if number in status.tasks}
     tasks = [

@@ -1,10 +1,11 @@
-"""The numbers of each task name in one shard, in slices of 10 s and of 5 minutes.
+"""Per-task statistics of one shard, in time slices of 10 seconds and 5 minutes.
 
-    a task ends --> the open slice of 10 s --its time is over--> closed --NumbersSeal--> a page
-                          '--> the open slice of 5 minutes --> the same, and the trends
+    a run finishes --> open 10 s slice --interval elapses--> closed --NumbersSeal--> a page
+                          '--> open 5 min slice --> likewise, and the trends
 
-A slice is closed by the first task that ends after it, so a shard without tasks does nothing. Pages
-stay in the log, and the state only knows where. So it does not grow with names and time.
+A slice is closed by the first run that finishes after its interval, so an idle shard does no work.
+Pages stay in the log and the state holds only their positions, so that it does not grow with the
+number of names and slices.
 """
 
 from __future__ import annotations
@@ -21,38 +22,39 @@ from broker.wire.task_ends import TaskEnd
 from broker.wire.tasks import COARSE_MS, FINE_MS, OTHER_TASKS, SPANS_MS
 
 NAMES_MAX: Final = 1000
-"""Task names of one virtual host in a shard. Further ones count as `OTHER_TASKS`, until one has
-not run for a week."""
+"""Maximum number of task names per virtual host in a shard. Further names are counted as
+`OTHER_TASKS` until an existing one has not run for a week.
+"""
 SHARD_NAMES_MAX: Final = 5000
-"""The same limit for all virtual hosts together, because their number is not limited."""
+"""Maximum number of task names across all virtual hosts, whose number is unlimited."""
 
 ByName: TypeAlias = dict[str, TaskCounts]
 Trends: TypeAlias = dict[tuple[str, str], Trend]
 Closed: TypeAlias = tuple[int, dict[str, bytes]]
-"""The beginning of a slice, and the encoded `ByName` of each virtual host."""
+"""A closed slice: its start time and the encoded `ByName` of each virtual host."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class SealedPage(msgspec.Struct, frozen=True, array_like=True):
-    """Slices that are in the log."""
+    """A reference to a page of slices stored in the log."""
 
-    first_ms: int  #: the beginning of the first one
-    last_ms: int  #: and of the last one
-    id: int  #: of the `NumbersSeal`
+    first_ms: int  #: start of the first slice
+    last_ms: int  #: start of the last slice
+    id: int  #: command ID of the `NumbersSeal`
 
 
 class Slices(msgspec.Struct, array_like=True):
-    """The slices of one length, the oldest first."""
+    """The slices of one resolution, oldest first."""
 
     step_ms: int
-    start_ms: int = 0  #: of the open slice
-    open: dict[str, ByName] = {}  #: by virtual host
+    start_ms: int = 0  #: start of the open slice
+    open: dict[str, ByName] = {}  #: keyed by virtual host
     closed: list[Closed] = []
     pages: list[SealedPage] = []
 
     def move_on(self, now_ms: int) -> None:
-        """Close the open slice, if its time is over."""
+        """Close the open slice if its interval has elapsed."""
         start_ms = now_ms - now_ms % self.step_ms
         if start_ms == self.start_ms:
             return
@@ -62,11 +64,11 @@ class Slices(msgspec.Struct, array_like=True):
         self.forget(now_ms)
 
     def oldest_kept_ms(self, now_ms: int) -> int:
-        """Return the beginning of the oldest slice that somebody may want to see."""
+        """Return the start of the oldest slice that must still be retained."""
         return now_ms - SPANS_MS[self.step_ms] - self.step_ms
 
     def forget(self, now_ms: int) -> None:
-        """Forget the slices that are too old."""
+        """Discard the slices and pages that are past their retention period."""
         oldest_ms = self.oldest_kept_ms(now_ms)
         while self.pages and self.pages[0].last_ms < oldest_ms:
             del self.pages[0]
@@ -74,20 +76,19 @@ class Slices(msgspec.Struct, array_like=True):
             del self.closed[0]
 
     def seal(self, id: int, first_ms: int, count: int) -> None:
-        """Replace the oldest closed slices by the page in the command with this id, if it is made
-        of them."""
+        """Replace the oldest closed slices with a page, unless it was built from other slices."""
         if 0 < count <= len(self.closed) and self.closed[0][0] == first_ms:
             self.pages.append(SealedPage(first_ms, self.closed[count - 1][0], id))
             del self.closed[:count]
 
 
 def encoded(counts: dict[str, ByName]) -> dict[str, bytes]:
-    """Return the counts of each virtual host, as a closed slice has them."""
+    """Encode the counts of each virtual host for a closed slice."""
     return {vhost: _encode(names) for vhost, names in counts.items()}
 
 
 def with_slice(trends: Trends, counts: dict[str, ByName], start_ms: int) -> Trends:
-    """Return the trends with the runs of one more slice."""
+    """Return the trends updated with the runs of one more slice."""
     return trends | {
         (vhost, name): trends[vhost, name].plus(runs, start_ms)
         for vhost, names in counts.items()
@@ -96,25 +97,26 @@ def with_slice(trends: Trends, counts: dict[str, ByName], start_ms: int) -> Tren
 
 
 class ShardNumbers(msgspec.Struct, array_like=True, dict=True):
-    """All numbers of one shard. A checkpoint has this as it is."""
+    """All task statistics of one shard. This struct is stored in checkpoints unchanged."""
 
     fine: Slices = msgspec.field(default_factory=lambda: Slices(FINE_MS))
     coarse: Slices = msgspec.field(default_factory=lambda: Slices(COARSE_MS))
-    """Its open slice lacks what is in the open slice of `fine`."""
-    trends: Trends = {}  #: by virtual host and name; without the open slice of `fine`
+    """The open coarse slice does not yet include the open slice of `fine`."""
+    trends: Trends = {}  #: keyed by (virtual host, task); excludes the open slice of `fine`
 
     def of_step(self, step_ms: int) -> Slices:
         return self.fine if step_ms == FINE_MS else self.coarse
 
     @cached_property
     def _name_counts(self) -> Counter[str]:
-        """The number of `trends` by virtual host. It is derived, so no checkpoint has it."""
+        """The number of `trends` per virtual host. It is derived, so it is not checkpointed."""
         return Counter(vhost for vhost, _ in self.trends)
 
     def count(self, vhost: str, end: TaskEnd, now_ms: int, *, per_vhost: bool = True) -> None:
-        """Count a run that ends now.
+        """Count a run that has just finished.
 
-        per_vhost: if false, virtual hosts share `NAMES_MAX`, as before `Feature.FAIR_SHARES`.
+        Args:
+            per_vhost: If false, virtual hosts share `NAMES_MAX`, as before `Feature.FAIR_SHARES`.
         """
         fine = self.fine
         if now_ms >= fine.start_ms + FINE_MS:

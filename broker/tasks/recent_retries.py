@@ -1,7 +1,7 @@
-"""Counts the retries and crashes of each task name in the last minutes, for health checks.
+"""Counts of each task's retries and crashes in the last few minutes, for health checks.
 
-No checkpoint has these counts and no command depends on them, so replicas need not agree. A
-restarted node has them again after a few minutes.
+The counts are not checkpointed and no command depends on them, so replicas need not agree. A
+restarted node rebuilds them within a few minutes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MINUTE_MS: Final = 60_000
 
 
 class Retries(NamedTuple):
-    retried: int = 0  #: without the crashes
+    retried: int = 0  #: excluding crashes
     crashed: int = 0
 
 
@@ -25,7 +25,7 @@ class RecentRetries:
         self._minutes: dict[int, dict[tuple[str, str], Retries]] = {}
 
     def count(self, vhost: str, end: TaskEnd, now_ms: int) -> None:
-        """Count a run after which its task runs again."""
+        """Count a run that ended in a retry or a crash."""
         minute = now_ms // MINUTE_MS
         if minute not in self._minutes:
             self._minutes = {**self._recent(now_ms), minute: {}}

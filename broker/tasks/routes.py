@@ -1,4 +1,4 @@
-"""Plan the operations about tasks: check each one, ask the shards, and join their answers."""
+"""Routing of task operations: validation, fan-out to the shards, and merging of responses."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ NUMBERS: Final = "task.numbers"
 WORKERS: Final = "task.workers"
 DEPLOYS: Final = "task.deploys"
 SIZE: Final = "task.size"
-"""The kinds of the questions."""
+"""The kinds of queries sent to shards."""
 
 AHEAD_MS_MAX: Final = 60_000
-"""How far the time of a deploy may be ahead of the cluster's clock."""
+"""How far a deploy marker may be ahead of the cluster's clock."""
 STATES_MAX: Final = 64
-"""Of a filter, with repetitions. A search looks through them for each kind of row."""
+"""Maximum number of states in a filter, including duplicates. Searches scan them per row kind."""
 ID_FILTERS: Final = ("task_id", "root_id", "group_id", "parent_id", "leads_to")
 BOUNDS: Final = (
     ("limit", 1, wire.RECORDS_MAX),
@@ -46,14 +46,14 @@ T = TypeVar("T")
 
 
 class TaskRoutes:
-    """Plans the operations of this node's clients."""
+    """Plans the task operations of this node's clients."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._shards = range(1, cluster.config.shards)
 
     def plan(self, caller: plans.Caller, operation: wire.TaskOperation) -> plans.Plan:
-        """Return the command or the questions for an operation."""
+        """Validate an operation, and return the command or the shard queries that carry it out."""
         if isinstance(operation, wire.SearchHistory | wire.ListFailures):
             operation = replace(operation, filter=_with_recorded_ids(operation.filter))
             if is_fold_label(operation.filter.cause):
@@ -93,7 +93,7 @@ class TaskRoutes:
         return [plans.Send(plans.TOPOLOGY, encode(command))]
 
     def _record(self, caller: plans.Caller, operation: wire.RecordRun) -> plans.Plan:
-        """Prefer the queue's shard, so that one clock orders all runs of a task."""
+        """Record a run, preferably in its queue's shard, so that one clock orders a task's runs."""
         cluster = self._cluster
         if decode_end(operation.end) is None:
             plans.refuse_if("end is not the record of a run, or exceeds a limit")
@@ -105,7 +105,7 @@ class TaskRoutes:
         return [plans.Send(shard, encode(converted(wire.RunRecord, operation, caller)))]
 
     def _cursors(self, after: tuple[int, ...]) -> dict[int, int]:
-        """Return where a search goes on, for each shard that has more."""
+        """Return the position at which a search resumes in each shard that has more rows."""
         if after and len(after) != len(self._shards):
             plans.refuse_if("after is not the `next` of an answer of this cluster")
         listed = after or [NEWEST] * len(self._shards)
@@ -120,7 +120,7 @@ class TaskRoutes:
 
     def _search(self, caller: plans.Caller, operation: wire.SearchHistory) -> plans.Gather:
         def join(steps: dict[int, Step]) -> wire.FoundTasks:
-            # A shard that has more may have a row that is newer than those of the others.
+            # An unfinished shard may still have rows newer than those returned by other shards.
             unfinished = [(step.reached_ms, shard) for shard, step in steps.items() if step.before]
             reached = max(unfinished, default=(0, 0))
             found = sorted(
@@ -180,14 +180,14 @@ class TaskRoutes:
 def _gather(
     seq: int, kind: str, asked: dict[int, Any], answer: type[T], join: Callable[[dict[int, T]], Any]
 ) -> plans.Gather:
-    """Return a question for each of these shards. join: gets the answers by shard."""
+    """Plan a query to each shard in `asked`. `join` merges the responses, keyed by shard."""
 
     def replied(answers: list[msgspec.Raw]) -> Replied:
         decoded = (msgspec.msgpack.decode(each, type=answer) for each in answers)
         return Replied(seq, join(dict(zip(asked, decoded, strict=True))))
 
     queries = [plans.ask(shard, kind, question) for shard, question in asked.items()]
-    # A shard has moved to another node: the client asks again.
+    # NOT_FOUND means that a shard has moved to another node, so the client retries.
     return plans.Gather(queries, replied, lambda code, text: code == Code.NOT_FOUND)
 
 
@@ -197,7 +197,7 @@ def _with_recorded_ids(wanted: wire.TaskFilter) -> wire.TaskFilter:
 
 
 def _fault(operation: Any) -> str:
-    """Return which number or text of an operation is out of bounds; "" if none is."""
+    """Describe the first field of an operation that is out of bounds, or return ""."""
     for part in (operation, getattr(operation, "filter", operation)):
         if fault := plans.number_fault(part, BOUNDS):
             return fault

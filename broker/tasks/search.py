@@ -1,6 +1,7 @@
-"""One step of a search in a shard's history: from a row towards the oldest, for some milliseconds.
+"""A single step of a history search, which scans one shard backward for a few milliseconds.
 
-The core reads no clock, so it counts what the step has done. A unit stands for a microsecond.
+The core never reads a clock, so a step is bounded by counting units of work. One unit corresponds
+to about a microsecond.
 """
 
 from __future__ import annotations
@@ -30,15 +31,15 @@ from broker.wire.tasks import EndedTask, FailureCause, TaskFilter, add_causes
 UNITS_MAX: Final = 2500
 ANSWER_BYTES: Final = 256 << 10
 NEWEST: Final = (1 << 63) - 1
-"""In place of a row's number, where a search begins."""
+"""The cursor value that starts a search at the newest row."""
 
 
 class HistoryQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`SearchHistory` or `ListFailures`, as one shard is asked."""
+    """The per-shard query for `SearchHistory` and `ListFailures`."""
 
     vhost: str
     filter: TaskFilter
-    before: int  #: only rows with lower numbers
+    before: int  #: scan only rows with lower numbers
     limit: int = 0
     tracebacks: bool = False
     messages: bool = False
@@ -46,17 +47,17 @@ class HistoryQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Step(msgspec.Struct, array_like=True):
-    """What a shard has found, and how far it came."""
+    """The result of one search step in one shard, with the position at which to resume."""
 
-    rows: list[tuple[int, EndedTask]] = []  #: with their numbers, the newest first
+    rows: list[tuple[int, EndedTask]] = []  #: (row number, row), newest first
     causes: list[FailureCause] = []
-    before: int = 0  #: where the search goes on; 0: nowhere
-    reached_ms: int = 0  #: no row before that one is newer
-    left: int = 0  #: rows before that one
+    before: int = 0  #: cursor for the next step; 0 if the search is complete
+    reached_ms: int = 0  #: upper bound on the time of the rows not yet scanned
+    left: int = 0  #: number of rows not yet scanned
 
 
 class Search:
-    """One step in one shard that this node leads."""
+    """Executes one search step in a shard that this node leads."""
 
     def __init__(
         self, shard: Shard, summaries: Summaries, question: HistoryQuestion, oldest_ms: int
@@ -71,7 +72,7 @@ class Search:
         self._before = min(question.before, end)
 
     def rows(self) -> Step:
-        """Return the next rows that meet the filter."""
+        """Return the next batch of matching rows."""
         found: list[tuple[int, EndedTask]] = []
         size = 0
         for first, at in self._parts():
@@ -87,16 +88,16 @@ class Search:
         return self._step(Step(rows=found))
 
     def causes(self) -> Step:
-        """Return the causes of the next rows that meet the filter."""
+        """Return the failure causes of the next batch of matching rows."""
         causes: dict[tuple[str, str], FailureCause] = {}
         for first, at in self._parts():
             add_causes(causes, self._failures(first, at))
         return self._step(Step(causes=list(causes.values())))
 
     def _parts(self) -> Iterator[tuple[int, int | None]]:
-        """Yield the parts of the history that can have a wanted row, while the step lasts.
+        """Yield the segments that may contain matching rows, until the step's budget is spent.
 
-        A part is the number of its first row, and its place among the blocks; None: in memory.
+        A segment is (number of its first row, block index). The index is None for in-memory rows.
         """
         history, known, may_be_in = self._history, self._summaries.known, self._sieve.may_be_in
         while self._before > history.first and self._units < UNITS_MAX:
@@ -119,7 +120,7 @@ class Search:
         return self._summaries.learn(id, block)
 
     def _taken(self, first: int, at: int | None) -> Iterator[tuple[int, EndedTask]]:
-        """Yield the rows of a part that meet the filter, with their numbers, the newest first."""
+        """Yield (row number, row) for the matching rows of a segment, newest first."""
         history, takes = self._history, self._sieve.takes
         if at is None:
             rows = decoded(history.rows[first - history.first : self._before - history.first])
@@ -153,7 +154,7 @@ class Search:
         ]
 
     def _shown(self, row: EndedTask) -> EndedTask:
-        """Return a row without the large parts that nobody has asked for."""
+        """Strip a row's traceback and message payload unless the query requested them."""
         end, question = row.end, self._question
         if not question.tracebacks:
             end.traceback = ""

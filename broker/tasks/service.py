@@ -1,4 +1,4 @@
-"""The task service of a node: the history and the numbers of tasks, gone workers, deploys."""
+"""A node's task service: task history, statistics, disconnected workers and deploy markers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from broker.wire.plans import TOPOLOGY, Caller, Plan
 
 
 class _Led(NamedTuple):
-    """What this node keeps for a shard while it leads it."""
+    """The state that this node keeps for a shard while it is the leader."""
 
     shard: Shard
     sealing: Sealing
@@ -32,7 +32,7 @@ class _Led(NamedTuple):
 
 
 class TaskService(Service):
-    """Knows what became of tasks and workers, from the settlements in the queues."""
+    """Tracks the outcomes of tasks and the fate of workers, based on message settlements."""
 
     machine = TaskMachine
     operations = get_args(wire.TaskOperation)
@@ -48,7 +48,7 @@ class TaskService(Service):
         return self._routes.plan(caller, operation)
 
     def register(self, questions: Questions) -> None:
-        """Register the questions. A turn has one of the heavy ones."""
+        """Register the query handlers, allowing one expensive query per loop iteration."""
         views, heavy = self._views, WEIGHT_PER_TURN
         questions.register(
             routes.ROWS, HistoryQuestion, lambda *asked: self._search(*asked).rows(), heavy
@@ -93,7 +93,7 @@ class TaskService(Service):
             led.summaries.forget_trimmed(led.shard)
 
     def _tell_workers(self, shard: Shard, entry: AppliedEntry, command: Revoke) -> None:
-        """Let running tasks see that they are revoked, also in a worker that reads no messages."""
+        """Notify workers of a revocation, so that running tasks see it even in a blocked worker."""
         replies = (each for each in entry.effects if type(each) is Reply)
         own = (each.value for each in replies if each[:2] == (command.session, command.seq))
         _, held = next(own, (0, 0))
@@ -103,7 +103,7 @@ class TaskService(Service):
 
     @staticmethod
     def _learn(led: _Led, entry: AppliedEntry) -> None:
-        """Keep the summaries of the blocks that an entry has added."""
+        """Cache the summaries of the blocks that a log entry has added."""
         history, first = led.shard.machine[TaskMachine].history, command_id(entry.index, 0)
         for id in history.ids_between(first, last_id(entry.index)):
             block = entry.commands[id - first]
@@ -112,7 +112,7 @@ class TaskService(Service):
                 led.summaries.learn(id, block)
 
     def _seal(self) -> None:
-        """Propose one block. If there are rows for more, the next turn proposes the next one."""
+        """Propose one block, and schedule the next loop iteration to propose any further one."""
         for led in self._serving():
             if led.sealing.is_due() and led.sealing.seal_rows():
                 self._cluster.defer(self._seal)
@@ -129,7 +129,7 @@ class TaskService(Service):
         return lambda: {"tasks": {number: look() for number, look in looks.items()}}
 
     def known(self, what: str) -> dict[str, Any]:
-        """Tell of the shards led here, unless every node has all shards."""
+        """Return the status of the shards led by this node, unless every node has every shard."""
         cluster = self._cluster
         if what != "status" or len(cluster.listed()) <= cluster.config.replication_factor:
             return {}

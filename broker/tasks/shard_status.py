@@ -1,4 +1,4 @@
-"""What the status of a node says of the tasks and workers of a shard."""
+"""The task and worker section of a node's status, for one shard."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from broker.wire.tasks import SPANS_MS, Deploy
 
 DEPLOYS_SHOWN: Final = 50
 VHOST_DEPLOYS_SHOWN: Final = 3
-"""A status has the newest deploys of the cluster, and at least this many of each virtual host."""
+"""A status includes the cluster's newest deploys, and at least this many per virtual host."""
 
 
 def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
-    """Take a snapshot of a shard. Any thread may call the function, which makes its status."""
+    """Snapshot a shard, and return a function that builds its status from any thread."""
     machine = shard.machine[TaskMachine]
     numbers, history = machine.numbers, machine.history
     trends, start_ms, opened = (
@@ -32,7 +32,7 @@ def look_at(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
         numbers.fine.start_ms,
         encoded(numbers.fine.open),
     )
-    # A shard without a leader misses why a session ends: the worker may have said goodbye.
+    # A leaderless shard misses the reason why a session ended, which may be a clean shutdown.
     seen = ShardTasks(
         now_ms=now_ms,
         workers=[
@@ -71,7 +71,7 @@ def _recent(deploys: list[Deploy]) -> list[Deploy]:
 
 def _status(vhost: str, task: str, trend: Trend, retries: Retries, now_ms: int) -> TaskStatus:
     lately, failing = trend.lately(now_ms), trend.failing
-    # Runs from before its failures began would make them look rarer than they are.
+    # Including runs from before the failures started would understate the failure rate.
     counted = failing if failing and failing.at_ms > now_ms - LATELY_MS else lately
     return TaskStatus(
         vhost=vhost,

@@ -1,4 +1,4 @@
-"""Keeps the summaries of a shard's blocks in its leader's memory, so that a search reads few."""
+"""The leader's in-memory cache of block summaries, which lets searches skip most blocks."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ from broker.tasks.machine import TaskMachine
 from broker.wire.tasks import HistorySeal
 
 READ_AHEAD: Final = 25
-"""Blocks that a new leader reads in a tick, until it knows all."""
+"""Number of blocks that a new leader reads per tick until it has cached all summaries."""
 CAUSES_BYTES_MAX: Final = 2048
-"""Longer lists of causes stay on disk."""
+"""Maximum size of a cached list of causes. Longer lists are read from disk when needed."""
 ON_DISK: Final = b"on disk"
 KINDS_MAX: Final = 10_000
 
 
 def block_of(shard: Shard, id: int) -> HistorySeal:
-    """Return a block that the history still has."""
+    """Read a retained history block from the log."""
     command = shard.stored(id)
     assert isinstance(command, HistorySeal), (shard.number, id)
     return command
 
 
 class Summaries:
-    """The summaries of one shard that this node has read, by the ids of their blocks."""
+    """The cached block summaries of one shard, keyed by block ID."""
 
     def __init__(self) -> None:
         self.known: dict[int, Summary] = {}
-        self._kinds: dict[Kind, Kind] = {}  #: most blocks have the same ones: one object for each
+        self._kinds: dict[Kind, Kind] = {}  #: interned, because most blocks share the same kinds
         self._derived: dict[bool, dict[int, bytes]] = {False: {}, True: {}}
         """The cached results of `causes`, by `fold` and block."""
-        self._unread = 1 << 63  #: blocks with lower ids may be unknown
+        self._unread = 1 << 63  #: blocks with lower IDs may not be cached yet
 
     def learn(self, id: int, block: HistorySeal) -> Summary:
-        """Keep the summary of a block, and return it."""
+        """Cache and return the summary of a block."""
         summary = decode_summary(block.summary)
         if len(self._kinds) > KINDS_MAX:
             self._kinds.clear()
@@ -52,9 +52,11 @@ class Summaries:
         return summary
 
     def causes(self, shard: Shard, id: int, *, fold: bool) -> tuple[bytes, int]:
-        """Return the encoded causes of a known block, and the units of work that this took.
+        """Return the encoded causes of a cached block, and the units of work spent on them.
 
-        fold: sum up the rare ones. The result is cached, because dashboards repeat their search.
+        Args:
+            fold: Whether to merge rare causes. The result is cached, because dashboards repeat
+                the same search.
         """
         summary, units = self.known[id], 0
         if (cached := self._derived[fold].get(id)) is not None:
@@ -75,7 +77,7 @@ class Summaries:
         return packed, units
 
     def read_ahead(self, shard: Shard) -> bool:
-        """Read some blocks that are not known yet, the newest first; False: there are none."""
+        """Cache a batch of unread summaries, newest first. Return False if none are left."""
         if not self._unread:
             return False
         ids = shard.machine[TaskMachine].history.ids
@@ -87,7 +89,7 @@ class Summaries:
         return True
 
     def forget_trimmed(self, shard: Shard) -> None:
-        """Forget the blocks that the history does not have any more."""
+        """Evict the summaries of blocks that have been trimmed from the history."""
         ids = shard.machine[TaskMachine].history.ids
         lowest = ids[0] if ids else 1 << 63
         for id in [id for id in self.known if id < lowest]:

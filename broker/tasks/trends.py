@@ -1,9 +1,9 @@
-"""How one task name does lately, beside how it usually does: what findings and metrics need.
+"""The recent and usual behavior of each task name, for health checks and metrics.
 
-    well --a slice in which a tenth of the runs fail--> failing, since that slice
-         <--50 runs without a failure, or few failures in the last minutes--
+    healthy --a slice in which at least 10% of the runs fail--> failing since that slice
+            <--50 runs without a failure, or few failures in the last minutes--
 
-All of it follows from the slices of 10 s, with whole numbers only.
+Everything is derived from the 10-second slices using only integer arithmetic.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from broker.wire.tasks import DAY_MS
 
 MINUTE_MS: Final = 60_000
 WELL_RUNS: Final = 50
-"""So many runs without a failure end a time of failures."""
+"""Number of consecutive successful runs after which a task is no longer failing."""
 
 
 class Runs(NamedTuple):
-    """The runs of some time. Retries and what did not run count only for the durations."""
+    """Run totals for a period. Retries and tasks that never ran contribute only to durations."""
 
-    at_ms: int = 0  #: when that time began
-    ended: int = 0  #: succeeded, or failed for good
+    at_ms: int = 0  #: start of the period
+    ended: int = 0  #: runs that succeeded or failed permanently
     failed: int = 0
-    timed: int = 0  #: runs with a duration
+    timed: int = 0  #: runs that have a duration
     ran_us: int = 0
 
     def plus(self, more: Runs) -> Runs:
@@ -40,26 +40,26 @@ class Runs(NamedTuple):
 
 
 class Trend(msgspec.Struct, frozen=True, array_like=True):
-    """All runs of one task name in the closed slices, also in those that are forgotten."""
+    """Cumulative statistics of one task name over all closed slices, including discarded ones."""
 
     states: tuple[int, ...] = (0,) * len(EndState)
     ran_us: int = 0
-    last_ms: int = 0  #: the beginning of the last slice with a run
-    minutes: tuple[Runs, ...] = ()  #: the last ones with a run
-    usual: Runs = Runs()  #: the runs before these; each day they count half
-    failing: Runs | None = None  #: since it began to fail; None: it is well
+    last_ms: int = 0  #: start of the most recent slice with a run
+    minutes: tuple[Runs, ...] = ()  #: the most recent minutes that had runs
+    usual: Runs = Runs()  #: runs before those minutes, with their weight halved each day
+    failing: Runs | None = None  #: runs since the task started failing; None if it is healthy
     in_a_row: int = 0  #: failures since the last slice with a success
     well: int = 0  #: runs since the last slice with a failure
-    failed_ms: int = 0  #: of the last failure, as the next two
+    failed_ms: int = 0  #: time of the last failure, which the next two fields describe
     error: str = ""
     message: str = ""
 
     def lately(self, now_ms: int) -> Runs:
-        """Return the runs of the last minutes."""
+        """Return the totals for the last few minutes."""
         return _sum(each for each in self.minutes if each.at_ms + MINUTE_MS > now_ms - LATELY_MS)
 
     def plus(self, counts: TaskCounts, start_ms: int) -> Trend:
-        """Return the trend with the runs of one more slice."""
+        """Return this trend updated with the runs of one more slice."""
         succeeded, failed = counts.states[EndState.SUCCESS], counts.failed
         runs = Runs(start_ms, succeeded + failed, failed, sum(counts.ran.values()), counts.ran_us)
         minutes, usual = self._minutes_with(runs)

@@ -1,9 +1,9 @@
-"""What a shard's leader does for its history: it packs rows and slices, and keeps the limits.
+"""History maintenance on a shard's leader: packing rows and slices, and enforcing limits.
 
-    enough rows, or closed slices, in memory    HistorySeal, NumbersSeal: one in a turn
-    too old, or too much on this node's disk    HistoryTrim: the oldest blocks of all shards first
+    enough rows or closed slices in memory    HistorySeal, NumbersSeal: one per loop iteration
+    too old, or too large on this node        HistoryTrim: the oldest blocks of all shards first
 
-Only the leader compresses. So the state does not depend on a node's version of zlib.
+Only the leader compresses, so the replicated state does not depend on a node's zlib version.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ from broker.wire.task_counts import pack_page
 from broker.wire.tasks import HistoryTrim, NumbersSeal
 
 PAGE_BYTES: Final = 64 << 10
-"""Closed slices of this size make a page."""
+"""Size of closed slices at which they are packed into a page."""
 LATE_MS: Final = 3_600_000
-"""What is too old goes so much later, if it is no block: few tasks must not cost an entry each."""
+"""Delay before expired rows and pages are trimmed, so that rare tasks do not cost an entry each."""
 
 
 class Sealing:
-    """Packs the rows and slices of one shard, during one term of its leader."""
+    """Packs one shard's rows and slices during a single leadership term."""
 
     def __init__(self, shard: Shard) -> None:
         self._shard, self._machine = shard, shard.machine[TaskMachine]
-        self._sealed = 0  #: rows with lower numbers are in a proposed block
-        self._paged_ms: dict[int, int] = {}  #: by step: the first slice of the last proposed page
+        self._sealed = 0  #: rows with lower numbers are already in a proposed block
+        self._paged_ms: dict[int, int] = {}  #: start of the last proposed page, by resolution
 
     def is_due(self) -> bool:
-        """Whether the rows may fill a block. This is quick."""
+        """Return whether there may be enough rows to fill a block. This check is cheap."""
         history = self._machine.history
         return len(history.rows) >= blocks.BLOCK_ROWS or history.open_bytes >= blocks.BLOCK_BYTES
 
     def seal_rows(self) -> bool:
-        """Propose a block, if there are enough rows for one; return whether there were."""
+        """Propose a block if there are enough rows, and return whether one was proposed."""
         history = self._machine.history
         first = max(self._sealed, history.first)
         start = first - history.first
@@ -52,11 +52,11 @@ class Sealing:
         return count > 0
 
     def trimmed(self) -> None:
-        """Begin again with the oldest row: a trim may have made proposed blocks void."""
+        """Restart from the oldest row, because a trim may have invalidated proposed blocks."""
         self._sealed = 0
 
     def seal_slices(self) -> None:
-        """Propose a page, if there are enough closed slices for one."""
+        """Propose a page if there are enough closed slices to fill one."""
         numbers = self._machine.numbers
         for slices in (numbers.fine, numbers.coarse):
             closed = _page_of(slices)
@@ -83,14 +83,15 @@ def _packed(closed: list[Closed]) -> bytes:
 
 
 def page_for(vhost: str, closed: list[Closed]) -> bytes:
-    """Return the page with the counts of one virtual host in these slices."""
+    """Pack one virtual host's counts from these slices into a page."""
     return pack_page((start_ms, counts[vhost]) for start_ms, counts in closed if vhost in counts)
 
 
 def trim(cluster: Cluster, *, share: float = 0) -> None:
-    """Propose to forget what exceeds the limits, in the shards that this node leads.
+    """Propose deleting history that exceeds the limits, in the shards that this node leads.
 
-    share: of the history, to delete in any case because a node is short of space.
+    Args:
+        share: Fraction of the history to delete regardless, because a node is low on space.
     """
     limits, now_ms = cluster.shard_zero.machine[TaskMachine].limits, cluster.unix_ms
     shards = [shard for shard in cluster.shards.values() if shard.number != TOPOLOGY]
@@ -108,7 +109,7 @@ def trim(cluster: Cluster, *, share: float = 0) -> None:
         keep_from_ms = bisect_left(range(1 << 62), True, keep_from_ms, key=fits)
     for shard, history in zip(shards, histories, strict=True):
         if not shard.in_service or cluster.shard_zero.applied < history.limits_index:
-            continue  # this node does not know the newest limits yet
+            continue  # this node has not applied the latest limits yet
         before = history.first_since(keep_from_ms)
         if history.rows and history.rows[0][0] < too_old_ms - LATE_MS:
             before = history.first + bisect_left(history.rows, too_old_ms, key=lambda row: row[0])
@@ -117,7 +118,7 @@ def trim(cluster: Cluster, *, share: float = 0) -> None:
             slices.pages and slices.pages[0].last_ms < slices.oldest_kept_ms(now_ms) - LATE_MS
             for slices in (numbers.fine, numbers.coarse)
         )
-        # After a recovery, shard 0 may lack the limits that this shard has followed.
+        # After a recovery, shard 0 may lack the limits that this shard has already applied.
         is_off, index = limits.keep_ms == 0, max(limits.index, history.limits_index)
         has_changed = (is_off, index) != (history.is_off, history.limits_index)
         if before > history.lowest or has_changed or has_old_pages:

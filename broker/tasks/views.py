@@ -1,4 +1,4 @@
-"""Answers the questions about tasks that need no search: numbers, workers, deploys, sizes."""
+"""Handlers for task queries that need no search: statistics, workers, deploys and sizes."""
 
 from __future__ import annotations
 
@@ -15,43 +15,43 @@ from broker.tasks.upkeep import page_for
 from broker.wire import tasks as wire
 
 PAGES_MAX: Final = 24
-"""Pages of numbers that one step reads."""
+"""Maximum number of statistics pages read per step."""
 TASKS_SHOWN_MAX: Final = 2000
-"""Lost tasks in the answer of one shard: those of the workers that went last."""
+"""Maximum number of tasks in a shard's list of lost workers. Recent workers take precedence."""
 
 
 class VhostQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """Ask what a shard has of one virtual host."""
+    """A query for a shard's data about one virtual host."""
 
     vhost: str
 
 
 class NumbersQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`CountTasks`, as one shard is asked."""
+    """The per-shard query for `CountTasks`."""
 
     vhost: str
     step_ms: int
     since_ms: int
-    before_ms: int  #: only pages that begin earlier; `NEWEST`: and the slices in memory
+    before_ms: int  #: only pages that start earlier; `NEWEST` also includes in-memory slices
 
 
 _decode_pages = msgspec.msgpack.Decoder(dict[str, bytes]).decode
 
 
 class TaskViews:
-    """The handlers of these questions."""
+    """Answers per-shard queries for statistics, workers, deploys and history size."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def numbers(self, view: View, question: NumbersQuestion) -> tuple[list[bytes], int]:
-        """Return pages, and the next `before_ms`; 0 if there are no more."""
+        """Return pages of statistics and the next `before_ms`, which is 0 after the last page."""
         numbers, vhost = view.machine[TaskMachine].numbers, question.vhost
         slices = numbers.of_step(question.step_ms)
         since_ms = max(question.since_ms, slices.oldest_kept_ms(self._cluster.unix_ms))
         found = []
         if question.before_ms == NEWEST:
-            # The open slice of 10 s is a part of the open slice of 5 minutes.
+            # The open 10-second slice belongs to the open 5-minute slice.
             opened = [numbers.fine] if slices is numbers.fine else [slices, numbers.fine]
             here = [*slices.closed, *((slices.start_ms, encoded(each.open)) for each in opened)]
             found.append(page_for(vhost, [each for each in here if each[0] >= since_ms]))
@@ -66,7 +66,7 @@ class TaskViews:
         return found, wanted[PAGES_MAX - 1].first_ms if len(wanted) > PAGES_MAX else 0
 
     def workers(self, view: View, question: VhostQuestion) -> list[wire.GoneWorker]:
-        """Return the workers that went in the last day."""
+        """Return the workers that disconnected in the last 24 hours."""
         gone = view.machine[TaskMachine].workers.since(self._cluster.unix_ms - wire.DAY_MS)
         shown, room = [], TASKS_SHOWN_MAX
         for each in reversed(gone):
@@ -77,12 +77,14 @@ class TaskViews:
         return shown
 
     def deploys(self, view: View, question: VhostQuestion) -> list[wire.Deploy]:
-        """Return the deploys, the newest first."""
+        """Return the virtual host's deploy markers, newest first."""
         deploys = view.machine[TaskMachine].deploys
         return [each for each in reversed(deploys) if each.vhost == question.vhost]
 
     def size(self, view: View, question: VhostQuestion) -> wire.HistorySize:
-        """Return what a shard's history has, in all virtual hosts. Shard 0 knows the limits."""
+        """Return the size of a shard's history across virtual hosts. Only shard 0 has the
+        limits.
+        """
         machine = view.machine[TaskMachine]
         history, limits = machine.history, machine.limits
         return wire.HistorySize(

@@ -1,9 +1,9 @@
-"""The workers that consume from one shard, and those that went in the last day.
+"""The workers that consume from a shard, and those that disconnected in the last 24 hours.
 
-    subscribes --> present --its session ends--> gone, with what it held --a day--> forgotten
-                                                   '--another worker ends a lost task: its id
+    subscribes --> present --session ends--> gone, with its in-flight tasks --24 h--> discarded
+                                               '--a lost task is finalized: its ID is recorded
 
-A worker with queues in several shards is in each of them, with what it held there.
+A worker that consumes from several shards appears in each, with the tasks that it had there.
 """
 
 from __future__ import annotations
@@ -21,35 +21,38 @@ from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
 
 GONE_MAX: Final = 1000
-"""Workers that a shard keeps. Beyond this, the virtual host with the most loses one: preferably
-one that shut down cleanly."""
+"""Maximum number of disconnected workers per shard. Beyond it, one is evicted from the largest
+virtual host, preferably one that shut down cleanly.
+"""
 LISTED_MAX: Final = 1000
-"""Lost tasks that are listed of one worker."""
+"""Maximum number of lost tasks listed per worker."""
 ALL_LISTED_MAX: Final = 10_000
-"""The same of all workers. Beyond it, the oldest lists are forgotten."""
+"""Maximum number of lost tasks listed across all workers. The oldest lists are dropped first."""
 WENT_BACK_MAX: Final = 20
-"""Returned tasks that are listed of one worker."""
+"""Maximum number of requeued tasks listed per worker."""
 NAMELESS: Final = "(no name)"
-"""A lost task without a name would still count as unended after a checkpoint."""
+"""Placeholder task name. With an empty name, a task would be pending again after a checkpoint."""
 
 
 class WorkersState(msgspec.Struct, frozen=True, array_like=True):
-    """The workers in a checkpoint."""
+    """The checkpointed form of `ShardWorkers`."""
 
     present: list[GoneWorker] = []
     gone: list[GoneWorker] = []
 
 
 class ShardWorkers:
-    """The present and the gone workers of one shard."""
+    """The connected and recently disconnected workers of one shard."""
 
     def __init__(self, present: Iterable[GoneWorker] = (), gone: Iterable[GoneWorker] = ()) -> None:
         self.present = {each.session: each for each in present}
-        self.gone = list(gone)  #: the oldest first
+        self.gone = list(gone)  #: oldest first
         self.unended: dict[tuple[str, int], tuple[GoneWorker, LostTask]] = {}
-        """The listed tasks that nobody has ended yet, by queue and message."""
+        """Listed lost tasks that are pending finalization, keyed by (queue, message ID)."""
         self.unnamed: dict[tuple[str, int], list[LostTask]] = {}
-        """The same of returned tasks. A task that kills its workers is in several lists."""
+        """Listed requeued tasks whose names are not yet known. A poison task is in several
+        lists.
+        """
         for each in self.gone:
             self._list(each)
 
@@ -60,9 +63,9 @@ class ShardWorkers:
         self.present.setdefault(worker.session, worker)
 
     def had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
-        """Note what a session held when it ended."""
+        """Record the messages that a session had in flight when it ended."""
         for id, queue in lost:
-            # A worker that was cut off went on with the task, and is gone again.
+            # The worker was only disconnected, kept running the task, and has now been lost again.
             if (earlier := self.unended.pop((queue, id), None)) is not None:
                 _was_not_lost(*earlier)
         if (worker := self.present.get(session)) is not None:
@@ -71,9 +74,10 @@ class ShardWorkers:
             worker.went_back = _oldest(returned, WENT_BACK_MAX)
 
     def went(self, session: int, reason: str, now_ms: int, *, per_vhost: bool = True) -> None:
-        """Note that a session has ended.
+        """Record that a session has ended.
 
-        per_vhost: if false, eviction ignores virtual hosts, as before `Feature.FAIR_SHARES`.
+        Args:
+            per_vhost: If false, eviction ignores virtual hosts, as before `Feature.FAIR_SHARES`.
         """
         worker = self.present.pop(session, None)
         if worker is None:
@@ -102,11 +106,11 @@ class ShardWorkers:
         self._unlist(gone.pop(next(clean, candidates[0])))
 
     def since(self, at_ms: int) -> list[GoneWorker]:
-        """Return the workers that went after this time, the oldest first."""
+        """Return the workers that disconnected after `at_ms`, oldest first."""
         return [each for each in self.gone if each.at_ms > at_ms]
 
     def ended(self, queue: str, message: int, end: TaskEnd) -> str:
-        """Note the end of a task. Return the name of the worker with which it was lost, or ""."""
+        """Record a task's final state. Return the name of the worker that lost it, or ""."""
         found = self.unended.pop((queue, message), None)
         if found is None:
             return ""
@@ -118,7 +122,7 @@ class ShardWorkers:
         return worker.worker
 
     def name_returned(self, queue: str, message: int, end: TaskEnd) -> None:
-        """Note which task a message was that has gone back."""
+        """Record the task name and ID of a requeued message."""
         for task in self.unnamed.pop((queue, message), ()):
             task.task_id, task.task = end.task_id, end.task or NAMELESS
 
@@ -131,7 +135,7 @@ class ShardWorkers:
                 self.unnamed.setdefault((task.queue, task.message), []).append(task)
 
     def _unlist(self, worker: GoneWorker) -> None:
-        """Forget which tasks a worker had."""
+        """Discard a worker's lists of lost and requeued tasks."""
         for task in worker.tasks:
             if not task.task_id and not task.task:
                 self.unended.pop((task.queue, task.message), None)
@@ -147,6 +151,6 @@ def _oldest(held: list[Held], most: int) -> list[LostTask]:
 
 
 def _was_not_lost(worker: GoneWorker, task: LostTask) -> None:
-    """The task had ended in time, or it went on because its worker was only cut off."""
+    """Unlist a task that finished in time, or kept running on a merely disconnected worker."""
     worker.tasks.remove(task)
     worker.lost -= 1
