@@ -1,4 +1,4 @@
-"""`python -m broker.cli` is `raftmq`."""
+"""Entry point for `python -m broker.cli`, which is equivalent to `raftmq`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Commands that are made from an action: its fields are the arguments and options.
+"""Generation of commands from actions, whose fields become arguments and options.
 
---dry-run                           what the action plans, and nothing changes
-a question, or --yes --> the action --> what it reports, or the same as JSON
+--dry-run                             print the action's plan and change nothing
+confirmation or --yes --> the action --> print its report as text or JSON
 
-An action that only reads has no question, and can be repeated with --watch.
+Read-only actions never prompt, and support --watch.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ COMPLETIONS: Final = {
     ("exchange", "source"): exchange_names,
     ("cluster", "node"): node_names,
 }
-"""Kind of action and argument -> the names that a shell offers."""
+"""Shell completion functions, keyed by (command group, argument name)."""
 
 
 def add_actions(group: click.Group) -> None:
-    """Add the commands of all actions that begin with the name of the group.
+    """Add a command for each action that belongs to the group.
 
-    A command that the group has already stays: it does more than its action.
+    An existing command of the same name is kept, because it extends its action.
     """
     for action in actions_of(group.name or ""):
         verb = action.command.split()[1]
@@ -97,13 +97,13 @@ def show_action(action: ReadAction, url: str, as_json: bool) -> None:
 
 @contextmanager
 def progress_of_actions() -> Iterator[None]:
-    """Show how far the actions in this block are, if they take long."""
+    """Display the progress of long-running actions in this block."""
     with ProgressLine() as line, told_to(line):
         yield
 
 
 def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: bool) -> None:
-    """Plan an action, ask, do it, and print its report."""
+    """Plan an action, ask for confirmation, perform it, and print its report."""
     with connected(url) as client:
         with progress_of_actions():
             plan = action.plan(client)
@@ -126,20 +126,20 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
 
 
 def parameters(action: type[Definition]) -> list[Decorator]:
-    """Return the arguments and options for the fields of an action."""
+    """Return the click arguments and options for an action's fields."""
     made = (_parameter(action, field) for field in msgspec.structs.fields(action))
     return [each for each in made if each is not None]
 
 
 def field_names(action: type[Definition], given: dict[str, Any]) -> dict[str, Any]:
-    """Return what a command was given, by the names of the action's fields."""
+    """Map a command's parameter values to the names of the action's fields."""
     fields = msgspec.structs.fields(action)
     names = {parts_of(each.type).in_command.name: each.name for each in fields}
     return {names.get(name, name): value for name, value in given.items()}
 
 
 def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> Decorator | None:
-    """Return the argument or option for a field; None if only HTTP has it."""
+    """Return the click argument or option for a field, or None if the field is HTTP-only."""
     kind, meta, in_command = parts_of(field.type)
     if in_command.is_only_http:
         return None
@@ -172,7 +172,7 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
     if field.required and not in_command.is_option:
         names = COMPLETIONS.get((action.command.split()[0], field.name))
         if action.command.endswith((" create", " add")):
-            names = None  # it is to be a new one
+            names = None  # the name must be new, so there is nothing to complete
         number = _number(meta) if kind is int else None
         return click.argument(called, type=number, shell_complete=names, metavar=metavar)
     if field.required:
@@ -200,7 +200,7 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
 
 
 def _numbers(context: click.Context, _: click.Parameter, text: str | None) -> tuple[int, ...]:
-    """Return the value of an option that has numbers with commas."""
+    """Parse an option value that consists of comma-separated integers."""
     words = (text or "").strip("[]").replace(",", " ").split()
     if not all(word.isascii() and word.isdigit() and len(word) <= 19 for word in words):
         raise click.BadParameter("write whole numbers with commas, as in 7,0,12")

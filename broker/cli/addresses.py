@@ -1,12 +1,12 @@
-"""Finds the HTTP port of a node from its port for clients, and the other way round.
+"""Discovery of a node's HTTP port from its client port, and vice versa.
 
-So every command accepts any address of a cluster:
+This lets every command accept any address of a cluster:
 
-    raftmq://host:port    the port for clients; the node answers there with its HTTP port
-    http://host:port      the HTTP port; the node's status has its port for clients
+    raftmq://host:port    the client port, on which the node reports its HTTP port
+    http://host:port      the HTTP port, whose status page includes the client port
 
-`raftmqs://` and `https://` are the same with TLS. If a URL has the wrong one of the two ports, the
-commands notice it and use the other.
+`raftmqs://` and `https://` are the TLS variants. If a URL has the wrong one of the two ports, the
+commands detect this and use the other.
 """
 
 from __future__ import annotations
@@ -26,22 +26,23 @@ from broker.system.host_names import NAMES
 from broker.wire.status import NodeStatus, decode_status
 
 HTTP_PORT = 7652
-"""The default HTTP port. It is tried for older nodes, which do not report theirs."""
+"""The default HTTP port, which is tried for older nodes that do not report theirs."""
 TOLD_S = 2.0
-"""Longest time for a node to report its HTTP port."""
+"""Timeout for a node to report its HTTP port."""
 _SCHEMES = ("raftmq", "raftmqs")
 _NEXT_URL = re.compile(r"\s+|,(?=[A-Za-z][A-Za-z0-9+.-]*://)")
 
 
 class NotReachable(Exception):
-    """From this address, the node's other port cannot be found or reached. The text says why."""
+    """The node's other port cannot be discovered or reached from the given address."""
 
 
 def split_urls(texts: Iterable[str]) -> list[str]:
-    """Split texts into single URLs. A `raftmq://` URL may have several nodes, separated by commas.
+    """Split strings into individual URLs. A `raftmq://` URL may list several nodes with commas.
 
-    Raise `ConfigError` for anything else. Its message does not quote the text, which may have a
-    password.
+    Raises:
+        ConfigError: If a scheme is not supported. The message omits the URL, which may contain a
+            password.
     """
     urls: list[str] = []
     for url in (part.strip(",") for text in texts for part in _NEXT_URL.split(text)):
@@ -56,7 +57,7 @@ def split_urls(texts: Iterable[str]) -> list[str]:
 
 
 class HttpSide:
-    """The HTTP port of one node. It is found at the first request."""
+    """The HTTP endpoint of one node. Its port is discovered on the first request."""
 
     def __init__(
         self,
@@ -66,16 +67,23 @@ class HttpSide:
         login: tuple[str, bytes] | None,
         told_s: float = TOLD_S,
     ) -> None:
-        """node: host:port in the URL. told_s: longest time for the node to report the port."""
-        self.place = url  #: URL of the HTTP port if it is known; otherwise the given URL
+        """Create an endpoint without connecting to it.
+
+        Args:
+            node: The host:port from the URL.
+            told_s: Timeout for the node to report its HTTP port.
+        """
+        self.place = url  #: the HTTP URL once it is known, otherwise the given URL
         self._node, self._trust, self._login = node, trust, login
         self._told_s = told_s
 
     def ask(
         self, path: str, timeout_s: float = TIMEOUT_S, body: bytes | None = None, method: str = ""
     ) -> tuple[int, bytes]:
-        """Send a request. Return (HTTP status, body). Raise `NotReachable`, `NoTls` or another
-        `OSError`."""
+        """Send a request and return (HTTP status, body).
+
+        Raise `NotReachable`, `NoTls` or another `OSError` if there is no response.
+        """
         if not is_http_url(self.place):
             self.place = http_url_of(self._node, self._trust, self._told_s)
         try:
@@ -86,17 +94,17 @@ class HttpSide:
 
 
 class NodeSearch:
-    """Sends a request to the nodes at some addresses over HTTP, one after the other."""
+    """Tries an HTTP request on each of several nodes in turn."""
 
     def __init__(self, texts: Iterable[str], told_s: float = TOLD_S) -> None:
-        """Raise `ConfigError` if a text is not a URL. told_s: see `HttpSide`."""
+        """Parse the URLs, or raise `ConfigError`. See `HttpSide` for `told_s`."""
         self._urls, self._told_s = split_urls(texts), told_s
         self._silent: list[str] = []
         self._reasons: list[str] = []
-        self.asked: HttpSide | None = None  #: the node that got the last request
+        self.asked: HttpSide | None = None  #: the node that received the most recent request
 
     def sides(self) -> Iterator[HttpSide]:
-        """Yield the HTTP port of each node, without connecting to any."""
+        """Yield the HTTP endpoint of each node, without connecting."""
         from broker.client.session.login import PASSWORD_KEY, Login
         from broker.client.session.url import parse_url
 
@@ -114,8 +122,10 @@ class NodeSearch:
     def answers(
         self, path: str, timeout_s: float = TIMEOUT_S, body: bytes | None = None, method: str = ""
     ) -> Iterator[tuple[int, bytes]]:
-        """Yield (HTTP status, body) of each node that answers. A node gets the request only if the
-        caller asks for the next answer."""
+        """Yield (HTTP status, body) from each node that responds.
+
+        A node is contacted only when the caller requests the next response.
+        """
         for side in self.sides():
             self.asked = side
             try:
@@ -127,7 +137,7 @@ class NodeSearch:
 
     @property
     def fault(self) -> str:
-        """Return why no node answered."""
+        """An explanation of why no node responded."""
         silent = [f"no node answers at {', '.join(self._silent)}"] if self._silent else []
         return "; ".join(silent + self._reasons) or "--url does not name a node"
 
@@ -141,7 +151,7 @@ def _asked(
     login: tuple[str, bytes] | None = None,
     method: str = "",
 ) -> tuple[int, bytes]:
-    """Call `fetch`, and raise `ConfigError` if the URL is not valid."""
+    """Call `fetch`, and raise `ConfigError` if the URL is invalid."""
     try:
         return fetch(url, path, timeout_s, body, trust=trust, login=login, method=method)
     except ValueError as error:
@@ -149,20 +159,24 @@ def _asked(
 
 
 def without_login(url: str) -> str:
-    """Return a URL without user and password, for messages."""
+    """Return a URL without its user name and password, for use in messages."""
     return re.sub(r"//[^/]*@", "//", url)
 
 
 def _node_of(url: str) -> str:
-    """Return host:port of an `http://` URL."""
+    """Return the host:port of an `http://` URL."""
     return without_login(url).partition("://")[2].partition("/")[0]
 
 
 def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -> str:
-    """Return the URL of the HTTP port of the node with this host:port for clients.
+    """Return the HTTP URL of the node whose client address is `node` (host:port).
 
-    trust: the CA for the node's certificate; None: no TLS. told_s: longest time for the answer.
-    Raise `NotReachable` if the port cannot be found.
+    Args:
+        trust: The CA for the node's certificate, or None to connect without TLS.
+        told_s: Timeout for the node's response.
+
+    Raises:
+        NotReachable: If the HTTP port cannot be discovered.
     """
     host, port = split_address(node)
     if not port:
@@ -194,7 +208,7 @@ def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -
             f"set the port yourself, as in {usual}"
         )
     if http_host in WILDCARDS or (trust is not None and http_host == reached):
-        return _url(host, http_port, trust)  # by name, because the certificate may lack the address
+        return _url(host, http_port, trust)  # use the name; the certificate may not list the IP
     url = _url(http_host, http_port, trust)
     if is_here(http_host) and not is_here(reached) and _boot_at(url, trust) != boot:
         raise NotReachable(
@@ -205,9 +219,10 @@ def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -
 
 
 def client_url(url: str) -> str:
-    """Return a URL for clients. For `http://` addresses, ask the nodes there for it.
+    """Return a `raftmq://` URL, querying the nodes for it if given `http://` addresses.
 
-    Raise `ConfigError` if no node answers with one.
+    Raises:
+        ConfigError: If no node reports its client address.
     """
     urls = split_urls([url])
     if not any(map(is_http_url, urls)):
@@ -225,7 +240,7 @@ def client_url(url: str) -> str:
 
 
 def at_nodes(url: str, nodes: str) -> str:
-    """Replace the nodes in a `raftmq://` URL. nodes: host:port, separated by commas."""
+    """Replace the nodes in a `raftmq://` URL with a comma-separated list of host:port."""
     scheme, _, rest = url.partition("://")
     authority, slash, path = rest.partition("/")
     login, at, _ = authority.rpartition("@")
@@ -233,13 +248,12 @@ def at_nodes(url: str, nodes: str) -> str:
 
 
 def http_ports(nodes: Iterable[str]) -> list[str]:
-    """Return those of these host:port that are HTTP ports."""
+    """Return the host:port addresses that respond to HTTP."""
     return [node for node in nodes if _speaks_http(f"http://{node}")]
 
 
 def _client_addresses(url: str) -> tuple[list[str], bool]:
-    """Ask a node over HTTP for the ports for clients. Return (host:port of the nodes, whether they
-    use TLS)."""
+    """Query a node over HTTP, and return (client addresses of all nodes, whether they use TLS)."""
     try:
         code, answer = _asked(url, "/status")
         if why := refusal_of(code, answer):
@@ -269,16 +283,15 @@ def _client_addresses(url: str) -> tuple[list[str], bool]:
 
 
 def client_addresses(status: NodeStatus) -> list[str]:
-    """Return host:port for clients of the nodes in a status, first of the node that reports it."""
+    """Return the client addresses in a node's status, starting with the node's own."""
     peers = [peer.client_address for peer in status.peers if peer.connected]
     found = [split_address(address) for address in (status.client_address, *peers)]
     return [_authority(host, port) for host, port in found if port]
 
 
 def _told_by(host: str, port: int, told_s: float = TOLD_S) -> tuple[str, int] | None:
-    """Ask a port for clients for (address of the HTTP port, boot). Return None if it is another
-    port."""
-    # Imported here, because most commands do not need it.
+    """Query a client port for (HTTP address, boot ID). Return None if it is not a client port."""
+    # Imported late, because most commands do not need it.
     import zmq
 
     from broker.protocol import Denied, ProtocolError, decode_answers
@@ -301,8 +314,8 @@ def _told_by(host: str, port: int, told_s: float = TOLD_S) -> tuple[str, int] | 
 
 
 def _told_with_tls(node: str, trust: Trust, told_s: float) -> tuple[str, int] | None:
-    """Like `_told_by`, with TLS. Raise `NotReachable` if the node's certificate is not valid."""
-    # Imported here, because most commands do not need it.
+    """Like `_told_by`, but over TLS. Raise `NotReachable` if the certificate is invalid."""
+    # Imported late, because most commands do not need it.
     from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT
     from broker.client.session.tls_link import TlsLink
     from broker.client.session.wake_signal import WakeSignal
@@ -330,7 +343,7 @@ def _told_with_tls(node: str, trust: Trust, told_s: float) -> tuple[str, int] | 
 
 
 def _question() -> bytes:
-    """Return a frame that a node refuses. The refusal has the address of its HTTP port."""
+    """Return a handshake frame that a node rejects, revealing its HTTP address in the response."""
     from broker.protocol import Hello, encode_operations
 
     return encode_operations(0, [Hello(0, 0, b"", "/", "", {}, 0, {})])
@@ -344,7 +357,7 @@ def _speaks_http(url: str, trust: Trust | None = None) -> bool:
 
 
 def _boot_at(url: str, trust: Trust | None = None) -> int:
-    """Return the number of the present start of the node with this HTTP port; 0: not known."""
+    """Return the boot ID of the node at an HTTP URL, or 0 if it is unknown."""
     try:
         return decode_status(fetch(url, "/status", trust=trust)[1]).boot
     except (OSError, msgspec.DecodeError):
@@ -352,7 +365,7 @@ def _boot_at(url: str, trust: Trust | None = None) -> int:
 
 
 def _boot_of_session(node: str) -> int:
-    """Return the same number from the node with this port for clients; 0: not known."""
+    """Return the boot ID of the node at a client address, or 0 if it is unknown."""
     from broker.client import Client
 
     try:

@@ -1,4 +1,4 @@
-"""The options with which commands select messages, and the output of commands that change them."""
+"""Options for selecting messages, and the shared flow of commands that change them."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from broker.wire.queues import MessageView
 
 COUNT_MAX = 10_000
-"""The question for confirmation counts up to this number of messages, and then says "at least"."""
+"""Maximum number of messages counted for a prompt, which says "at least" beyond it."""
 NAMED = 5
-"""Most names of tasks in a hint."""
+"""Maximum number of task names in a hint."""
 STATE_ALIASES: Final = {
     "in-flight": "checked_out",
     "in_flight": "checked_out",
@@ -55,15 +55,15 @@ filter_options = options(
 )
 
 
-class _State(click.Choice):  # type: ignore[type-arg]  # click 8.1 knows no type there
-    """A state of messages, by its name or by its name in tables: `dead` means `parked`."""
+class _State(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.1
+    """A message state, given by its protocol name or by one of `STATE_ALIASES`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return super().convert(STATE_ALIASES.get(value, value), param, ctx)
 
 
 def state_option(default: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return the option --state with this default."""
+    """Return the --state option with the given default."""
     return click.option(
         "--state",
         type=_State(STATES),
@@ -77,7 +77,7 @@ def state_option(default: str) -> Callable[[Callable[..., None]], Callable[..., 
 def selection(
     queue: str, state: str, task: str | None, older_than: str | None, ids: tuple[str, ...]
 ) -> list[Selection]:
-    """Convert the options into selections. Each task id needs a selection of its own."""
+    """Convert filter options into selections. Each task ID requires a separate selection."""
     from broker.client.queues.selection import Selection
 
     age = seconds(older_than)
@@ -85,7 +85,7 @@ def selection(
     tasks = [id for id in ids if not id.isdecimal()]
     chosen = [Selection(queue, state, task, id, age) for id in tasks]
     if numbers:
-        # Message numbers apply in any state, unless the user has named one.
+        # Message numbers match in any state, unless the user has specified one.
         source = click.get_current_context().get_parameter_source("state")
         has_state = source is ParameterSource.COMMANDLINE
         chosen.append(Selection(queue, state, task, None, age, numbers, ids_in_state=has_state))
@@ -112,7 +112,9 @@ def change_messages(
 ) -> None:
     """Count the selected messages, ask for confirmation, change them, and print the result.
 
-    verb: name of the change, for example "move". states: replaces `state` if there are several.
+    Args:
+        verb: The name of the change, such as "move".
+        states: Several states to select instead of the single `state`.
     """
     from broker.client.queues import selection as sel
 
@@ -148,7 +150,7 @@ def change_messages(
 
 
 def hint_at_tasks(client: Client, chosen: list[Selection]) -> None:
-    """If --task has only a part of a name, print the full names that contain it."""
+    """Print the full task names that contain --task, in case only part of a name was given."""
     word = (chosen[0].task or "").lower()
     if not word:
         return
@@ -164,7 +166,7 @@ def hint_at_tasks(client: Client, chosen: list[Selection]) -> None:
 def _target(
     verb: str, to: str | None, exchange: str | None, routing_key: str | None
 ) -> Target | None:
-    """Return the target in the options; None: the change has its own target."""
+    """Return the destination given by the options, or None if the change implies its own."""
     if verb != "move":
         return None if to is None else ("", to)
     if (to is None) == (exchange is None):

@@ -1,9 +1,9 @@
-"""Asks for confirmation before a command makes a change that cannot be undone.
+"""Confirmation prompts for commands that make irreversible changes.
 
---yes               do not ask
+--yes               skip the prompt
 --dry-run           only show what would be done
-with a terminal     ask; after any answer except yes, nothing changes and the exit code is 1
-without a terminal  end with exit code 2; a few commands continue without the question
+with a terminal     prompt; any answer but yes changes nothing and exits with 1
+without a terminal  exit with 2, except for a few commands that proceed without a prompt
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ class Declined(click.ClickException):
 
 
 class Interrupted(Declined):
-    """The user pressed Ctrl-C or Ctrl-D at the question."""
+    """The user pressed Ctrl-C or Ctrl-D at the prompt."""
 
     exit_code = 130
 
 
 def confirm(question: str, *, yes: bool, alone: bool = False) -> None:
-    """Ask for confirmation. Raise `Declined` unless the answer is yes.
+    """Ask for confirmation, and raise `Declined` unless the user agrees.
 
-    yes: do not ask. alone: without a terminal, continue instead of raising a `UsageError`.
+    Args:
+        yes: Skip the prompt.
+        alone: Without a terminal, proceed instead of raising `UsageError`.
     """
     if yes:
         return
@@ -49,14 +51,14 @@ def confirm(question: str, *, yes: bool, alone: bool = False) -> None:
         with without_line():
             agreed = click.confirm(escape_controls(question), err=True)
     except click.Abort:
-        click.echo(err=True)  # end the line of the question
+        click.echo(err=True)  # end the prompt's line
         raise Interrupted("interrupted: nothing was changed") from None
     if not agreed:
         raise Declined("nothing was changed")
 
 
 def prompt(question: str, **how: Any) -> str:
-    """Ask the user for a text, and return it. how: options of `click.prompt`."""
+    """Prompt the user for a string. Keyword arguments are passed to `click.prompt`."""
     ask: Callable[..., Any] = click.prompt
     with without_line():
         return str(ask(escape_controls(question), err=True, **how))

@@ -1,4 +1,4 @@
-"""Opens the session of a command with the cluster. Errors become one sentence with advice."""
+"""Client sessions for commands, with errors converted into one-line messages with advice."""
 
 from __future__ import annotations
 
@@ -44,16 +44,16 @@ url_option = address_option(DEFAULT_URL, ("RAFTMQ_URL", "RAFTMQ_HTTP_URL"), ADDR
 
 
 class NoAnswer(click.ClickException):
-    """No node has answered. If a request was sent, it may or may not have been done."""
+    """No node responded. A request that was already sent may or may not have taken effect."""
 
     exit_code = 2
 
 
 @contextmanager
 def connected(url: str) -> Iterator[Client]:
-    """Open a client of the cluster at this URL, and close it at the end of the `with` block.
+    """Connect to the cluster at `url` for the duration of the `with` block.
 
-    A command with --watch keeps the client for its next run.
+    With --watch, the client stays open and is reused for the next refresh.
     """
     kept = kept_clients()
     client = kept.pop(url, None) if kept is not None else None
@@ -76,8 +76,8 @@ def connected(url: str) -> Iterator[Client]:
 
 
 def _opened(url: str) -> Client:
-    """Return a connected client. If the URL has a node's HTTP port, find its port for clients."""
-    # Imported here, because commands that do not need it start faster without it.
+    """Return a connected client, discovering the client port if the URL has the HTTP port."""
+    # Imported late to keep startup fast.
     from broker.client import Client
 
     client = Client(url, name="raftmq")
@@ -111,7 +111,7 @@ def _advice(error: RaftMQError) -> str:
 
 
 def _list_of(text: str) -> str:
-    """Return the advice to list the existing queues, exchanges or policies."""
+    """Return a hint on how to list the kind of object that an error message mentions."""
     if "to no queue" in text:
         return "; `raftmq exchange bindings` lists the bindings"
     found = re.search(r"\b(queue|exchange|policy) '", text)
@@ -122,7 +122,7 @@ def _list_of(text: str) -> str:
 
 
 def seconds(text: str | None, option: str = "--older-than") -> float | None:
-    """A duration: 90, 90s, 15m, 1h30m, 2h, 1d."""
+    """Parse a duration such as 90, 90s, 15m, 1h30m or 1d into seconds."""
     if text is None:
         return None
     from broker.client.session.durations import duration
@@ -137,7 +137,7 @@ def seconds(text: str | None, option: str = "--older-than") -> float | None:
 
 
 def per_second(text: str | None) -> float | None:
-    """Parse a rate such as 50, 0.5/s or 600/min, and return it per second."""
+    """Parse a rate such as 50, 0.5/s or 600/min into events per second."""
     if text is None:
         return None
     from broker.wire.rate_spellings import parse_rate  # late, to keep startup fast
@@ -157,7 +157,7 @@ def per_second(text: str | None) -> float | None:
 def options(
     *parts: Callable[[Callable[..., None]], Callable[..., None]],
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Combine several options into one decorator. The help shows them in this order."""
+    """Combine several options into one decorator, preserving their order in the help."""
 
     def add(command: Callable[..., None]) -> Callable[..., None]:
         for part in reversed(parts):

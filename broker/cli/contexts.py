@@ -1,9 +1,9 @@
-"""`raftmq context ...`: saves names for clusters, and finds the address for each command.
+"""Contexts, which are saved names for clusters, and resolution of each command's address.
 
-    --url  >  --context  >  RAFTMQ_CONTEXT  >  RAFTMQ_URL  >  `raftmq context use`  >  this machine
+    --url  >  --context  >  RAFTMQ_CONTEXT  >  RAFTMQ_URL  >  `raftmq context use`  >  localhost
 
-The names are in a file that only its owner can read, because a URL may have a password. Users may
-edit it:
+Contexts are stored in a file that only its owner can read, because a URL may contain a password.
+Users may edit the file:
 
     {"current": "prod", "contexts": {"prod": "raftmqs://192.0.2.1,192.0.2.2//"}}
 """
@@ -43,10 +43,10 @@ _FIELDS: Final = ("current", "contexts")
 
 @dataclass(slots=True)
 class Contexts:
-    """The content of the file."""
+    """The contents of the contexts file."""
 
     urls: dict[str, str] = field(default_factory=dict)
-    current: str = ""  #: the context that `raftmq context use` has set; "": none
+    current: str = ""  #: the context selected by `raftmq context use`, or ""
 
     def url(self, name: str) -> str:
         """Return the URL of a context. Raise `ConfigError` if it does not exist."""
@@ -57,14 +57,14 @@ class Contexts:
 
 
 def file_path() -> Path:
-    """Return the path of the file, in the user's folder for settings."""
+    """Return the path of the contexts file in the user's configuration directory."""
     given = os.environ.get("XDG_CONFIG_HOME", "")
     folder = given if os.path.isabs(given) else os.path.expanduser("~/.config")
     return Path(folder) / "raftmq" / "contexts.json"
 
 
 def read() -> Contexts:
-    """Read the file. Raise `ConfigError` with the file and the line if it is not valid."""
+    """Read the contexts file. Raise `ConfigError` with the path and line if it is invalid."""
     path = file_path()
     try:
         data = path.read_bytes()
@@ -91,7 +91,9 @@ class _Twice(ValueError):
 
 
 def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Convert a JSON object. Refuse repeated names, because `json` would silently use the last."""
+    """Build a JSON object, rejecting duplicate keys, of which `json` would silently keep the
+    last.
+    """
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
@@ -122,11 +124,11 @@ def _checked(path: Path, text: str, said: object) -> Contexts:
 
 
 def write(contexts: Contexts) -> None:
-    """Replace the file. Only its owner can read the new one."""
+    """Replace the contexts file atomically with one that only its owner can read."""
     path = file_path()
     if str(path).startswith("~"):
         raise ConfigError("there is no home directory: set XDG_CONFIG_HOME")
-    path = path.resolve()  # it may be a link into a folder under version control
+    path = path.resolve()  # may be a symlink into a directory under version control
     text = json.dumps(
         {"current": contexts.current, "contexts": contexts.urls}, indent=2, ensure_ascii=False
     )
@@ -143,7 +145,7 @@ def write(contexts: Contexts) -> None:
 
 
 def without_password(url: str) -> str:
-    """Return a URL with a masked password, for messages."""
+    """Return a URL with its password masked, for use in messages."""
     scheme, separator, rest = url.partition("://")
     login, at, place = rest.rpartition("@")
     user, colon, _ = login.partition(":")
@@ -154,19 +156,19 @@ def without_password(url: str) -> str:
 
 
 def context_names(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
-    """Return the contexts that begin with this text, for the completion in shells."""
+    """Complete a context name."""
     with suppress(ConfigError):
         return sorted(name for name in read().urls if name.startswith(begun))
     return []
 
 
 class UrlOption(click.Option):
-    """The option --url. Its value can come from a context."""
+    """The --url option, whose value can also come from a context."""
 
     def consume_value(
         self, ctx: click.Context, opts: Mapping[str, Any]
     ) -> tuple[Any, ParameterSource]:
-        """Like click's method, but a context takes precedence over environment and default."""
+        """Resolve the value, giving a context precedence over the environment and the default."""
         value, source = super().consume_value(ctx, opts)
         name, is_typed = ctx.meta.get(_NAMED, ("", False))
         if source is ParameterSource.COMMANDLINE:
@@ -187,7 +189,7 @@ class UrlOption(click.Option):
 
 
 def _current_url() -> str:
-    """Return the URL of the current context; "" if there is none, or the file is not readable."""
+    """Return the current context's URL, or "" if there is none or the file is unreadable."""
     if not os.access(file_path(), os.R_OK):
         return ""
     contexts = read()
@@ -203,8 +205,10 @@ def _note_name(context: click.Context, own: click.Parameter, name: str | None) -
 def address_option(
     default: str | Iterable[str], variables: Iterable[str], help: str, *, multiple: bool = False
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add --url and --context. The command gets the address as `url`; with `multiple`, it gets all
-    addresses as `urls`."""
+    """Return a decorator that adds --url and --context.
+
+    The command receives the address as `url` or, with `multiple`, all addresses as `urls`.
+    """
     url = click.option(
         "--url",
         "urls" if multiple else "url",
@@ -221,7 +225,7 @@ def address_option(
         metavar="NAME",
         envvar=VARIABLE,
         show_envvar=True,
-        is_eager=True,  # before --url
+        is_eager=True,  # must be processed before --url
         expose_value=False,
         callback=_note_name,
         shell_complete=context_names,
@@ -246,10 +250,10 @@ name_argument = click.argument("name", shell_complete=context_names)
 
 @click.group("context", cls=Group)
 def context() -> None:
-    """Give clusters names, and switch between them.
+    """Save cluster addresses under names and switch between them.
 
-    A command uses the first of these: --url, --context, RAFTMQ_CONTEXT, RAFTMQ_URL, the context of
-    `raftmq context use`, this machine.
+    Commands take the address from the first of these that is set: --url, --context, RAFTMQ_CONTEXT,
+    RAFTMQ_URL, the context selected with `raftmq context use`. The default is localhost.
     """
 
 
@@ -257,10 +261,10 @@ def context() -> None:
 @click.argument("name")
 @click.argument("url")
 def add(name: str, url: str) -> None:
-    """Save the cluster at URL as NAME.
+    """Save the cluster address URL as context NAME.
 
-    URL is any address of the cluster. If it has a password, write - for URL, and the command reads
-    it from the standard input.
+    URL is any address of the cluster. If it contains a password, pass - and provide the URL on
+    standard input.
     """
     if not _NAME.fullmatch(name):
         hint = "use up to 64 letters, digits, and any of . _ @ -"
@@ -280,7 +284,7 @@ def add(name: str, url: str) -> None:
 
 
 def _check(url: str) -> None:
-    """Raise `ConfigError` if this is not a valid address of a cluster."""
+    """Raise `ConfigError` unless `url` is a valid cluster address."""
     from broker.client.session.url import parse_url
 
     urls = split_urls([url])
@@ -308,7 +312,7 @@ def use(name: str) -> None:
 
 
 def _warn_of(*variables: str) -> None:
-    """Warn of variables that take precedence over the current context."""
+    """Warn about environment variables that override the current context."""
     for variable in variables:
         if os.environ.get(variable):
             click.echo(f"but {variable} is set here, and takes precedence", err=True)
@@ -317,7 +321,7 @@ def _warn_of(*variables: str) -> None:
 @context.command("list", cls=RepeatableCommand)
 @json_option
 def list_contexts(as_json: bool) -> None:
-    """List the contexts, without their passwords."""
+    """List the contexts, with passwords masked."""
     contexts = read()
     seen = [_shown(contexts, name) for name in sorted(contexts.urls)]
     nothing = "there are no contexts; `raftmq context add` saves one"
@@ -328,7 +332,7 @@ def list_contexts(as_json: bool) -> None:
 @click.argument("name", default="", shell_complete=context_names)
 @json_option
 def show(name: str, as_json: bool) -> None:
-    """Show context NAME, or the current one, without its password."""
+    """Show context NAME or the current context, with its password masked."""
     contexts = read()
     if not (name or os.environ.get(VARIABLE)):
         _warn_of(*_URLS)
@@ -348,7 +352,7 @@ def _shown(contexts: Contexts, name: str) -> dict[str, Any]:
 @context.command("remove")
 @name_argument
 def remove(name: str) -> None:
-    """Remove context NAME. The cluster does not change."""
+    """Remove context NAME. The cluster itself is not affected."""
     contexts = read()
     contexts.url(name)
     del contexts.urls[name]

@@ -1,8 +1,8 @@
-"""Accepts common options before the command too, by moving them behind it.
+"""Support for common options before the command name, by moving them after it.
 
     raftmq --context prod queue list celery  --move-->  raftmq queue list --context prod celery
 
-The command itself parses them. If it does not have such an option, it prints the usual error.
+The command itself parses the options, and reports the usual error for one that it does not have.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ OPTIONS: Final[Sequence[click.Option]] = (
     click.Option(["--dry-run"], is_flag=True, help="Only show what would be done."),
     click.Option(["--yes"], is_flag=True, help="Do not ask for confirmation."),
 )
-"""These options are only for the help and for completion. Each command has its own."""
+"""The common options, declared here for help and completion only. Each command has its own."""
 _KNOWN: Final = {name: option for option in OPTIONS for name in option.opts}
 
 
 def move_options(root: click.Group, words: Sequence[str]) -> list[str]:
-    """Return the words with these options moved behind the command.
+    """Return the arguments with common options moved after the command name.
 
-    Without a command, leave the options out, because the group then only prints its help.
+    If there is no command, the options are dropped, because the group only prints its help.
     """
     command: click.Command = root
     path: list[str] = []
@@ -53,7 +53,7 @@ def move_options(root: click.Group, words: Sequence[str]) -> list[str]:
 
 
 def _first_option(rest: list[str]) -> list[str]:
-    """If the first word is one of these options, remove and return it with its value; else []."""
+    """Pop and return a leading common option and its value, or return [] if there is none."""
     name, equals, _ = rest[0].partition("=") if rest else ("", "", "")
     if name.startswith("-o"):
         name, equals = "-o", equals or name[2:]

@@ -1,8 +1,8 @@
-"""Loads the settings of a command from the environment and the file `.env`, before it starts.
+"""Loading of settings from the environment and the `.env` file before a command runs.
 
     os.environ, .env --load_settings--> os.environ with the valid settings, warnings for the rest
 
-This happens only for commands that read settings, so `--help` and `--version` always work.
+Only commands that read settings trigger this, so `--help` and `--version` always work.
 """
 
 from __future__ import annotations
@@ -31,34 +31,36 @@ from broker.errors import ConfigError
 
 ENV_FILE = ".env"
 FILE_NAME = "RAFTMQ_ENV_FILE"
-"""Variable with the name of another file. If it is empty, no file is read."""
+"""The variable that names an alternative to `.env`. If it is empty, no file is read."""
 _NO_COMMAND = ("-h", "--help", "--help-all", "--version")
 _LIKE_NODE = ("dev", "demo")
-"""Commands that start nodes. The nodes read the same settings as `raftmq node`."""
+"""Commands that start nodes, and therefore read the same settings as `raftmq node`."""
 DATA_FILE = "data.mdb"
-"""A data directory with this file is not new. The name is repeated here, because importing
-`raftlog.store.environment` takes long."""
+"""The file that marks a data directory as initialized. The name is duplicated here, because
+`raftlog.store.environment` is slow to import.
+"""
 _ONE_OF_A_NODE = "RAFTMQ_SHARDS"
 _SECRETS = {variable(name + end) for name in SECRETS for end in ("", "_file")}
 
 _NAMES_FOR_EVER = ("RAFTMQ_CLUSTER_NAME", "RAFTMQ_DATA_DIR")
 _ODD_END = re.compile(r"""[\s"']\Z""")
-"""A quote or white space at the end of a value. `docker run --env-file` does not remove them."""
+"""Matches a trailing quote or whitespace, which `docker run --env-file` does not strip."""
 
 
 @dataclass(slots=True)
 class Settled:
-    """The sources of the settings, and names that look like settings but are not."""
+    """The origin of each loaded setting, and the names that only resemble settings."""
 
-    places: dict[str, str] = field(default_factory=dict)  #: variable -> file and line
-    misread: list[tuple[Misread, str]] = field(default_factory=list)  #: with the likely name, or ""
-    of_services: list[str] = field(default_factory=list)  #: variables of Kubernetes and Docker
+    places: dict[str, str] = field(default_factory=dict)  #: file and line, by variable
+    #: each with the probably intended name, or ""
+    misread: list[tuple[Misread, str]] = field(default_factory=list)
+    of_services: list[str] = field(default_factory=list)  #: injected by Kubernetes or Docker
 
     def refuse_founding(self, given: Mapping[str, object], data_dir: Path) -> None:
-        """Raise `ConfigError` if a new node would permanently keep a default because the name of a
-        setting is misspelled.
+        """Raise `ConfigError` if a typo would leave a new node with a default permanently.
 
-        given: fields of `Config` that are set. A misspelled name cannot be meant for these.
+        Args:
+            given: The `Config` fields that are set, which a misspelled name cannot be meant for.
         """
         if (data_dir / DATA_FILE).exists():
             return
@@ -73,16 +75,20 @@ class Settled:
 
 
 def sentence(misread: Misread, meant: str) -> str:
-    """Return the warning, without the value."""
+    """Format the warning for an ineffective setting, without revealing its value."""
     advice = f": did you mean {meant}?" if meant and meant != misread.name else "."
     subject = f"{misread.where}: {misread.name}" if misread.name else misread.where
     return f"{subject} {misread.why}{advice}"
 
 
 def load_settings(root: click.Group, words: Sequence[str]) -> Settled:
-    """Put the valid settings for a command into `os.environ`, and warn of others.
+    """Load a command's valid settings into `os.environ`, and warn about the others.
 
-    words: the command line. Raise `ConfigError` if the file or a setting in it cannot be read.
+    Args:
+        words: The command-line arguments.
+
+    Raises:
+        ConfigError: If the file or one of its settings cannot be read.
     """
     reads = _read_by(root, words)
     if not reads:
@@ -94,7 +100,7 @@ def load_settings(root: click.Group, words: Sequence[str]) -> Settled:
     settled = Settled(found.places, of_services=of_services)
     for one in found.misread + _unknown(names_of(root) | ELSEWHERE, found):
         meant = nearest(one.name, names_of(root))
-        # Other unknown names matter only when a node starts, because only nodes have all settings.
+        # Other unknown names matter only when starting a node, which reads all settings.
         if meant in reads or (not meant and (not one.name or _ONE_OF_A_NODE in reads)):
             settled.misread.append((one, meant))
             _warn(sentence(one, meant))
@@ -103,7 +109,7 @@ def load_settings(root: click.Group, words: Sequence[str]) -> Settled:
 
 
 def _without_services(reads: Collection[str]) -> list[str]:
-    """Remove variables that Kubernetes or Docker have set for a service, and return them."""
+    """Remove and return the variables that Kubernetes or Docker injected for a service."""
     found = [
         (name, value)
         for name, value in os.environ.items()
@@ -115,9 +121,10 @@ def _without_services(reads: Collection[str]) -> list[str]:
 
 
 def _drop_empty(reads: Mapping[str, click.Option], found: EnvFile) -> None:
-    """Remove settings without a value, and warn that their defaults apply.
+    """Remove empty settings, and warn that their defaults apply.
 
-    Raise `ConfigError` for a secret without a value, because anyone could use the node without it.
+    Raises:
+        ConfigError: If a secret is empty, because that would leave the node unprotected.
     """
     for name, own in reads.items():
         if name in _NAMES_FOR_EVER and (odd := _ODD_END.search(os.environ.get(name, ""))):
@@ -139,8 +146,7 @@ def _warn(text: str) -> None:
 
 
 def load_env_file(path: Path) -> None:
-    """Put the RAFTMQ_ settings of a file into the environment. Variables that are set already stay
-    as they are."""
+    """Load a file's RAFTMQ_ settings into the environment, without overriding existing ones."""
     if path.is_file():
         _take_over(read_env_file(path, os.environ))
 
@@ -164,7 +170,7 @@ def _take_over(found: EnvFile) -> None:
 
 
 def _read_by(root: click.Group, words: Sequence[str]) -> dict[str, click.Option]:
-    """Return the variables that the command in these words reads, each with its option."""
+    """Return the options of the invoked command, keyed by their environment variables."""
     command: click.Command = root
     reads: dict[str, click.Option] = {}
     for word in words:

@@ -1,4 +1,4 @@
-"""Sends HTTP requests to nodes, for example to read their status."""
+"""A minimal HTTP client for requests to nodes."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ HELD_BACK = (
 )
 
 
-# Do not use a proxy, because it could read passwords and answers.
+# Bypass any proxy, because it could read passwords and responses.
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class NoTls(OSError):
-    """TLS has failed, for example because of the certificate. The text says what to do."""
+    """The TLS handshake failed, for example on the certificate. The message suggests a remedy."""
 
 
 class NoHttp(OSError):
-    """The port does not speak HTTP: for example, it is the port for clients."""
+    """The port does not speak HTTP, for example because it is the client port."""
 
 
 def is_http_url(url: str) -> bool:
@@ -52,21 +52,23 @@ def fetch(
     login: tuple[str, bytes] | None = None,
     method: str = "",
 ) -> tuple[int, bytes]:
-    """Send a request, and return (HTTP status, body).
+    """Send a request and return (HTTP status, body).
 
-    method: "" means POST if there is a body, otherwise GET.
+    Without a password, the request carries a cookie for read-only access if this process can read
+    the cluster secret. Passwords and cookies are sent only over TLS or to the local machine.
 
-    trust: the CA for an https:// URL; None: RAFTMQ_CA, or the CAs of the system.
+    Args:
+        trust: The CA for an https:// URL. Defaults to RAFTMQ_CA or the system's CAs.
+        login: The user name and password. Defaults to those in the environment.
+        method: Defaults to POST if there is a body, and to GET otherwise.
 
-    login: user and password; None: those of the environment. Without a password, and if this
-    process can read the nodes' secret, the request gets a cookie that allows reading. Passwords and
-    cookies are sent only with TLS or to this machine.
-
-    Raise `OSError` if there is no answer: `NoHttp` if the port does not speak HTTP, `NoTls` if TLS
-    fails. Raise `ValueError` if the URL is not valid.
+    Raises:
+        OSError: If there is no response. This is `NoHttp` if the port does not speak HTTP, and
+            `NoTls` if the TLS handshake fails.
+        ValueError: If the URL is invalid.
     """
     if not is_http_url(url):
-        raise ValueError("this is not an http:// URL")  # not quoted: it may have a password
+        raise ValueError("this is not an http:// URL")  # the URL may contain a password
     if "@" in url:
         raise ValueError("an http:// URL of a node has no user and no password")
     try:
@@ -97,25 +99,25 @@ def fetch(
         if isinstance(reason, ssl.SSLError):
             why = client_fault(fault_of(reason), host, ca=trust.ca if trust is not None else "")
             raise NoTls(f"{url} is {why}") from error
-        # A node's port for clients closes the connection after an HTTP request.
+        # A node's client port closes the connection when it receives an HTTP request.
         if isinstance(reason, ConnectionResetError | BrokenPipeError):
             raise NoHttp(f"{url} does not speak HTTP: {error}") from error
         raise
 
 
 def _authorization(host: str, login: tuple[str, bytes] | None) -> dict[str, str]:
-    """Return the header for the login at a host; {} if there is neither a password nor a secret."""
+    """Return the authentication header for a host, or {} without a password or cluster secret."""
     user, password = login or (own_user(), own_password())
     if password:
         return {"Authorization": f"Basic {b64encode(user.encode() + b':' + password).decode()}"}
-    # The cookie is derived from the secret, so only the cluster's own nodes may get it.
+    # The cookie is derived from the secret, so it may be sent only to the cluster's own nodes.
     if (is_here(host) or host.lower() in own_nodes()) and (secret := own_cluster_secret()):
         return {"Cookie": f"{COOKIE}={for_node(secret)}"}
     return {}
 
 
 def refusal_of(code: int, answer: bytes) -> str:
-    """Return the text of a refusal because of the login or the role; "" for other answers."""
+    """Return the error message of a 401 or 403 response, or "" for any other status."""
     if code not in (401, 403):
         return ""
     try:
@@ -125,7 +127,7 @@ def refusal_of(code: int, answer: bytes) -> str:
 
 
 def status_of(url: str) -> NodeStatus | None:
-    """Return the status of the node at this URL; None if it does not answer with one."""
+    """Return the status of the node at `url`, or None if it does not respond with one."""
     try:
         code, body = fetch(url, "/status")
         return decode_status(body) if code == 200 else None

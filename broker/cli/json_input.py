@@ -1,4 +1,4 @@
-"""Decodes JSON that users pass on the command line."""
+"""Decoding of JSON values given on the command line."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from broker.wire.nesting import LEVELS_MAX, refuse_deep_json
 
 
 def decode_json(text: str, parameter: str, kind: Any = Any) -> Any:
-    """Return the value of a parameter.
+    """Decode the JSON value of a command-line parameter.
 
-    Raise `msgspec.DecodeError` if it is not JSON of this kind, and `click.BadParameter` if it is
-    nested deeper than nodes and workers can decode.
+    Raises:
+        msgspec.DecodeError: If the value is not JSON of type `kind`.
+        click.BadParameter: If it is nested more deeply than nodes and workers can decode.
     """
     data = text.encode()
     try:

@@ -1,4 +1,4 @@
-"""Parses `name=value` words: settings of policies, and arguments of queues and exchanges."""
+"""Parsing of `name=value` pairs for policy settings and for queue and exchange arguments."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from broker.wire.booleans import parse_boolean
 from broker.wire.settings import POLICY_FLAGS, POLICY_NUMBERS
 
 DURATIONS = ("message-ttl", "expires", "deduplication-window", "rate-margin")
-"""Settings in milliseconds. Their values may have another unit."""
+"""Settings that are stored in milliseconds, but may be given with another unit."""
 SIZES = ("max-length-bytes",)
 
 
 def settings_from(words: tuple[str, ...]) -> dict[str, Any]:
-    """Parse the settings of a policy, from `name=value` words or from one JSON object."""
+    """Parse policy settings from `name=value` pairs or from a single JSON object."""
     if len(words) == 1 and words[0].lstrip().startswith("{"):
         return {
             name: _number(name, value) if name in POLICY_NUMBERS and type(value) is str else value
@@ -54,7 +54,7 @@ def _from_json(text: str) -> dict[str, Any]:
 
 
 def _number(name: str, text: str) -> int:
-    """Parse a whole number. Durations and sizes may have a unit."""
+    """Parse an integer setting. Durations and sizes may have a unit."""
     from broker.client.session.durations import duration, size
 
     with suppress(ValueError):
@@ -71,14 +71,14 @@ def _number(name: str, text: str) -> int:
 
 
 def arguments_from(words: tuple[str, ...]) -> dict[str, Any] | None:
-    """Parse arguments from `name=value` words. A value that is valid JSON has the type in JSON, for
-    example a number; any other value is text."""
+    """Parse arguments from `name=value` pairs. Values are JSON if valid, and strings otherwise."""
     found: dict[str, Any] = {}
     for word in words:
         name, sign, text = word.partition("=")
         if not name or not sign:
             raise click.BadParameter(f"{word!r} is not name=value", param_hint="--argument")
-        if name.removeprefix("x-") in (*POLICY_NUMBERS, *POLICY_FLAGS):  # has several spellings
+        # accepts units and synonyms
+        if name.removeprefix("x-") in (*POLICY_NUMBERS, *POLICY_FLAGS):
             found[name] = settings_from((word.removeprefix("x-"),))[name.removeprefix("x-")]
             continue
         try:

@@ -1,7 +1,7 @@
-"""Commands that are made from an action of a node: they post it to any node over HTTP.
+"""Generation of commands from node actions, which are posted to any node over HTTP.
 
---dry-run                           what the action would do, and nothing changes
-a question, or --yes --> the action --> what the node answers
+--dry-run                             print the action's plan and change nothing
+confirmation or --yes --> the action --> print the node's response
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from broker.errors import Refused
 
 
 def add_node_actions(group: click.Group) -> None:
-    """Add the commands of all actions of nodes."""
+    """Add a command for each node action to the group."""
     for action in ACTIONS:
         group.add_command(_command(action), action.verb())
 

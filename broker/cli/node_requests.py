@@ -1,4 +1,4 @@
-"""Asks any node of a cluster over HTTP."""
+"""HTTP requests that any node of a cluster can answer."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from broker.cli.progress import ProgressLine
 
 DEFAULT_URL = ",".join(DEFAULT_URLS)
 ANSWER_S = 15.0
-"""Longest time to wait for an answer. A node itself gives up earlier."""
+"""Response timeout. It exceeds the node's own timeout."""
 
 url_option = address_option(DEFAULT_URL, ("RAFTMQ_HTTP_URL", "RAFTMQ_URL"), ADDRESSES_HELP)
 
 
 def ask(url: str, path: str, body: bytes | None = None) -> bytes:
-    """Return the answer of the first node that answers; with a body, send a POST.
+    """Return the response body from the first node that responds. With `body`, send a POST.
 
-    Any other outcome ends the command with an error.
+    Raise `click.ClickException` if that node returns an error or no node responds.
     """
     search = NodeSearch([url])
     with ProgressLine() as say:

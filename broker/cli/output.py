@@ -1,12 +1,12 @@
-"""Prints the output of commands, as a table or as JSON, once or repeatedly.
+"""Command output as text or JSON, printed once or refreshed periodically.
 
-    -o table   text, as wide as the terminal
-    -o json    one JSON value; --json is the same
-    -o jsonl   a line of JSON for each item of a list
-    --watch    repeat every 2 seconds; a terminal shows only the newest output
+    -o table   text that fits the width of the terminal
+    -o json    a single JSON value; --json is equivalent
+    -o jsonl   one line of JSON per list item
+    --watch    refresh every 2 seconds; a terminal shows only the latest output
 
-Commands pass their value and their text to `tell`. `RepeatableCommand` is the class of commands
-that only show something, and adds the option --watch.
+Commands pass their result and its text form to `tell`. Read-only commands use the class
+`RepeatableCommand`, which adds --watch.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _CLIENTS: Final = "broker.cli.output.clients"
 
 
 def _note(place: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-    """Return a callback that saves the value of an option in the context, where `tell` finds it."""
+    """Return a callback that stores an option's value in the click context, for `tell` to read."""
 
     def note(context: click.Context, _: click.Parameter, value: Any) -> None:
         context.meta[place] = value
@@ -60,7 +60,7 @@ def _is_json(context: click.Context, _: click.Parameter, wanted: bool) -> bool:
 
 
 def json_option(command: Callable[..., None]) -> Callable[..., None]:
-    """Add -o and --json. The command gets `as_json`: whether to print JSON."""
+    """Add the -o and --json options. The command receives the result as `as_json`."""
     flag = click.option(
         "--json", "as_json", is_flag=True, callback=_is_json, help="The same as -o json."
     )
@@ -69,7 +69,7 @@ def json_option(command: Callable[..., None]) -> Callable[..., None]:
         "--output",
         type=click.Choice(FORMATS),
         default="table",
-        is_eager=True,  # before --json
+        is_eager=True,  # must be processed before --json
         expose_value=False,
         callback=_note(_FORMAT),
         help="Format of the output; jsonl has a line of JSON for each item.",
@@ -83,10 +83,12 @@ def tell(
     text: str | Callable[[], str],
     rows: Iterable[object] | None = None,
 ) -> None:
-    """Print a value as JSON, or its text.
+    """Print a result in the selected output format.
 
-    rows: the items for `-o jsonl`; by default those of the value if it is a list, otherwise the
-    value itself.
+    Args:
+        text: The text form, or a function that produces it.
+        rows: The items for `-o jsonl`. Defaults to the items of `value` if it is a list, and
+            otherwise to `value` itself.
     """
     if not as_json:
         echo(text if isinstance(text, str) else text())
@@ -103,7 +105,7 @@ def tell_pages(
     text: Callable[[Sequence[object]], str],
     nothing: str,
 ) -> None:
-    """Like `tell`, for a list that may be too long for the memory. Print one page at a time."""
+    """Like `tell`, but print one page at a time, for lists that may not fit in memory."""
     in_lines = as_json and click.get_current_context().meta.get(_FORMAT) == "jsonl"
     seen = 0
     for page in pages:
@@ -152,7 +154,7 @@ class Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command, and reject the empty or repeated values that it would drop."""
+        """Resolve the command, and reject empty or repeated values that it would silently drop."""
         is_unknown = args[0] not in self.commands and not args[0].startswith("-")
         if is_unknown and not ctx.resilient_parsing:
             # click's own suggestions would include hidden commands.
@@ -170,7 +172,7 @@ class Group(click.Group):
         return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Like click's method, which cuts each sentence to one line."""
+        """List the visible commands with their full summaries, which click would truncate."""
         listed = [
             (name, command.get_short_help_str(SENTENCE_MAX))
             for name, command in sorted(self.commands.items())
@@ -194,7 +196,7 @@ def _cluster_options(given: Values) -> dict[str, str]:
 
 
 class RepeatableCommand(click.Command):
-    """A command that only shows something. It has the option --watch."""
+    """A read-only command that supports the --watch option."""
 
     def __init__(
         self, name: str | None, *, params: list[click.Parameter] | None = None, **how: Any
@@ -210,7 +212,9 @@ class RepeatableCommand(click.Command):
         super().__init__(name, params=[*(params or []), watch], **how)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Like click's method, but the next word belongs to `--watch` only if it is a time."""
+        """Parse the arguments, treating the word after `--watch` as its value only if it is a
+        time.
+        """
         return super().parse_args(ctx, _with_watch_value(args))
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -231,7 +235,7 @@ class RepeatableCommand(click.Command):
         return None
 
     def wait(self, ctx: click.Context, length_s: float) -> None:
-        """Wait until the next run. `KeyboardInterrupt` ends the command."""
+        """Wait until the next refresh. Raising `KeyboardInterrupt` ends the command."""
         time.sleep(length_s)
 
 
@@ -265,19 +269,18 @@ class _Interval(click.FloatRange):
 
 
 def repeat_every(context: click.Context, every_s: float) -> None:
-    """Repeat the command even without --watch."""
+    """Make the command refresh periodically even without --watch."""
     if context.meta[_EVERY] is None:
         context.meta[_EVERY] = every_s
 
 
 def is_repeated() -> bool:
-    """Whether this command is repeated. It must not change anything then."""
+    """Return whether the command runs repeatedly, in which case it must not change anything."""
     return click.get_current_context().meta.get(_EVERY) is not None
 
 
 def kept_clients() -> dict[str, Client] | None:
-    """Return the clients that a repeated command keeps for its next run, by URL. None: the command
-    runs once."""
+    """Return the clients that --watch keeps open, by URL, or None if the command runs once."""
     context = click.get_current_context(silent=True)
     return None if context is None else context.meta.get(_CLIENTS)
 
@@ -288,7 +291,7 @@ def repeat(
     form: str,
     wait: Callable[[float], None] = lambda length_s: time.sleep(length_s),
 ) -> None:
-    """Call `show`, which prints the output, until Ctrl-C.
+    """Call `show` periodically until Ctrl-C.
 
     An error in the first call ends the command. Later errors are only printed, because a node may
     be restarting.
@@ -328,14 +331,14 @@ def _shown(show: Callable[[], object], is_first: bool) -> None:
 
 
 class _Terminal(io.TextIOWrapper):
-    """Collects the output. It claims to be a terminal, so that commands print in its width."""
+    """A buffer that reports itself as a terminal, so that commands format for terminal width."""
 
     def isatty(self) -> bool:
         return True
 
 
 def _picture(show: Callable[[], object], is_first: bool) -> list[str]:
-    """Call `show`, and return its output as lines."""
+    """Call `show` and return its captured output as lines."""
     kept = io.BytesIO()
     with _Terminal(kept, "utf-8", errors="surrogateescape", write_through=True) as printed:
         with redirect_stdout(printed), redirect_stderr(printed):
@@ -344,25 +347,24 @@ def _picture(show: Callable[[], object], is_first: bool) -> list[str]:
 
 
 class Screen:
-    """Draws the output at the end of a terminal, in place of the previous output."""
+    """Redraws output in place at the bottom of a terminal."""
 
     def __init__(self) -> None:
         self._height = 0
 
     def draw(self, lines: Sequence[str]) -> None:
-        """Replace the previous output. If there are too many lines, cut them, and print how many
-        are missing."""
+        """Replace the previous output, truncating it to the terminal's height with a note."""
         room = shutil.get_terminal_size().lines - 1
         if len(lines) > room:
             lines = [*lines[: room - 1], f"({len(lines) - room + 1:,} more lines)"]
         up = f"\x1b[{self._height}F" if self._height else ""
-        # Switch off automatic line breaks, so that the number of lines is known.
+        # Disable line wrapping, so that the number of lines on screen is known.
         drawn = "".join(f"{line}\x1b[K\n" for line in lines)
         sys.stdout.write(f"\x1b[?7l{up}{drawn}\x1b[J\x1b[?7h")
         sys.stdout.flush()
         self._height = len(lines)
 
     def end(self) -> None:
-        """Keep the last output, and continue below it."""
-        sys.stdout.write("\r\x1b[K")  # remove the ^C that the terminal shows
+        """Leave the last output on screen and continue below it."""
+        sys.stdout.write("\r\x1b[K")  # erase the ^C that the terminal echoed
         sys.stdout.flush()

@@ -1,12 +1,12 @@
-"""Shows the progress of a command in one line of the terminal, if it takes more than two seconds.
+"""A one-line progress indicator for commands that take longer than two seconds.
 
     with ProgressLine() as say:
         for number, each in enumerate(changes):
             say(f"change {number} of {len(changes)}")
             ...
 
-The line also has the elapsed time, so it changes even while one step takes long. The command
-removes the line before it prints its result or asks a question. Without a terminal there is none.
+The line includes the elapsed time, so it keeps changing even during a slow step. It is erased
+before the command prints its result or a prompt, and is not shown without a terminal.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ BEGINS_S: Final = 2.0
 EVERY_S: Final = 0.5
 REMOVED: Final = "\r\x1b[K"
 _TERMINAL: Final = threading.Lock()
-"""Held while the line is drawn, and while a question waits for its answer."""
+"""Held while the line is being drawn and while a prompt is waiting for input."""
 
 
 @contextmanager
 def without_line() -> Iterator[None]:
-    """Remove the line during a question."""
+    """Hide the progress line while a prompt is shown."""
     with _TERMINAL:
         if ProgressLine.is_taken:
             click.echo(REMOVED, nl=False, err=True)
@@ -40,9 +40,9 @@ def without_line() -> Iterator[None]:
 
 
 class ProgressLine:
-    """The progress line. Call the object with a text for each step. It is also a context manager.
+    """A progress line and context manager. Call it with a description of each step.
 
-    An object that is created while another one exists draws nothing, so there is only one line.
+    A nested instance draws nothing, so that there is never more than one line.
     """
 
     is_taken: ClassVar[bool] = False
@@ -52,7 +52,7 @@ class ProgressLine:
         self._began = time.monotonic()
         self._ended = threading.Event()
         self._drawer: threading.Thread | None = None
-        is_picture = sys.stderr is not sys.__stderr__  # --watch collects the output
+        is_picture = sys.stderr is not sys.__stderr__  # --watch captures the output
         if sys.stderr.isatty() and not is_picture and not ProgressLine.is_taken:
             ProgressLine.is_taken = True
             self._drawer = threading.Thread(target=self._draw, name="progress", daemon=True)
@@ -70,11 +70,11 @@ class ProgressLine:
         self.end()
 
     def __call__(self, text: str) -> None:
-        """Set the text. This only stores it, so it can be called for each step of a fast loop."""
+        """Set the text. This is only an assignment, so it can be called from a tight loop."""
         self._text = text
 
     def end(self) -> None:
-        """Remove the line."""
+        """Stop drawing and erase the line."""
         self._ended.set()
         if self._drawer is not None:
             self._drawer.join()
@@ -85,7 +85,7 @@ class ProgressLine:
             return
         while True:
             past_s = time.monotonic() - self._began
-            # Switch off automatic line breaks, because only one line is removed later.
+            # Disable line wrapping, because only a single line is erased later.
             text = escape_controls(self._text)
             line = f"\r\x1b[?7l\x1b[K({past_s:.0f} s) {text}\x1b[?7h"
             with _TERMINAL:

@@ -48,8 +48,9 @@ from broker.version import __version__
 _NO_COMMAND: tuple[type[click.UsageError], ...] = tuple(
     filter(None, [getattr(click.exceptions, "NoArgsIsHelpError", None)])
 )
-"""Raised from click 8.2 on for a group without a command. Its message is the group's help, which
-click 8.1 prints with exit code 0."""
+"""The error that click 8.2 and later raise for a group invoked without a command. Its message is
+the group's help, which click 8.1 prints with exit code 0.
+"""
 
 
 SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
@@ -99,15 +100,14 @@ _IN_RABBITMQ: Final = {
     "set_policy": "policy set",
     "set_user_tags": "user grant",
 }
-"""Command of rabbitmqctl or rabbitmq-diagnostics -> command of RaftMQ."""
+"""The RaftMQ equivalent of each rabbitmqctl and rabbitmq-diagnostics command."""
 
 
 class _Root(Group):
-    """Suggests the right command for names of RabbitMQ's tools, and accepts common options before
-    the command."""
+    """The root group, which translates RabbitMQ command names and accepts leading options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Move common options behind the command, and parse the arguments as click does."""
+        """Move common options after the command name, and then parse as usual."""
         return super().parse_args(ctx, move_options(self, args))
 
     def resolve_command(
@@ -173,12 +173,12 @@ for _commands in SECTIONS.values():
 
 
 def main() -> None:
-    """Run the `raftmq` command. Print each error as one sentence. Wrong usage has exit code 2."""
+    """Run the `raftmq` command, and print any error as one line. Usage errors exit with 2."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")  # names may not fit the locale's encoding
     try:
         if COMPLETE in os.environ:
-            load_env_file(Path(ENV_FILE))  # it may have the address of the cluster
+            load_env_file(Path(ENV_FILE))  # may contain the cluster's address
             serve_bash()
         settled = load_settings(cli, move_options(cli, sys.argv[1:]))
         sys.exit(cli.main(prog_name="raftmq", standalone_mode=False, obj=settled))

@@ -1,4 +1,4 @@
-"""Prints text that may contain names chosen by applications, such as those of queues and tasks."""
+"""Safe printing of text that may contain untrusted names, such as those of queues and tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u
 
 
 def escape_controls(text: str) -> str:
-    r"""Return the text with escapes such as `\x1b` for characters that a terminal interprets."""
+    r"""Replace characters that a terminal would interpret with escapes such as `\x1b`."""
     return _UNSAFE.sub(lambda found: ascii(found[0])[1:-1], text)
 
 

@@ -1,1 +1,1 @@
-"""The commands that work with a running cluster, one module per command or group."""
+"""Commands that operate on a running cluster, with one module per command or group."""

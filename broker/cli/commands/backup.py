@@ -1,7 +1,7 @@
-"""`raftmq backup FILE`: copies a running cluster into one file, while it works.
+"""The `raftmq backup` command, which writes an online backup of a cluster to a file.
 
-`backup_source.py` asks the nodes, and `broker/backup/create.py` writes the file.
-Without exit code 0 there is no new file.
+`backup_source.py` fetches the data from the nodes, and `broker/backup/create.py` writes the file.
+No file is created unless the command exits with 0.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from broker.cli.progress import ProgressLine
 from broker.errors import ConfigError, RaftMQError
 
 NICE: Final = 10
-"""To verify a file takes much of a processor: nodes on the same machine go first. To fetch parts
-takes little, and on a busy machine each of them would wait long for its turn."""
+"""Niceness during verification, which is CPU-heavy and should yield to nodes on the same machine.
+Fetching is cheap and runs at normal priority, or it would stall on a busy machine.
+"""
 
 
 @click.command("backup")
@@ -27,18 +28,20 @@ takes little, and on a busy machine each of them would wait long for its turn.""
 @click.option("--verify", is_flag=True, help="Check a backup that exists. This needs no cluster.")
 @url_option
 def backup(file: Path, verify: bool, url: str) -> None:
-    """Copy a running cluster into FILE, or check such a file.
+    """Back up a running cluster to FILE, or verify an existing backup.
 
-    The cluster goes on meanwhile. FILE appears when it is complete and verified; an older FILE is
-    replaced. Name several nodes in --url, and the backup goes on if one of them fails. When users
-    log in, it needs an admin. `raftmq restore` makes a new cluster of the file.
+    The cluster stays available during the backup. FILE is created or replaced only once the backup
+    is complete and verified. If --url lists several nodes, the backup continues when one of them
+    fails. With security enabled, the admin role is required.
+
+    Use `raftmq restore` to create a new cluster from the file.
     """
-    # Late: the other commands start without loading the node.
+    # Imported late, so that other commands start without loading the server.
     from broker.backup.create import checked, described, made
     from broker.cli.commands.backup_source import NodeSource
 
     say = ProgressLine()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # it removes its file as for Ctrl-C
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as on Ctrl-C
     try:
         if verify:
             _give_way()
@@ -58,6 +61,6 @@ def backup(file: Path, verify: bool, url: str) -> None:
 
 
 def _give_way() -> None:
-    """Let all other processes of this machine go first from now on."""
-    if hasattr(os, "nice"):  # not on Windows
+    """Lower this process's scheduling priority for the rest of its life."""
+    if hasattr(os, "nice"):  # not available on Windows
         os.nice(NICE)

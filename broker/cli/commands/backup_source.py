@@ -1,4 +1,4 @@
-"""The nodes of a running cluster, as the source of a backup."""
+"""A backup source that fetches parts from the nodes of a running cluster."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from broker.cluster.backup import BackupAnswer, BackupPull, BackupRequest, Backu
 T = TypeVar("T")
 
 ANSWER_S: Final = 15.0
-"""Longer than a node takes to say that it has no answer."""
+"""Request timeout. It exceeds the node's own timeout, so that the node's error arrives first."""
 PATIENCE_S: Final = 30.0
-"""A backup ends if no node has answered for so long: elections and restarts are over by then."""
+"""How long to retry when no node responds. This is enough for elections and restarts."""
 AGAIN_S: Final = 0.2
 REST_S_MAX: Final = 0.2
 TICKET_UNKNOWN: Final = 409
@@ -27,10 +27,10 @@ TRANSIENT: Final = (TICKET_UNKNOWN, 500, 502, 503, 504)
 
 
 class NodeSource:
-    """The nodes at some addresses. If one of them fails, the next one is asked."""
+    """Fetches backup parts from a list of nodes, failing over to the next on errors."""
 
     def __init__(self, url: str) -> None:
-        """Raise `ClickException` if no node lets the backup begin."""
+        """Start a backup, or raise `ClickException` if no node accepts it."""
         self._sides = list(NodeSearch([url]).sides())
         self._tickets: dict[HttpSide, str] = {}
         self.info = self._ask(self._begin, 0.0)
@@ -48,7 +48,7 @@ class NodeSource:
         began = time.monotonic()
         answer = self._ask(ask, PATIENCE_S)
         if request.only_bodies:
-            # The busier the nodes are, the longer an answer takes, and the longer they rest.
+            # Back off in proportion to the response time, which grows with the nodes' load.
             time.sleep(min(time.monotonic() - began, REST_S_MAX))
         return answer
 
@@ -67,7 +67,7 @@ class NodeSource:
                     wrong = str(why)
                     if why.code not in TRANSIENT:
                         raise click.ClickException(f"no backup was made: {wrong}") from why
-                    self._tickets.pop(side, None)  # the node may have been started again
+                    self._tickets.pop(side, None)  # the node may have restarted
                 except (NotReachable, NoTls) as why:
                     wrong = str(why)
                 except OSError:

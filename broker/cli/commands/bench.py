@@ -1,7 +1,7 @@
-"""`raftmq bench`: measures how fast a cluster takes and delivers messages.
+"""The `raftmq bench` command, which measures publish and delivery throughput and latency.
 
-Publishers and consumers are threads of this process, each with its own client. A message begins
-with the time at which it was published, so the consumer can compute how long the delivery took.
+Publishers and consumers are threads in this process, each with its own client. Every message starts
+with its publish time, from which the consumer computes the delivery latency.
 """
 
 from __future__ import annotations
@@ -32,27 +32,27 @@ PREFETCH: Final = 100
 READY_S: Final = 30.0
 _TIME: Final = struct.Struct("<q")
 _LEFT_MS: Final = 60_000
-"""If this process is killed, the cluster deletes the unused queue after this time."""
+"""Expiry of the benchmark queue, so that the cluster deletes it if this process is killed."""
 
 
 class BenchFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """The measurements of publishing or of delivery."""
+    """Throughput and latency of either publishing or delivery."""
 
     messages: int
     per_s: float
-    p50_ms: float | None  #: None: no message was measured
+    p50_ms: float | None  #: None if no message was measured
     p99_ms: float | None
 
 
 class BenchResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result, with the settings of the run."""
+    """The settings and results of a benchmark run."""
 
     seconds: float
     clients: int
     size: int
     batch: int
-    published: BenchFigures  #: time until a majority of the nodes had a message on disk
-    delivered: BenchFigures  #: time from the publisher to the consumer
+    published: BenchFigures  #: latency until a majority of nodes had the message on disk
+    delivered: BenchFigures  #: latency from publisher to consumer
 
 
 @click.command("bench")
@@ -86,11 +86,11 @@ class BenchResult(msgspec.Struct, frozen=True, kw_only=True):
 )
 @options(url_option, json_option)
 def bench(seconds: float, clients: int, size: int, batch: int, url: str, as_json: bool) -> None:
-    """Measure how fast the cluster takes and delivers messages.
+    """Measure the cluster's throughput and latency.
 
-    The command creates a queue, publishes to it, consumes from it, and deletes it. Other programs
-    notice the load. All clients run in one process: --clients 1 shows the shortest times, more
-    clients with --batch 100 show the highest rates.
+    The command creates a temporary queue, publishes to it and consumes from it. The load affects
+    other clients of the cluster. All benchmark clients run in one process. Use --clients 1 for the
+    lowest latency, and more clients with --batch 100 for the highest throughput.
     """
     queue = f"raftmq-bench-{uuid4().hex[:8]}"
     with ExitStack() as stack:
@@ -108,7 +108,7 @@ def bench(seconds: float, clients: int, size: int, batch: int, url: str, as_json
 
 
 class _Run:
-    """The threads of one measurement, and their results."""
+    """The threads and samples of one benchmark run."""
 
     def __init__(self, queue: str, seconds: float, size: int, batch: int, parties: int) -> None:
         self.sent_ms, self.got_ms = array("d"), array("d")
@@ -118,7 +118,7 @@ class _Run:
         self._errors: list[BaseException] = []
 
     def go(self, publishers: list[Client], consumers: list[Client]) -> None:
-        """Run the measurement. Raise the first error of a thread."""
+        """Run the benchmark, and re-raise the first error from any thread."""
         with ThreadPoolExecutor(len(publishers) + len(consumers)) as pool:
             works = [pool.submit(self._publish, client) for client in publishers]
             works += [pool.submit(self._consume, client) for client in consumers]
@@ -128,11 +128,11 @@ class _Run:
                 self._start.wait(READY_S)
                 self._stop.wait(self._seconds)
             except threading.BrokenBarrierError:
-                pass  # the error of a thread, below, has the reason
+                pass  # the failed thread's error is raised below
             finally:
                 self._stop.set()
         errors = [error for work in works if (error := work.exception()) is not None]
-        # After an error in one thread the barrier is broken, which stops the other threads.
+        # An error in one thread breaks the barrier for the others, so prefer the original error.
         errors.sort(key=lambda error: isinstance(error, threading.BrokenBarrierError))
         if errors and isinstance(errors[0], threading.BrokenBarrierError):
             raise ConnectFailed(f"the clients were not connected within {READY_S:g} s")
@@ -145,7 +145,7 @@ class _Run:
             self._start.abort()
 
     def figures(self, times_ms: array[float]) -> BenchFigures:
-        """Return the count, the rate and the percentiles."""
+        """Compute the count, throughput and latency percentiles from the samples."""
         ordered = sorted(times_ms)
 
         def percentile(share: float) -> float | None:
@@ -160,7 +160,7 @@ class _Run:
 
     def _publish(self, client: Client) -> None:
         rest = bytes(self._size - _TIME.size)
-        client.inspect("status")  # connects
+        client.inspect("status")  # connect before the measurement starts
         self._start.wait(READY_S)
         while not self._stop.is_set():
             began = time.monotonic_ns()
@@ -192,7 +192,7 @@ class _Run:
 
 
 def describe(seen: BenchResult) -> str:
-    """Return the text for a terminal."""
+    """Format the results for a terminal."""
     rows = [
         (name, figures.messages, figures.per_s, figures.p50_ms, figures.p99_ms)
         for name, figures in (("published", seen.published), ("delivered", seen.delivered))

@@ -1,4 +1,4 @@
-"""`raftmq cache ...`: shows caches and their keys, and deletes keys."""
+"""The `raftmq cache` commands."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.cli.output import Group
 
 @click.group("cache", cls=Group)
 def cache() -> None:
-    """Show caches, and delete their keys."""
+    """Inspect caches and delete keys."""
 
 
 add_actions(cache)

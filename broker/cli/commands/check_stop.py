@@ -1,7 +1,7 @@
-"""`raftmq cluster check-stop`: checks whether the cluster keeps working if a node stops.
+"""The `raftmq cluster check-stop` command, which checks whether a node can stop safely.
 
-A shard works while a majority of its voters runs and has the committed entries. So for each shard
-in which the node votes, enough of the other voters must run and must not lag behind.
+A shard is available while a majority of its voters is running and has the committed entries. For
+each shard in which the node votes, enough of the other voters must therefore be up and caught up.
 """
 
 from __future__ import annotations
@@ -23,20 +23,21 @@ from broker.tables import ranges_text
 from broker.wire.status import ClusterStatus, NodeStatus
 
 LAG_MAX: Final = 1000
-"""Number of entries by which a follower may lag. It is not 0, because the command asks the nodes
-one after the other, and they get new entries meanwhile."""
+"""Number of entries by which a follower may lag. It is not 0, because the nodes are queried
+sequentially and receive new entries in the meantime.
+"""
 LOOK_S: Final = 1.0
-"""Time between two checks with --wait."""
+"""Interval between checks with --wait."""
 
 
 class StopCheck(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of the check."""
+    """The result of checking whether a node can stop."""
 
     node: str
     safe: bool
-    reasons: list[str]  #: why it is not safe; [] if it is
-    failures_borne: int  #: number of other nodes that can fail while this one is stopped
-    clients: int  #: number of clients that move to other nodes
+    reasons: list[str]  #: why stopping is unsafe; empty if it is safe
+    failures_borne: int  #: number of other nodes that may fail while this one is stopped
+    clients: int  #: number of clients that will fail over to other nodes
 
 
 @click.command("check-stop", cls=RepeatableCommand)
@@ -49,9 +50,10 @@ class StopCheck(msgspec.Struct, frozen=True, kw_only=True):
 )
 @options(url_option, json_option)
 def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None:
-    """Check whether it is safe to stop node NAME now, for example to upgrade it.
+    """Check whether node NAME can be stopped safely, for example for an upgrade.
 
-    It is safe if the other nodes have all data and keep working. Exit code 1 if it is not safe.
+    Stopping is safe if the other nodes have all the data and can keep the cluster available. Exits
+    with 1 if it is not safe.
     """
     if patience is not None and is_repeated():
         raise click.UsageError("use either --wait or --watch, not both")
@@ -76,7 +78,7 @@ def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None
 
 
 def _look(name: str, url: str) -> StopCheck:
-    """Ask all nodes once, and check their answers."""
+    """Query every node once and evaluate the responses."""
     url = client_url(url)
     members = members_at(url)
     if name not in [each.node for each in members.nodes if each.state != "removed"]:
@@ -89,9 +91,11 @@ def _look(name: str, url: str) -> StopCheck:
 def checked(
     name: str, members: ClusterStatus, nodes: Mapping[str, NodeStatus], silent: Collection[str]
 ) -> StopCheck:
-    """Check whether the other nodes keep working without this one.
+    """Check whether the cluster stays available without the named node.
 
-    nodes: the status of each node. silent: nodes that run but do not answer over HTTP.
+    Args:
+        nodes: The status of each node.
+        silent: Nodes that are running but do not respond over HTTP.
     """
     voters: dict[int, list[str]] = {}
     for each in members.nodes:
@@ -133,7 +137,7 @@ def _fault(
     nodes: Mapping[str, NodeStatus],
     silent: Collection[str],
 ) -> str:
-    """Return why a node cannot serve a shard now; "" if it can."""
+    """Return why a node cannot currently serve a shard, or "" if it can."""
     if node in silent:
         return f"{node} does not answer over HTTP, so its data could not be checked"
     if node not in nodes:
@@ -147,7 +151,7 @@ def _fault(
 
 
 def describe(seen: StopCheck) -> str:
-    """Return the text for a terminal."""
+    """Format the result for a terminal."""
     if not seen.safe:
         return "\n".join([f"no, do not stop {seen.node} now:", *(f"  {r}" for r in seen.reasons)])
     clients = f"{seen.clients:,} client{' moves' if seen.clients == 1 else 's move'}"

@@ -1,6 +1,6 @@
-"""`raftmq cluster ...`: shows and changes the nodes and limits of a running cluster.
+"""The `raftmq cluster` commands, which manage the members and limits of a running cluster.
 
-Each asks one node over HTTP, any of them; that node answers when the change is in force there.
+Each command sends an HTTP request to any one node, which responds once it has applied the change.
 """
 
 from __future__ import annotations
@@ -20,16 +20,17 @@ from broker.wire.status import decode_cluster
 
 @click.group("cluster", cls=Group)
 def cluster() -> None:
-    """Show and change the nodes and limits of the cluster.
+    """Manage cluster members and limits.
 
     \b
-    To move to bigger machines, do this for each new one, while programs go on:
+    To move to larger machines without downtime, repeat for each new one:
       raftmq cluster add n4 192.0.2.4:7651   then install and start n4 there
-      raftmq cluster promote n4              when n4 has copied its first data
-      raftmq cluster members                 wait until it says settled
-      raftmq cluster remove n1               an old one; it stops by itself
-    Before the last old one goes, put the new addresses into the URLs of your programs: those that
-    run know them, and those that start do not.
+      raftmq cluster promote n4              once n4 has copied its initial data
+      raftmq cluster members                 wait until it shows "settled"
+      raftmq cluster remove n1               an old node, which then shuts down
+
+    Before you remove the last old node, update the URLs in your applications. Running clients
+    discover the new addresses automatically, but newly started ones do not.
     """
 
 
@@ -44,7 +45,7 @@ def cluster() -> None:
 @url_option
 @json_option
 def limits(changes: tuple[str, ...], url: str, as_json: bool) -> None:
-    """Show the limits of the cluster, or change some of them."""
+    """Show or change the cluster's limits."""
     if changes and is_repeated():
         raise click.UsageError("use either --set or --watch, not both")
     wanted = dict(map(_change, changes))
@@ -59,7 +60,7 @@ def limits(changes: tuple[str, ...], url: str, as_json: bool) -> None:
 @url_option
 @json_option
 def members(url: str, as_json: bool) -> None:
-    """Show the nodes of the cluster, and which shards each of them stores."""
+    """List the cluster's nodes and the shards that each one stores."""
     seen = decode_cluster(ask(url, "/cluster/members"))
     tell(seen, as_json, lambda: describe(seen), seen.nodes)
 

@@ -1,14 +1,14 @@
-"""`raftmq completion SHELL`: the script with which a shell completes commands and names.
+"""The `raftmq completion` command, and shell completion of queue, exchange and node names.
 
-The scripts are click's. They run this program to get the possible completions. For names of queues
-and exchanges the program opens a session with the cluster, for names of nodes it sends a request.
+The scripts come from click and invoke this program to get candidates. Completing a queue or
+exchange name opens a session with the cluster; completing a node name sends an HTTP request.
 
 bash also splits words at `:` and `=`, and replaces only the part after the last of them:
 
     raftmq --url raftmq://n1 queue purge shop:pa     what the user types
     raftmq --url raftmq : //n1 queue purge shop : pa     what click would get
 
-So this module has its own script for bash, which passes on the whole line.
+This module therefore has its own bash script, which passes the whole line.
 """
 
 from __future__ import annotations
@@ -34,20 +34,22 @@ from broker.errors import ConfigError, RaftMQError
 from broker.wire.status import decode_cluster
 
 COMPLETE = "_RAFTMQ_COMPLETE"
-"""The shell sets this variable when it asks for completions."""
+"""The environment variable that the shell sets when it requests completions."""
 PATIENCE_S = 1.0
-"""Longest wait for the cluster. It is short, because the user waits for the completion."""
+"""Timeout for the cluster's response. It is short, because the user is waiting."""
 _LINE: Final = "_RAFTMQ_LINE"
-"""Variable with the text before the cursor."""
+"""The environment variable that holds the text before the cursor."""
 _BREAKS: Final = "_RAFTMQ_BREAKS"
-"""Variable with the characters at which bash splits words."""
+"""The environment variable that holds bash's word-break characters."""
 _SPECIAL: Final = re.compile(r"""[\s"'`\\$&|;<>()*?!#~{}\[\]^]""")
 """Characters with a special meaning in shells."""
 
 
 class _Bash(BashComplete):
-    """Reads the whole line that this script passes on. A shell that is still open may have click's
-    own script, which passes words."""
+    """bash completion that parses the whole command line.
+
+    A shell that is still open may use click's own script, which passes words, so both forms work.
+    """
 
     source_template = f"""\
 %(complete_func)s() {{
@@ -75,7 +77,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
         return (words[:-1], words[-1]) if is_begun else (words, "")
 
     def format_completion(self, item: CompletionItem) -> str:
-        """Leave out the part of the word that bash does not replace."""
+        """Format a candidate without the prefix that bash does not replace."""
         _, begun = self.get_completion_args()
         breaks = os.environ.get(_BREAKS, "")
         kept = max((begun.rfind(each) + 1 for each in breaks), default=0)
@@ -86,7 +88,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 
 
 class _Fish(FishComplete):
-    """Accepts names with commas. Click's script would cut them at the first comma."""
+    """fish completion that supports names with commas, which click's script would truncate."""
 
     source_template = FishComplete.source_template.replace(
         'string split ","', 'string split --max 1 ","'
@@ -94,16 +96,16 @@ class _Fish(FishComplete):
 
 
 def serve_bash() -> None:
-    """Let click use the script above for bash."""
+    """Register the custom bash completion class with click."""
     add_completion_class(_Bash, "bash")
 
 
 @click.command("completion")
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print the script that completes commands, options and names in a shell.
+    """Print the shell completion script for bash, zsh or fish.
 
-    It completes names of queues, exchanges, nodes and contexts.
+    The script completes commands, options, and the names of queues, exchanges, nodes and contexts.
 
     \b
       bash  eval "$(raftmq completion bash)"              in ~/.bashrc
@@ -117,17 +119,17 @@ def completion(shell: str) -> None:
 
 
 def queue_names(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
-    """Return the queues of the virtual host that begin with this text; none if no node answers."""
+    """Complete a queue name in the virtual host. Return [] if no node responds."""
     return _named(ctx, "queues", begun)
 
 
 def exchange_names(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
-    """Return the exchanges of the virtual host that begin with this text."""
+    """Complete an exchange name in the virtual host."""
     return _named(ctx, "exchanges", begun)
 
 
 def node_names(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
-    """Return the nodes of the cluster that begin with this text, except removed ones."""
+    """Complete a node name, excluding removed nodes."""
     search = NodeSearch([str(ctx.params.get("url") or "")])
     try:
         for code, answer in search.answers("/cluster/members", PATIENCE_S):
@@ -156,6 +158,8 @@ def _named(ctx: click.Context, kind: str, begun: str) -> list[str]:
 
 
 def _fitting(names: Iterable[str], begun: str) -> list[str]:
-    """Return the names that begin with this text. Leave out names with special characters, which a
-    shell could split into several words or run as a command."""
+    """Return the names that start with `begun`.
+
+    Names with special characters are omitted, because a shell could split or execute them.
+    """
     return sorted(name for name in names if name.startswith(begun) and not _SPECIAL.search(name))

@@ -1,5 +1,4 @@
-"""`raftmq definitions ...`: saves queues, exchanges, policies, limits and users to a file, and
-creates them from a file."""
+"""The `raftmq definitions` commands, which export and import a cluster's configuration."""
 
 from __future__ import annotations
 
@@ -48,8 +47,10 @@ PLURALS = {"binding": "bindings", "policy": "policies"}
 
 
 class EntryChange(NamedTuple):
-    """The change that an import makes for one entry. CONFLICT: the entry exists with other settings
-    that cannot be changed."""
+    """The change that an import makes for one entry.
+
+    The action is CONFLICT if the entry already exists with different, immutable settings.
+    """
 
     action: str
     kind: str
@@ -61,7 +62,7 @@ class EntryChange(NamedTuple):
 
 
 class Limit(NamedTuple):
-    """An entry for a limit of the cluster."""
+    """A cluster limit, in the same shape as the other definition entries."""
 
     name: str
     value: int
@@ -70,18 +71,18 @@ class Limit(NamedTuple):
 
 @click.group("definitions", cls=Group)
 def definitions() -> None:
-    """Save queues, exchanges, policies, limits and users to a file, or create them from a file."""
+    """Export and import queues, exchanges, policies, limits and users."""
 
 
 @definitions.command("export")
 @click.argument("file", default="-", type=click.Path(dir_okay=False, allow_dash=True))
 @url_option
 def export(file: str, url: str) -> None:
-    """Write the definitions of all virtual hosts to FILE, or print them.
+    """Export the definitions of all virtual hosts to FILE or standard output.
 
-    The file is JSON with a line for each entry, so you can edit it. It has no messages and no
-    passwords. It leaves out exclusive and auto-delete queues and exchanges, because programs
-    declare them when they start.
+    The output is JSON with one entry per line, so it is easy to edit. It contains no messages or
+    passwords. Exclusive and auto-delete queues and exchanges are omitted, because applications
+    declare them at startup.
     """
     with connected(url) as client:
         seen = lasting(_seen(client, url))
@@ -100,14 +101,14 @@ def export(file: str, url: str) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
 @options(dry_run_option, yes_option, url_option, json_option)
 def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
-    """Create the entries of FILE. The command deletes nothing, and you can repeat it.
+    """Import definitions from FILE. The import is idempotent and never deletes anything.
 
-    FILE is a file of `raftmq definitions export`, or the definitions.json of RabbitMQ 3.6 to 4.x;
-    write - for the standard input. The command lists entries that RaftMQ does not support, and
-    creates the others. Entries without a virtual host belong to the virtual host of --url.
+    FILE is the output of `raftmq definitions export`, or a definitions.json from RabbitMQ 3.6 to
+    4.x. Use - for standard input. Entries that RaftMQ does not support are listed and skipped.
+    Entries without a virtual host are created in the virtual host of --url.
 
-    New users get the password in the file. Without one, the command generates a password, and shows
-    it only once. Exit code 1 if an entry exists with other settings, or was refused.
+    New users get the password from the file. If it has none, a password is generated and shown only
+    once. Exits with 1 if an entry was rejected or already exists with different settings.
     """
     with connected(url) as client:
         wanted, left_out = _read(file, client.address.vhost)
@@ -150,21 +151,20 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
         sys.exit(1)
 
 
-# --- what to do ---------------------------------------------------------------------------
+# --- planning and applying changes --------------------------------------------------------
 
 
 def planned(wanted: files.Definitions, seen: files.Definitions) -> tuple[list[EntryChange], int]:
-    """Return (the changes from the existing definitions to those of a file, the number of entries
-    that are the same).
+    """Compare a file with the cluster, and return (changes, number of unchanged entries).
 
-    An import never resumes a paused queue, and never removes a role.
+    An import never resumes a paused queue or removes a role.
     """
     changes: list[EntryChange] = []
     there = {_key(kind, entry): entry for kind, entry in _entries(seen)}
     same = 0
     for kind, entry in _entries(wanted):
         old = there.get(_key(kind, entry))
-        there[_key(kind, entry)] = entry  # a file may have an entry twice
+        there[_key(kind, entry)] = entry  # a file may contain duplicates
         if old is None:
             changes.append(EntryChange(CREATE, kind, entry))
             continue
@@ -198,7 +198,7 @@ def _as_stored(entry: Any) -> Any:
 
 
 def _key(kind: str, entry: Any) -> tuple[str, ...]:
-    if isinstance(entry, files.BindingDefinition):  # all its fields identify a binding
+    if isinstance(entry, files.BindingDefinition):  # a binding is identified by all of its fields
         arguments = msgspec.json.encode(entry.arguments, order="sorted").decode()
         ends = entry.source, entry.destination_type, entry.destination, entry.routing_key
         return kind, entry.vhost, *ends, arguments
@@ -238,14 +238,14 @@ def _confirm_drops(queues: list[str], *, yes: bool) -> None:
 
 
 class _Importer:
-    """Makes changes, with a client for each virtual host."""
+    """Applies changes, using one client per virtual host."""
 
     def __init__(self, url: str, clients: ExitStack, passwords: dict[str, str]) -> None:
         self._url, self._stack, self._passwords = url, clients, passwords
         self._clients: dict[str, Client] = {}
 
     def do(self, change: EntryChange) -> None:
-        """Make one change. Raise `Refused` if the cluster refuses it."""
+        """Apply one change. Raise `Refused` if the cluster rejects it."""
         action, kind, entry = change
         if kind == "limit":
             ask(self._url, LIMITS, msgspec.json.encode({entry.name: entry.value}))
@@ -305,7 +305,7 @@ def with_vhost(url: str, vhost: str) -> str:
     return f"{scheme}://{rest.partition('/')[0]}/{quote(vhost, safe='')}{mark}{query}"
 
 
-# --- what is there ------------------------------------------------------------------------
+# --- reading definitions ------------------------------------------------------------------
 
 
 def _read(file: str, vhost: str) -> files.FileContents:
@@ -322,7 +322,7 @@ def _read(file: str, vhost: str) -> files.FileContents:
 def _seen(
     client: Client, url: str, *, users: bool = True, limits: bool = True
 ) -> files.Definitions:
-    """The definitions of the cluster, as far as the user may see them."""
+    """Read the cluster's definitions, as far as the user's role allows."""
     policies, whole = client.policies(), _whole_arguments(client)
     return files.Definitions(
         limits=_allowed("limits", lambda: _limits(url), {}) if limits else {},
@@ -375,7 +375,7 @@ def _seen(
 def _whole_arguments(client: Client) -> WholeTable:
     try:
         rows = client.inspect("arguments")
-    except InvalidArgument:  # a node of an earlier version
+    except InvalidArgument:  # the node runs an earlier version
         return WholeTable(())
     return WholeTable(msgspec.convert(rows, list[WholeArguments]))
 
@@ -385,8 +385,7 @@ def _ends(seen: BindingStatus) -> tuple[str, ...]:
 
 
 def lasting(seen: files.Definitions) -> files.Definitions:
-    """Leave out auto-delete queues and exchanges and their bindings, because programs declare them
-    when they start."""
+    """Drop auto-delete queues, exchanges and their bindings, which applications redeclare."""
     exchanges = [each for each in seen.exchanges if not each.auto_delete]
     queues = [each for each in seen.queues if not each.auto_delete]
     ends = {("exchange", each.vhost, each.name) for each in exchanges}
@@ -405,7 +404,7 @@ def lasting(seen: files.Definitions) -> files.Definitions:
 
 
 def _is_paused_itself(seen: QueueStatus, policies: list[Policy]) -> bool:
-    """Whether a queue was paused by a command, and not by its policy."""
+    """Return whether a queue was paused directly rather than by its policy."""
     by_policy = any(
         each.settings.get("paused")
         for each in policies
@@ -423,7 +422,7 @@ def _users(client: Client) -> list[files.UserDefinition]:
 
 
 def _allowed(what: str, look: Callable[[], _T], otherwise: _T) -> _T:
-    """Return the result of `look`. If the user may not see it, warn and return `otherwise`."""
+    """Return `look()`, or warn and return `otherwise` if the user lacks permission."""
     try:
         return look()
     except (AccessRefused, click.ClickException) as error:
@@ -431,11 +430,11 @@ def _allowed(what: str, look: Callable[[], _T], otherwise: _T) -> _T:
         return otherwise
 
 
-# --- what people read ---------------------------------------------------------------------
+# --- output -------------------------------------------------------------------------------
 
 
 def _counted(entries: Iterable[tuple[str, Any]]) -> str:
-    """Return the number of entries of each kind, as text."""
+    """Format the number of entries of each kind."""
     counts = Counter(kind for kind, _ in entries)
     texts = [
         f"{count:,} {kind if count == 1 else PLURALS.get(kind, f'{kind}s')}"

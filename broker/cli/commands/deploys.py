@@ -1,4 +1,4 @@
-"""`raftmq deploy ...`: marks and lists the deploys of an application."""
+"""The `raftmq deploy` commands, which record and list deploy markers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.cli.output import Group
 
 @click.group("deploy", cls=Group)
 def deploy() -> None:
-    """Mark and list the deploys of an application."""
+    """Record and list deploy markers."""
 
 
 add_actions(deploy)

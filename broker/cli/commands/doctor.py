@@ -1,11 +1,11 @@
-"""`raftmq doctor`: measures a cluster, and says what to change.
+"""The `raftmq doctor` command, which runs health checks and recommends fixes.
 
-Each node compares the clocks of the others with its own. A clock seems to be behind by the time
-that its report takes. So the sum of the two differences of a pair is the negative round trip time,
-and half of the difference between them is how far the clocks are apart:
+Each node compares its peers' clocks with its own. A peer's clock appears to lag by the transit time
+of its report. For a pair of nodes, the sum of the two offsets is therefore the negated round-trip
+time, and half of their difference is the clock skew:
 
-    n1 sees n2's clock ahead by  apart - time from n2 to n1
-    n2 sees n1's clock ahead by -apart - time from n1 to n2
+    n1 sees n2's clock ahead by  skew - transit time from n2 to n1
+    n2 sees n1's clock ahead by -skew - transit time from n1 to n2
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ if TYPE_CHECKING:
 
 WRITES: Final = 20
 PATIENCE_S: Final = 10.0
-"""Longest wait for the answer of another node. A node with a slow disk takes several seconds."""
+"""Timeout for each peer's status. A node with a slow disk can take several seconds."""
 LIFE_S: Final = 1.0
-"""Time to live of the results that are written to measure."""
+"""TTL of the results that are written to measure latency."""
 
 
 class Examined(msgspec.Struct, frozen=True, kw_only=True):
-    """The measurements and the findings."""
+    """The measurements and warnings from a `raftmq doctor` run."""
 
     nodes: dict[str, NodeStatus]
     pairs: list[Pair]
-    write_ms: float | None  #: median time of a confirmed write; None: no write was confirmed
+    write_ms: float | None  #: median latency of a confirmed write; None if none was confirmed
     findings: list[Finding]
     members: list[str] = []
     policy_conflicts: list[PolicyConflict] = []
@@ -62,13 +62,13 @@ class Examined(msgspec.Struct, frozen=True, kw_only=True):
 @url_option
 @json_option
 def doctor(url: str, as_json: bool) -> None:
-    """Measure the disks, clocks and connections of all nodes, and say what to change.
+    """Check the disks, clocks and connections of all nodes, and recommend fixes.
 
-    It also lists every queue and exchange on which a policy is shadowed.
+    The output also lists every queue and exchange on which a policy is shadowed.
 
-    The command writes 20 empty results to measure the time, which expire after a second. Run it on
-    a machine that reaches the nodes' ports for clients and for HTTP. Exit code 0: there is nothing
-    to change.
+    To measure write latency, the command stores 20 empty results that expire after a second. Run it
+    on a machine that can reach the client and HTTP ports of all nodes. Exits with 0 if no problems
+    were found.
     """
     url = client_url(url)
     members = [each.node for each in members_at(url).nodes if each.state == "member"]
@@ -96,11 +96,13 @@ def doctor(url: str, as_json: bool) -> None:
     sys.exit(1 if found else 0)
 
 
-# --- compare -----------------------------------------------------------------------
+# --- clock comparison --------------------------------------------------------------
 
 
 def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[Pair]:
-    """Yield all pairs of nodes that have compared their clocks."""
+    """Yield the round-trip time and clock skew for each pair of nodes that reported both
+    offsets.
+    """
     ahead = {
         (name, peer.node): peer.clock_ahead_ms
         for name, status in nodes.items()
@@ -117,7 +119,7 @@ def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[Pair]:
             )
 
 
-# --- measure ------------------------------------------------------------------------------
+# --- measurements -------------------------------------------------------------------------
 
 
 def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
@@ -137,7 +139,7 @@ def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict]]:
 
 
 def _write_ms(client: Client) -> float | None:
-    """Return the median time until a majority has a small write on disk."""
+    """Return the median latency of a small write that a majority confirms, in milliseconds."""
     times = []
     for _ in range(WRITES):
         begin = time.perf_counter()
@@ -150,9 +152,9 @@ def _write_ms(client: Client) -> float | None:
 
 
 def nodes_at(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
-    """Return (status of each node, names of nodes that run but do not answer over HTTP).
+    """Return (status of each node, names of running nodes that do not respond over HTTP).
 
-    url: a `raftmq://` URL. The first status is from the node that answers there.
+    `url` must be a `raftmq://` URL. The first status is that of the node that responds at it.
     """
     first = _status_at(url)
     nodes = {first.node: first}
@@ -174,7 +176,7 @@ def _status_at(url: str, timeout_s: float = TIMEOUT_S) -> NodeStatus:
 
 
 def members_at(url: str) -> ClusterStatus:
-    """Return the list of the cluster's nodes."""
+    """Fetch the cluster's member list."""
     return decode_cluster(_answer(url, "/cluster/members"))
 
 
@@ -187,11 +189,11 @@ def _answer(url: str, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
     raise click.ClickException(refused) if refused else NoAnswer(search.fault)
 
 
-# --- what people read ---------------------------------------------------------------------
+# --- output -------------------------------------------------------------------------------
 
 
 def describe(seen: Examined) -> str:
-    """Return the text for a terminal."""
+    """Format the measurements and warnings for a terminal."""
     rows = [
         (
             name,
@@ -231,7 +233,7 @@ def describe(seen: Examined) -> str:
 
 
 def _space_tables(nodes: Mapping[str, NodeStatus]) -> list[str]:
-    """Return the free resources of each node, and the usage of the node that stores most."""
+    """Format tables of each node's free resources, and of the fullest node's storage usage."""
     rows = [
         (name, each.resource, bytes_text(each.free), bytes_text(each.capacity), _level_text(each))
         for name, status in sorted(nodes.items())
@@ -251,7 +253,7 @@ def _level_text(gauge: Gauge) -> str:
 
 
 def _sync_ms(status: NodeStatus) -> float:
-    """Return what a write takes now. Nodes of earlier versions tell only the mean of 5 minutes."""
+    """Return the current fsync latency. Earlier versions report only a 5-minute mean."""
     return status.signs.write_ms or status.signs.commit_ms
 
 

@@ -1,4 +1,4 @@
-"""`raftmq exchange ...`: shows and changes exchanges and their bindings."""
+"""The `raftmq exchange` commands, which manage exchanges and their bindings."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ exchange_argument = click.argument("name", shell_complete=exchange_names)
 
 @click.group("exchange", cls=Group)
 def exchange() -> None:
-    """Show and change exchanges."""
+    """Manage exchanges and their bindings."""
 
 
 @exchange.command("bindings", cls=RepeatableCommand)
@@ -52,7 +52,7 @@ def list_bindings(name: str | None, all_of_them: bool, url: str, as_json: bool) 
 def show_bindings(
     url: str, as_json: bool, kind: str, name: str | None, *, all_of_them: bool
 ) -> None:
-    """Print the bindings of a queue or an exchange, or all. kind: "queue" or "exchange"."""
+    """Print the bindings of one queue or exchange, or of all. `kind` is "queue" or "exchange"."""
     wanted: dict[str, Any] = {} if name is None else {kind: name}
     with connected(url) as client:
         told = client.inspect("bindings", **wanted)
@@ -71,8 +71,10 @@ def show_bindings(
 
 
 def _is_there(client: Client, kind: str, name: str) -> bool:
-    """Return whether any virtual host has it. Only a named virtual host lists the predeclared
-    exchanges."""
+    """Return whether the queue or exchange exists in any virtual host.
+
+    Predeclared exchanges are listed only when a virtual host is specified.
+    """
     seen = client.inspect(f"{kind}s")
     if kind == "exchange":
         seen += client.inspect("exchanges", vhost=client.address.vhost)

@@ -1,4 +1,4 @@
-"""`raftmq key ...`: changes single keys of a queue. `raftmq queue keys` lists them."""
+"""The `raftmq key` commands, which configure fairness keys. `raftmq queue keys` lists them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.cli.output import Group
 
 @click.group("key", cls=Group)
 def key() -> None:
-    """Change the weight and limits of a key, or hold it."""
+    """Set the weight and limits of a fairness key (tenant), or put it on hold."""
 
 
 add_actions(key)

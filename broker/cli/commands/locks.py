@@ -1,8 +1,8 @@
-"""`raftmq lock ...`: shows locks with their holders and waiters, and breaks them.
+"""The `raftmq lock` commands, which inspect and break distributed locks.
 
-list, show           the locks that are held or waited for
-graph, deadlocks     who waits for whom, and who did so in a circle
-break                take a lock from its holders
+list, show           locks that have holders or waiters
+graph, deadlocks     the wait-for graph, and recent deadlocks
+break                release a lock by force
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ of_domain_option = click.option(
 
 @click.group("lock", cls=Group)
 def lock() -> None:
-    """Show locks, and take them from their holders."""
+    """Inspect and break distributed locks."""
 
 
 @lock.command("list", cls=RepeatableCommand)
@@ -47,9 +47,9 @@ def lock() -> None:
 @url_option
 @json_option
 def list_locks(domain: str | None, prefix: str, waiting: bool, url: str, as_json: bool) -> None:
-    """List the locks of the virtual host that somebody holds or waits for.
+    """List the locks in the virtual host that have holders or waiters.
 
-    HELD BY is session/agent process@host of the first holder.
+    HELD BY shows the first holder as session/agent process@host.
     """
 
     def pages(client: Client) -> Iterator[list[LockView]]:
@@ -72,10 +72,10 @@ def list_locks(domain: str | None, prefix: str, waiting: bool, url: str, as_json
 @url_option
 @json_option
 def graph(domain: str | None, dot: bool, url: str, as_json: bool) -> None:
-    """Show which clients wait for a lock, and which clients block them.
+    """Show which clients are waiting for locks, and which clients are blocking them.
 
-    Each wait is shown with the holders, and with the waiter before it. The graph also names
-    deadlocks between domains, which the cluster cannot end.
+    Each waiter is shown with the lock's holders and the waiter ahead of it. The graph also reports
+    deadlocks across domains, which the cluster cannot resolve.
     """
     if dot and as_json:
         raise click.UsageError("use either --dot or --json, not both")
@@ -90,9 +90,9 @@ def graph(domain: str | None, dot: bool, url: str, as_json: bool) -> None:
 @url_option
 @json_option
 def deadlocks(domain: str | None, url: str, as_json: bool) -> None:
-    """Show the last deadlocks, newest first, and the clients that wait now.
+    """Show recent deadlocks, newest first, and the clients that are currently waiting.
 
-    The cluster ended each deadlock at once: it refused the wait of the youngest session.
+    The cluster resolved each deadlock immediately by rejecting the youngest session's request.
     """
     with connected(url) as client:
         seen = client.locks.waits(domain)
@@ -108,10 +108,10 @@ def deadlocks(domain: str | None, url: str, as_json: bool) -> None:
 def break_lock(
     name: str, domain: str, token: int | None, dry_run: bool, yes: bool, url: str, as_json: bool
 ) -> None:
-    """Take lock NAME from its holders, so that the next waiter gets it.
+    """Force the release of lock NAME, so that the next waiter acquires it.
 
-    The old holder notices it at its next check. Until then two may work at the same time, unless
-    what they write to compares tokens.
+    The previous holder finds out only when it next checks the lock. Until then, two clients may be
+    working at the same time, unless the resource that they write to checks fencing tokens.
     """
     what = f"lock {lock_text(domain, name)}"
     with connected(url) as client:
@@ -148,7 +148,7 @@ def _action_text(what: str, holders: list[LockHolder], held: int) -> str:
 
 
 def _question(what: str, seen: LockView, holders: list[LockHolder]) -> str:
-    """Return a question of one line. If there are several holders, the lines before name them."""
+    """Return a one-line confirmation prompt. Multiple holders are listed before the prompt."""
     if not holders:
         return f"End the delay after a lost lease, so that {what} is free at once?"
     others = (seen.held if len(holders) > 1 else 1) - 1

@@ -1,4 +1,4 @@
-"""`raftmq cluster log-level`: shows and changes the log level of running nodes."""
+"""The `raftmq cluster log-level` command, which shows and changes the nodes' log level."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ SILENT: Final = "not known: it did not answer over HTTP"
 )
 @url_option
 def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
-    """Change the log level of all nodes until they restart. Without LEVEL, show it.
+    """Show the nodes' log level, or set it to LEVEL until they restart.
 
-    With `debug`, nodes also log each client that connects, disconnects or is refused. To set the
+    At `debug`, nodes also log every client that connects, disconnects or is rejected. To set the
     level permanently, start the nodes with --log-level.
     """
     url = client_url(url)
@@ -61,7 +61,7 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
 
 
 def _level(url: str) -> str:
-    """Return the level of the node at this address."""
+    """Return the log level of the node at this URL, or the reason why it is unknown."""
     for code, answer in NodeSearch([url]).answers("/log"):
         if code == 200:
             return str(msgspec.json.decode(answer, type=dict[str, str])["level"])

@@ -1,4 +1,4 @@
-"""`raftmq policy ...`: shows and changes the settings of queues and exchanges by their names."""
+"""The `raftmq policy` commands, which apply settings to queues and exchanges by name pattern."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.cli.output import Group
 
 @click.group("policy", cls=Group)
 def policy() -> None:
-    """Show and change policies."""
+    """Apply settings to queues and exchanges by name pattern."""
 
 
 add_actions(policy)

@@ -1,4 +1,4 @@
-"""`raftmq publish` and `raftmq get`: publish a message, and take messages out of a queue."""
+"""The `raftmq publish` and `raftmq get` commands, which send and consume raw messages."""
 
 from __future__ import annotations
 
@@ -48,13 +48,14 @@ def publish(
     url: str,
     as_json: bool,
 ) -> None:
-    """Publish a message to the queue KEY, or with --exchange by the routing key KEY.
+    """Publish a message to a queue or exchange.
 
-    BODY is the text, or - for the standard input. Exit code 1 if no queue takes the message. For a
-    task, see `raftmq task send`.
+    KEY is the name of the queue or, with --exchange, the routing key. BODY is the message body, or
+    - to read it from standard input. Exits with 1 if the message cannot be routed to a queue. To
+    send a Celery task, use `raftmq task send`.
 
     \b
-      raftmq publish letters 'a text'
+      raftmq publish letters 'hello'
       raftmq publish orders.new - --exchange events --content-type application/json < new.json
     """
     from broker.client import Content
@@ -88,10 +89,11 @@ def publish(
 )
 @options(url_option, json_option)
 def get(queue: str, count: int, url: str, as_json: bool) -> None:
-    """Take messages out of QUEUE, and print their bodies.
+    """Consume messages from a queue and print their bodies.
 
-    They are removed when they are printed: a task that is taken so is run by no worker. `raftmq
-    queue peek` shows messages and removes nothing. Exit code 1 if there is none.
+    Each message is removed once it has been printed, so a task consumed this way never runs. To
+    view messages without removing them, use `raftmq queue peek`. Exits with 1 if no message is
+    available.
     """
     taken = 0
     with connected(url) as client:
@@ -103,7 +105,7 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
             else:
                 body = _body(delivery)
                 click.echo(for_terminal(body) if sys.stdout.isatty() else body)
-            sys.stdout.flush()  # if the pipe is closed, the message was not read and stays
+            sys.stdout.flush()  # raises on a closed pipe, so that the message stays queued
             delivery.ack()
         channel.close()
     if not taken:
@@ -113,18 +115,18 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
 
 
 def for_terminal(data: bytes) -> str:
-    """Return the text of a message without control characters, which could change the terminal."""
+    """Decode a message body, escaping control characters that could affect the terminal."""
     text = data.decode("utf-8", "backslashreplace").replace("\r\n", "\n")
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
 
 
 def shown(delivery: Delivery) -> dict[str, Any]:
-    """Return a message for JSON: with `body` if it is text, else with `base64`."""
+    """Convert a delivery to JSON data, with `body` for text and `base64` for binary content."""
     from broker.protocol import ProtocolError
 
     try:
         properties, headers = delivery.content.properties, delivery.content.headers
-    except ProtocolError:  # it was published without them
+    except ProtocolError:  # published without properties and headers
         properties, headers = {}, {}
     data = _body(delivery)
     try:

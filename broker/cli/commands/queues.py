@@ -1,9 +1,9 @@
-"""`raftmq queue ...` and `raftmq message ...`: shows and changes queues and their messages.
+"""The `raftmq queue` and `raftmq message` commands.
 
-list, show                     how queues are
-peek, browse                   what is in one: nothing is consumed
-purge, move, requeue, redrive  decide about messages, all or chosen ones
-create, bind, pause, delete    the queue itself
+list, show                     queue statistics
+peek, browse                   inspect messages without consuming them
+purge, move, requeue, redrive  act on all or selected messages
+create, bind, pause, delete    manage the queue itself
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 BROWSED = 100
 HOSTS_NAMED = 5
 PAGES_MAX = 50
-"""Most pages that one `browse` reads, if few messages match its filters."""
+"""Maximum number of pages that `browse` reads when few messages match its filters."""
 
 QUEUES: Final[Columns] = {
     "VHOST": lambda q: q.vhost,
@@ -63,7 +63,7 @@ QUEUES: Final[Columns] = {
     "POLICY": lambda q: q.policy,
 }
 KEPT: Final = 5
-"""The first columns stay in a narrow terminal. Their 0 or "no" tells why a queue stands still."""
+"""Number of leading columns kept in a narrow terminal. They show why a queue is stalled."""
 
 queue_argument = click.argument("name", shell_complete=queue_names)
 careful_options = options(dry_run_option, yes_option, url_option, json_option)
@@ -80,7 +80,7 @@ target_options = options(
 
 @click.group("queue", cls=Group)
 def queue() -> None:
-    """Show and change queues and their messages."""
+    """Manage queues and their messages."""
 
 
 @queue.command("list", cls=RepeatableCommand)
@@ -93,10 +93,10 @@ def queue() -> None:
 @url_option
 @json_option
 def list_queues(all_of_them: bool, url: str, as_json: bool) -> None:
-    """List the queues of the virtual host.
+    """List the queues in the virtual host.
 
-    Exclusive queues, such as those for the events of workers, are listed only with --all. --json
-    has all queues.
+    Exclusive queues, such as the event queues of workers, are listed only with --all. JSON output
+    always includes all queues.
     """
     with connected(url) as client:
         seen, vhost = _queues_seen(client), client.address.vhost
@@ -112,7 +112,7 @@ def list_queues(all_of_them: bool, url: str, as_json: bool) -> None:
 @click.argument("name", required=False, shell_complete=queue_names)
 @options(all_bindings_option, url_option, json_option)
 def list_bindings(name: str | None, all_of_them: bool, url: str, as_json: bool) -> None:
-    """List the bindings of queue NAME, or of all queues, without the default exchange."""
+    """List the bindings of queue NAME or of all queues, except to the default exchange."""
     show_bindings(url, as_json, "queue", name, all_of_them=all_of_them)
 
 
@@ -129,7 +129,7 @@ def list_bindings(name: str | None, all_of_them: bool, url: str, as_json: bool) 
 @url_option
 @json_option
 def peek(name: str, count: int, url: str, as_json: bool) -> None:
-    """Show the next ready messages with the beginning of their bodies. They stay in the queue."""
+    """Show the next ready messages and the start of their bodies, without consuming them."""
     with connected(url) as client:
         page = client.browse(name, limit=count)
     show = command_line("queue show", name)
@@ -168,7 +168,7 @@ def browse(
     url: str,
     as_json: bool,
 ) -> None:
-    """Show the messages of a queue page by page. They stay in the queue."""
+    """Page through the messages in a queue, without consuming them."""
     from broker.client.queues.selection import in_state
 
     chosen = selection(name, state, task, older_than, ids)
@@ -214,10 +214,10 @@ def browse(
 @filter_options
 @careful_options
 def purge(name: str, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen: Any) -> None:
-    """Remove the ready messages of a queue.
+    """Remove the ready messages from a queue.
 
-    Scheduled and parked messages stay: use --state scheduled or --state parked. Messages that a
-    worker has always stay.
+    To remove scheduled messages or dead letters instead, use --state scheduled or --state dead.
+    In-flight messages are never removed.
     """
     if chosen == {"state": "ready", "task": None, "older_than": None, "ids": ()}:
         seen = _seen(name, url)
@@ -240,7 +240,7 @@ def purge(name: str, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen
 @filter_options
 @careful_options
 def move(name: str, **how: Any) -> None:
-    """Move ready messages to another queue or exchange. None is lost or doubled."""
+    """Move ready messages to another queue or exchange, without loss or duplication."""
     extra = click.get_current_context().args
     if extra:
         to_whom = quoted(extra[0])
@@ -254,7 +254,7 @@ def move(name: str, **how: Any) -> None:
 @filter_options
 @careful_options
 def requeue(name: str, **how: Any) -> None:
-    """Deliver parked messages again, or with --state scheduled run scheduled ones now."""
+    """Requeue a queue's dead letters, or with --state scheduled deliver scheduled messages now."""
     change_messages(name, "requeue", **how)
 
 
@@ -269,7 +269,7 @@ def requeue(name: str, **how: Any) -> None:
 @filter_options
 @careful_options
 def redrive(name: str, **how: Any) -> None:
-    """Return dead letters to the queues in which they died, and deliver parked messages again."""
+    """Return dead letters to their original queues, including those parked in this queue."""
     change_messages(name, "redrive", states=("ready", "parked"), **how)
 
 
@@ -284,14 +284,14 @@ def _seen(name: str, url: str) -> QueueStatus:
 
 
 def _ready_text(seen: QueueStatus) -> str:
-    """Return how many messages a purge without a filter removes, as the queue counts them."""
+    """Describe the messages that an unfiltered purge would remove, from the queue's counters."""
     messages = "1 ready message" if seen.ready == 1 else f"{seen.ready:,} ready messages"
     rest = f" ({seen.scheduled:,} scheduled for later stay)" if seen.scheduled else ""
     return f"{messages} of queue '{seen.name}'{rest}"
 
 
 def _hidden_text(seen: list[QueueStatus], vhost: str) -> str:
-    """Return which queues the list leaves out; "" for none."""
+    """Describe the queues that are omitted without --all, or return "" if there are none."""
     exclusive = sum(q.exclusive for q in seen if q.vhost == vhost)
     elsewhere = [q.vhost for q in seen if q.vhost != vhost]
     parts = [f"{exclusive:,} exclusive"] if exclusive else []
@@ -318,14 +318,14 @@ def _place(after: str | None) -> tuple[int, ...] | None:
 add_actions(queue)
 
 
-# --- `raftmq message ...`: single messages of a queue, by their numbers ---
+# --- `raftmq message`: individual messages, by number ---------------------
 
 
 @click.group("message", cls=Group)
 def message() -> None:
-    """Show and change single messages.
+    """Show, move, requeue or delete individual messages.
 
-    `raftmq queue browse` shows their numbers.
+    Messages are identified by the numbers that `raftmq queue browse` shows.
     """
 
 
@@ -338,7 +338,7 @@ numbers_argument = click.argument("numbers", nargs=-1, required=True, metavar="N
 @numbers_argument
 @careful_options
 def delete_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
-    """Remove messages that no worker has: ready, scheduled or parked ones."""
+    """Delete ready, scheduled or dead messages. In-flight messages are skipped."""
     change_messages(queue, "remove", ids=_checked(numbers), **how)
 
 
@@ -348,7 +348,7 @@ def delete_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
 @target_options
 @careful_options
 def move_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
-    """Move messages that no worker has to another queue or exchange."""
+    """Move messages to another queue or exchange. In-flight messages are skipped."""
     change_messages(queue, "move", ids=_checked(numbers), **how)
 
 
@@ -357,7 +357,7 @@ def move_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
 @numbers_argument
 @careful_options
 def requeue_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
-    """Deliver parked or scheduled messages now."""
+    """Make dead or scheduled messages ready for delivery now."""
     change_messages(queue, "requeue", ids=_checked(numbers), **how)
 
 

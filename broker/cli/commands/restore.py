@@ -1,10 +1,10 @@
-"""`raftmq restore FILE`: makes the data directory of one node of a new cluster.
+"""The `raftmq restore` command, which creates one node's data directory from a backup.
 
-    the first node     a new identity, which is printed
-    the others         --cluster-id with it: they belong to this cluster, and to no other
-    all are started    they have the same state, and found the cluster with it
+    first node         generates and prints a new cluster ID
+    other nodes        get that ID through --cluster-id, which ties them to the new cluster
+    start all nodes    they form the cluster from identical state
 
-`broker/backup/restore.py` fills the directory.
+`broker/backup/restore.py` writes the directory.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ CLUSTER_ID_BYTES: Final = 8
 )
 @node_options
 def restore(file: Path, cluster_id: str, **settings: Any) -> None:
-    """Make the data directory of a node of a new cluster from a backup.
+    """Create a node's data directory for a new cluster from a backup.
 
-    It takes the options of `raftmq node`. Run it on each node that the new cluster begins with, and
-    then start them all.
+    The command accepts the same options as `raftmq node`. Run it on every initial member of the new
+    cluster, and then start them all.
     """
     refuse_windows()
     config = make_config(given_of(settings))
@@ -57,7 +57,7 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
             fill(config, id, backup, restored(backup), say)
             header, until_ms = backup.header, backup.end.until_ms
     except OSError as error:
-        where = error.filename or file  # it may be the data directory
+        where = error.filename or file  # the error may concern the data directory
         raise click.ClickException(f"{where}: {error.strerror or error}") from error
     except ConfigError:
         raise
@@ -94,7 +94,7 @@ def _id_of(text: str) -> bytes:
 
 
 def _refuse(config: Config, backup: Backup) -> None:
-    """Raise `ConfigError` if this node cannot have this backup."""
+    """Raise `ConfigError` if the node's settings are incompatible with the backup."""
     shards = backup.header.shards
     if config.join:
         raise ConfigError("--join is for nodes that come later: they need no backup")

@@ -1,4 +1,4 @@
-"""`raftmq schedule ...`: shows the periodic tasks, and the tasks with an ETA."""
+"""The `raftmq schedule` commands."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.cli.output import Group
 
 @click.group("schedule", cls=Group)
 def schedule() -> None:
-    """Show the periodic tasks, and the tasks with an ETA."""
+    """List periodic tasks and tasks with an ETA."""
 
 
 add_actions(schedule)

@@ -1,4 +1,4 @@
-"""`raftmq security ...`: switches logins on or off, and lists clients that are not ready."""
+"""The `raftmq security` commands, which enable and disable authentication."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LACKING: Final[Columns] = {
 
 @click.group("security", cls=Group)
 def security() -> None:
-    """Switch security on or off. While it is on, clients must log in."""
+    """Enable or disable authentication."""
 
 
 @security.command("status", cls=RepeatableCommand)
@@ -46,9 +46,9 @@ def status(url: str, as_json: bool) -> None:
 @click.option("--force", is_flag=True, help="Disconnect the clients and nodes that are not ready.")
 @url_option
 def on(force: bool, url: str) -> None:
-    """Accept only clients that log in, and only nodes that know the secret.
+    """Require clients to log in and nodes to prove that they have the cluster secret.
 
-    The command refuses if it would disconnect clients or nodes.
+    The command fails if it would lock out a connected client or node, unless you use --force.
     """
     with connected(url) as client:
         seen = client.security()
@@ -72,24 +72,24 @@ def on(force: bool, url: str) -> None:
 @security.command("off")
 @url_option
 def off(url: str) -> None:
-    """Accept all clients without a login, as before `raftmq security on`."""
+    """Accept all clients without authentication."""
     with connected(url) as client:
         client.set_security(False)
     click.echo("security is off: anyone who can reach a node can use it")
 
 
 def without(seen: SecurityView, session: int) -> SecurityView:
-    """Leave out one session: that of the command itself."""
+    """Return the security status without one session, normally the command's own."""
     others = [each for each in seen.sessions if each.id != session]
     return msgspec.structs.replace(seen, sessions=others)
 
 
 def describe(seen: SecurityView) -> str:
-    """Return the text for a terminal."""
+    """Format the security status for a terminal."""
     state = "on: clients must log in" if seen.on else "off: anyone who can reach a node can use it"
     lacking = [node for node in seen.nodes.items() if node[1] is None or node[1]]
     parts = [f"security is {state}"]
-    # Group the clients by reason, because many have the same long one.
+    # Group clients by reason, because many share the same long explanation.
     for why in dict.fromkeys(each.why for each in seen.sessions):
         alike = [each for each in seen.sessions if each.why == why]
         count = "1 client" if len(alike) == 1 else f"{len(alike):,} clients"

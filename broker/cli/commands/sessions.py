@@ -1,4 +1,4 @@
-"""`raftmq session ...`: the programs that are connected to the cluster."""
+"""The `raftmq session` commands, which list and end client sessions."""
 
 from __future__ import annotations
 
@@ -28,17 +28,18 @@ SESSIONS: Final[Columns] = {
 
 @click.group("session", cls=Group)
 def session() -> None:
-    """Show the connected programs, and end their sessions."""
+    """List and end client sessions."""
 
 
 @session.command("list", cls=RepeatableCommand)
 @url_option
 @json_option
 def list_sessions(url: str, as_json: bool) -> None:
-    """List the sessions of all virtual hosts: program, host, and what each holds.
+    """List the client sessions in all virtual hosts.
 
-    MESSAGES are those that a program has and has not acknowledged. They and LOCKS are counted in
-    the virtual host of --url. A worker has several sessions.
+    MESSAGES counts a session's unacknowledged messages. MESSAGES and LOCKS are shown only for the
+    virtual host of --url. A Celery worker has several sessions; to see one line per worker, use
+    `raftmq worker list`.
     """
     with connected(url) as client:
         seen = seen_sessions(client)

@@ -1,4 +1,4 @@
-"""`raftmq status`: shows the state of the first node that answers, and its findings."""
+"""The `raftmq status` command, which shows one node's state and the cluster's warnings."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ADDRESSES_HELP = (
 
 
 class _Nodes(msgspec.Struct, frozen=True):
-    """The part of /cluster/nodes that findings need."""
+    """The part of the /cluster/nodes response that health checks need."""
 
     nodes: dict[str, Signs]
 
@@ -36,9 +36,9 @@ class _Nodes(msgspec.Struct, frozen=True):
 @address_option(DEFAULT_URLS, ("RAFTMQ_HTTP_URL", "RAFTMQ_URL"), ADDRESSES_HELP, multiple=True)
 @json_option
 def status(urls: tuple[str, ...], as_json: bool) -> None:
-    """Show a node, its connections, its shards, and the problems of its cluster.
+    """Show a node's state, peers and shards, and any cluster warnings.
 
-    Exit code 1 if the node serves no clients, or if the cluster rejects new messages.
+    Exits with 1 if the node is not serving clients or the cluster is rejecting new messages.
     """
     search = NodeSearch(urls)
     seen, refused = None, ""
@@ -58,7 +58,7 @@ def _rejects_messages(seen: NodeStatus, signs: Mapping[str, Signs]) -> bool:
 
 
 def _decoded(code: int, answer: bytes) -> NodeStatus | None:
-    """Decode a node's status. Return None if the answer is something else."""
+    """Decode a node's status, or return None if the response is not one."""
     try:
         return decode_status(answer) if code == 200 else None
     except msgspec.DecodeError:
@@ -66,7 +66,7 @@ def _decoded(code: int, answer: bytes) -> NodeStatus | None:
 
 
 def _signs_at(node: HttpSide | None) -> dict[str, Signs]:
-    """Have a node ask all nodes for their signs. Return {} if it is too old or too slow for it."""
+    """Fetch all nodes' health data through one node. Return {} if it is too old or too slow."""
     assert node is not None
     try:
         return msgspec.json.decode(node.ask("/cluster/nodes")[1], type=_Nodes).nodes
@@ -75,7 +75,7 @@ def _signs_at(node: HttpSide | None) -> dict[str, Signs]:
 
 
 def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
-    """Return the text for a terminal. signs: of the other nodes."""
+    """Format a node's status for a terminal. `signs` is the health data of the other nodes."""
     found = findings(seen, {**(signs or {}), seen.node: seen.signs})
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
     if seen.ready and _rejects_messages(seen, signs or {}):
@@ -101,7 +101,7 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
 
 
 def line(finding: Finding) -> str:
-    """Return a finding with its advice, as one line."""
+    """Format a warning and its advice as one line."""
     more = f"See `raftmq manual {finding.help}`."
     return f"{finding.severity}: {printable(finding.text)} {finding.advice} {more}"
 

@@ -1,4 +1,4 @@
-"""All that is known of one task, for people."""
+"""Terminal output for the details of a single task."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ RUNS: Final[Columns] = {
 
 
 def task_text(seen: TaskView) -> str:
-    """Return its state and last run, then all its runs if there are several, then the traceback."""
+    """Format a task's state and latest run, a table of runs if it has several, and its
+    traceback.
+    """
     from broker.client.tasks.past import Past
 
     result, run = seen.result, Past(seen.runs).last

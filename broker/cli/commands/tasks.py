@@ -1,4 +1,4 @@
-"""`raftmq task ...`: finds, shows, sends and repeats Celery's tasks. The rest are actions."""
+"""The `raftmq task` commands. Those not defined here are generated from actions."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 NOTES_MAX: Final = 20
-"""Most messages whose holders are shown, because each needs a request."""
+"""Maximum number of messages whose consumer is shown, because each one needs a request."""
 SEARCHED_MAX: Final = 100
-"""Most tasks that `find` looks up in the history, because each needs a search."""
+"""Maximum number of tasks that `find` looks up in the history, because each needs a search."""
 
 
 @click.group("task", cls=Group)
 def task() -> None:
-    """Search the history of tasks; show, send, revoke and repeat tasks."""
+    """List, inspect, retry, send and revoke Celery tasks."""
 
 
 ids_argument = click.argument("ids", nargs=-1, required=True, metavar="TASK_ID...")
@@ -52,10 +52,10 @@ ids_argument = click.argument("ids", nargs=-1, required=True, metavar="TASK_ID..
 @url_option
 @json_option
 def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
-    """Find the messages of tasks: their queue and state.
+    """Show the queue and state of each task's messages.
 
-    Exit code 1 if one has no message: it has ended, was revoked, or was never sent here. `raftmq
-    task show` has the result.
+    Exits with 1 if a task has no message, because it has finished, was revoked or was never sent to
+    this cluster. Use `raftmq task show` to see its result.
     """
     with connected(url) as client, progress_of_actions():
         found = client.find_tasks(ids)
@@ -73,7 +73,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         lines = [{"task_id": id, **place._asdict()} for id, place in seen]
         tell(plain, as_json, lambda: table(heads, cells), lines)
     for id, (status, how) in ended.items():
-        # On standard error also with --json: there, a task without messages has always been [].
+        # Use stderr even with --json, where scripts expect [] for a task without messages.
         more = ""
         if status in ("FAILURE", "REJECTED", "LOST"):
             rerun, details = command_line("task retry", id), command_line("task show", id)
@@ -87,7 +87,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
 
 
 def _notes(client: Client, places: list[Found]) -> list[str]:
-    """Return who holds each message, or until when it waits; [] if the user may not see it."""
+    """Return each message's consumer or due time, or [] if the user may not read messages."""
     try:
         views = [client.message(place.queue, place.id, preview=0) for place in places]
     except AccessRefused:
@@ -104,9 +104,9 @@ def _note(client: Client, view: MessageView) -> str:
 
 
 def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
-    """Return task id -> its state and a text, for tasks whose result or run the user may see.
+    """Return (state, description) by ID for the tasks whose result or run the user may read.
 
-    The state of a task that was sent again is "".
+    The state is "" for a task that has been retried.
     """
     from broker.actions.tasks.show import result_of, show_task
 
@@ -258,9 +258,10 @@ def send(
     url: str,
     as_json: bool,
 ) -> None:
-    """Send a Celery task by its name, as in shop.tasks.pay, and print its id.
+    """Send a Celery task by name, such as shop.tasks.pay, and print its ID.
 
-    The command does not know which tasks the workers have. Exit code 1 if there is no such queue.
+    The command cannot check whether any worker has registered the task. Exits with 1 if the queue
+    does not exist.
     """
     from broker.actions.tasks.new_task import NewTask
 
@@ -278,7 +279,7 @@ def send(
 
 
 def _send(client: Client, task: NewTask) -> str:
-    """Send a task, and return its id."""
+    """Publish a task and return its ID."""
     from broker.actions.tasks.new_task import message_of
 
     id, content, how = message_of(task, "raftmq")
@@ -287,7 +288,7 @@ def _send(client: Client, task: NewTask) -> str:
 
 
 def _literal(option: str, text: str, kind: type[_T]) -> _T:
-    """Return the value of an option that is JSON."""
+    """Parse an option's JSON value, and check that it has the expected type."""
     what = "a list, as in '[1, 2]'" if kind is list else "an object, as in '{\"x\": 1}'"
     try:
         value = decode_json(text, option)

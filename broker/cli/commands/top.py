@@ -1,7 +1,7 @@
-"""`raftmq top`: shows the activity of a cluster live, every two seconds.
+"""The `raftmq top` command, a live view of cluster activity that refreshes every two seconds.
 
-At a terminal the command runs until the key `q`, and other keys sort the queues. On Windows only
-Ctrl-C works. In a pipe the command prints once.
+In a terminal it runs until the user presses `q`, and other keys change the sort order. On Windows
+only Ctrl-C works. If the output is piped, it prints once.
 """
 
 from __future__ import annotations
@@ -38,25 +38,25 @@ ORDERS: Final[dict[str, Callable[[QueueStatus], float]]] = {
     "ready": lambda queue: queue.ready,
     "oldest": lambda queue: queue.oldest_age_s or 0.0,
 }
-"""The first letter of each order is also the key for it."""
+"""The sort orders. The first letter of each name is its keyboard shortcut."""
 HELP: Final = "q quit, sort by: b busy, r ready, o oldest"
 
 
 class NodeLoad(msgspec.Struct, frozen=True, kw_only=True):
-    """The work of a node."""
+    """The load on one node."""
 
     node: str
-    connected: bool  #: whether the node that answered is connected to it; true for itself
+    connected: bool  #: whether the responding node is connected to it; true for that node itself
     leads: int  #: number of shards that it leads
     sessions: int  #: number of clients that are connected to it
 
 
 class TopView(msgspec.Struct, frozen=True, kw_only=True):
-    """The data that the command shows."""
+    """The data behind one screen of `raftmq top`."""
 
     overview: OverviewView
-    nodes: list[NodeLoad]  #: []: the user may not see them
-    queues: list[QueueStatus]  #: in the chosen order
+    nodes: list[NodeLoad]  #: empty if the user may not see the nodes
+    queues: list[QueueStatus]  #: in the selected sort order
 
 
 NODES: Final[Columns] = {
@@ -78,7 +78,7 @@ QUEUES: Final[Columns] = {
 
 
 class _Live(RepeatableCommand):
-    """A command that repeats itself at a terminal, and reads keys there."""
+    """A command that refreshes automatically and reads key presses when run in a terminal."""
 
     def invoke(self, ctx: click.Context) -> Any:
         ctx.meta[_ORDER] = ctx.params["order"]
@@ -88,7 +88,7 @@ class _Live(RepeatableCommand):
             return super().invoke(ctx)
 
     def wait(self, ctx: click.Context, length_s: float) -> None:
-        """Wait until the next output is due, or until a key is pressed."""
+        """Wait until the next refresh is due or a key is pressed."""
         if not _hears_keys():
             time.sleep(length_s)
         elif select.select([sys.stdin], [], [], length_s)[0]:
@@ -99,13 +99,13 @@ class _Live(RepeatableCommand):
 
 
 def _hears_keys() -> bool:
-    """Whether the command can read keys. Windows has neither termios nor `select` for keys."""
+    """Return whether key presses can be read. Windows has no termios and no `select` on stdin."""
     return sys.platform != "win32" and sys.stdin.isatty()
 
 
 @contextmanager
 def _keys_at_once() -> Iterator[None]:
-    """Read keys without Enter, and do not show them."""
+    """Put the terminal in cbreak mode, so that keys are read without Enter and not echoed."""
     if not (_hears_keys() and sys.stdout.isatty()):
         yield
         return
@@ -133,9 +133,9 @@ def _keys_at_once() -> Iterator[None]:
 @url_option
 @json_option
 def top(order: str, once: bool, url: str, as_json: bool) -> None:
-    """Show the activity of the cluster live: its rates, its nodes, the busiest queues.
+    """Show live cluster activity: message rates, nodes and the busiest queues.
 
-    The key q quits.
+    Press q to quit.
     """
     order = click.get_current_context().meta[_ORDER]
     seen = look(url, order)
@@ -143,7 +143,7 @@ def top(order: str, once: bool, url: str, as_json: bool) -> None:
 
 
 def look(url: str, order: str) -> TopView:
-    """Read the data from the cluster. Raise `click.ClickException` if it refuses."""
+    """Fetch the data for one screen. Raise `click.ClickException` if a request is rejected."""
     from broker.http.overview import OverviewView
 
     overview = msgspec.json.decode(ask(url, "/overview"), type=OverviewView)
@@ -152,7 +152,7 @@ def look(url: str, order: str) -> TopView:
         nodes = loads(decode_status(ask(url, "/status")))
     except NoAnswer:
         raise
-    except click.ClickException:  # only users who see all virtual hosts may see nodes
+    except click.ClickException:  # listing nodes requires access to all virtual hosts
         nodes = []
     kept = [queue for queue in queues if not queue.exclusive]
     kept.sort(key=lambda queue: (-ORDERS[order](queue), -queue.ready, queue.vhost, queue.name))
@@ -160,7 +160,7 @@ def look(url: str, order: str) -> TopView:
 
 
 def loads(status: NodeStatus) -> list[NodeLoad]:
-    """Return the work of each node, from the status of one node."""
+    """Compute the load on every node from the status of one node."""
     leads = Counter(shard.leader for shard in status.shards)
     clients = Counter(session.node for session in status.sessions if session.connected)
     connected = {peer.node: peer.connected for peer in status.peers} | {status.node: True}
@@ -171,7 +171,7 @@ def loads(status: NodeStatus) -> list[NodeLoad]:
 
 
 def describe(seen: TopView, order: str, height: int) -> str:
-    """Return the text, for a terminal of this height or for a pipe."""
+    """Format one screen for a terminal with `height` lines, or for a pipe."""
     sums, is_live = seen.overview.sums, sys.stdout.isatty()
     rates = f"{sums.publish_rate:g} in, {sums.deliver_rate:g} out, {sums.ack_rate:g} acked"
     counts = f"{sums.ready:,} ready, {sums.checked_out:,} at workers, {sums.scheduled:,} scheduled"
@@ -192,7 +192,7 @@ def describe(seen: TopView, order: str, height: int) -> str:
     ]
     if seen.nodes:
         lines += [*table_of(seen.nodes, NODES).splitlines(), ""]
-    # 6 lines are for the time, the heads of the table, the number of other queues, and the keys.
+    # Reserve 6 lines for the time, the table header, the count of omitted queues and the keys.
     room = max(QUEUES_LEAST, height - len(lines) - 6) if is_live else QUEUES_PIPED
     if seen.queues:
         lines.append(table_of(seen.queues[:room], QUEUES, kept=4))

@@ -1,6 +1,6 @@
-"""`raftmq user ...`: shows and changes users, their passwords and their roles.
+"""The `raftmq user` commands, which manage users, passwords and roles.
 
-A password is never an option: others on the machine could read it in the list of processes.
+Passwords are never passed as options, because other users could read them in the process list.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ password_option = click.option(
 
 @click.group("user", cls=Group)
 def user() -> None:
-    """Show and change users."""
+    """Manage users, passwords and roles."""
 
 
 @user.command("add")
 @click.argument("name")
 @options(role_option, vhosts_option, password_option, url_option)
 def add(name: str, role: str, vhosts: tuple[str, ...], password_file: str | None, url: str) -> None:
-    """Add a user, and print the generated password.
+    """Add a user and print the generated password.
 
-    The password is shown only here. It can stand in a URL as it is:
+    The password is shown only once. It can be used in a URL without escaping:
 
     \b
       raftmq user add shop --vhost shop
@@ -72,9 +72,9 @@ def add(name: str, role: str, vhosts: tuple[str, ...], password_file: str | None
 @click.argument("name")
 @options(role_option, vhosts_option, url_option)
 def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
-    """Give a user a role. It replaces the role in the same virtual host.
+    """Grant a role to a user, replacing their role in the same virtual host.
 
-    A connection whose role falls to monitor ends. All others stay.
+    Connections that are downgraded to the monitor role are closed. All others stay open.
     """
     places = _places(role, vhosts)
     with connected(url) as client:
@@ -87,7 +87,7 @@ def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
 @click.option("--vhost", "vhosts", multiple=True, required=True, help="Virtual host, or *.")
 @url_option
 def revoke(name: str, vhosts: tuple[str, ...], url: str) -> None:
-    """Remove a user's role in a virtual host. The user's sessions there end at once."""
+    """Revoke a user's role in a virtual host, and end their sessions there immediately."""
     with connected(url) as client:
         missing = [vhost for vhost in vhosts if vhost not in user_named(client, name).grants]
         if missing:
@@ -105,9 +105,9 @@ def revoke(name: str, vhosts: tuple[str, ...], url: str) -> None:
 )
 @options(password_option, url_option)
 def password(name: str, keep_old: str | None, password_file: str | None, url: str) -> None:
-    """Give a user a new password, and print it if it was generated.
+    """Change a user's password, and print the new one if it was generated.
 
-    Connections that are open stay.
+    Existing connections stay open.
     """
     from broker.security.credentials import generated
 
@@ -124,7 +124,7 @@ def _places(role: str, vhosts: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _tell_password(done: str, generated: str) -> None:
-    """Print only the password to the standard output, so that a script can store it."""
+    """Print the result, with only a generated password on stdout so that scripts can capture it."""
     if not generated:
         echo(done)
         return

@@ -1,1 +1,1 @@
-"""`raftmq dev` and `raftmq demo`: a whole cluster on this machine."""
+"""The `raftmq dev` and `raftmq demo` commands, which run a whole cluster locally."""

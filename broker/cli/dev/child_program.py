@@ -1,9 +1,9 @@
-"""Starts programs that end together with this process, even if it is killed.
+"""A launcher for child processes that exit with their parent, even if it is killed.
 
-this process --a pipe, which the system closes at its end--> a thread there --SIGTERM--> program
+parent --a pipe that the OS closes when it exits--> a thread in the child --SIGTERM--> child
 
-Run with MODULE WORDS, this module runs `python -m MODULE WORDS`, and a thread that
-reads the pipe.
+Invoked with MODULE ARGS, this module runs `python -m MODULE ARGS` along with a thread that watches
+the pipe.
 """
 
 from __future__ import annotations
@@ -22,14 +22,13 @@ STDIN: Final = 0
 
 
 def child_program(module: str, *words: str) -> list[str]:
-    """Return the command to run instead of `python -m MODULE WORDS`, with `lifeline()` as stdin."""
+    """Return a command equivalent to `python -m MODULE WORDS`. Pass `lifeline()` as its stdin."""
     return python_command(__name__, module, *words)
 
 
 @cache
 def lifeline() -> int:
-    """Return the reading end of a pipe for the programs. The other end stays open until the system
-    closes it at the end of this process."""
+    """Return the read end of a pipe whose write end stays open until this process exits."""
     near, _ = os.pipe()
     return near
 

@@ -1,12 +1,12 @@
-"""`raftmq dev`: runs a whole cluster in one terminal. Each node is a process of its own.
+"""The `raftmq dev` command, which runs a local cluster with one process per node.
 
-    starting --all ready--> serving --SIGINT, SIGTERM--> stopped, code 0
-        |                      '-----every node ended--> code 1
-        '--a node ends, or too slow--> code of the node, or 1
+    starting --all ready--> serving --SIGINT, SIGTERM--> stopped, exit code 0
+        |                      '-----all nodes exited--> exit code 1
+        '--a node exits, or timeout--> the node's exit code, or 1
 
-The command prints one line to stdout, `ready raftmq://...`, and all logs to stderr. If a node stops
-later, it stays down until the command gets the signal SIGUSR1, so that developers can see what the
-cluster does without it.
+The command prints a single line to stdout, `ready raftmq://...`, and all logs to stderr. A node
+that exits later stays down until the command receives SIGUSR1, so that developers can observe how
+the cluster behaves without it.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class _Signals:
     help="Directory for the data. Without this option the data is deleted at the end.",
 )
 def dev(nodes: int, port: int, http_port: int | None, data_dir: str | None) -> None:
-    """Run a cluster on this machine for development."""
+    """Run a local cluster for development."""
     refuse_windows()
     context = click.get_current_context()
     if data_dir is not None:
@@ -86,8 +86,8 @@ def dev(nodes: int, port: int, http_port: int | None, data_dir: str | None) -> N
 
 
 def _nodes_of(folder: Path, wanted: int | None) -> int | None:
-    """Return the number of nodes of the cluster in an existing directory; None if it is new."""
-    # Imported here, because commands that do not need LMDB start faster without it.
+    """Return the number of nodes in an existing cluster directory, or None if it is new."""
+    # Imported late to keep startup fast for commands that do not need LMDB.
     from broker.server.joining import stored_owner
 
     if folder.exists() and not folder.is_dir():

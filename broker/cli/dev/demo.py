@@ -1,12 +1,12 @@
-"""`raftmq demo`: kills the leader while a Celery application runs, and counts lost tasks.
+"""The `raftmq demo` command, which kills a leader under load and counts lost tasks.
 
-    three nodes, a worker with two processes
-      send a third of the tasks -> kill -9 the leader of the queue's shard
-      send the second third     -> start it again
-      send the rest             -> was each task executed once? has the node caught up?
+    three nodes, and a worker with two processes
+      send the first third of the tasks -> kill -9 the leader of the queue's shard
+      send the second third             -> restart the killed node
+      send the rest                     -> check that each task ran once and the node caught up
 
-Each execution of a task appends a line to a file. The demo counts these lines, so the result does
-not depend on reports of the broker or of Celery.
+Every task execution appends a line to a file. The demo counts those lines, so the result does not
+depend on what the broker or Celery reports.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _T = TypeVar("_T")
 
 
 class DemoFailed(Exception):
-    """The demo has waited in vain. The message says for what."""
+    """A step of the demo failed or timed out."""
 
 
 @click.command("demo")
@@ -56,7 +56,7 @@ class DemoFailed(Exception):
     help="How many tasks to send.",
 )
 def demo(tasks: int) -> None:
-    """Kill the leader while a Celery worker runs, and count lost and repeated tasks."""
+    """Demonstrate failover: kill the leader under a Celery workload and count lost tasks."""
     refuse_windows()
     with tempfile.TemporaryDirectory(prefix="raftmq-demo-") as folder:
         show = _Demo(Path(folder), tasks)
@@ -73,7 +73,7 @@ def demo(tasks: int) -> None:
 
 @dataclass(slots=True)
 class Pauses:
-    """Counts confirmed publishes, and measures the longest time between two of them."""
+    """Counts confirmed publishes and tracks the longest gap between two of them."""
 
     count: int = 0
     longest_s: float = 0.0
@@ -105,8 +105,9 @@ class _Demo:
         self.began = time.monotonic()
 
     def run(self) -> bool:
-        """Run the demo. Return whether no task was lost or executed twice, and the killed node has
-        caught up."""
+        """Run the demo. Return whether every task ran exactly once and the killed node caught
+        up.
+        """
         self.say(f"starting {NODES} nodes, data in {self.folder}")
         self.cluster.start()
         wait_for(self._is_ready, READY_S, "the nodes to be ready")
@@ -144,8 +145,7 @@ class _Demo:
     def _publisher(self) -> Callable[[int], None]:
         os.environ["RAFTMQ_DEMO_URL"] = self.cluster.url
         os.environ["RAFTMQ_DEMO_FILE"] = str(self.file)
-        # Imported here, because the module reads these variables, and importing Celery takes a
-        # second.
+        # Imported late, because the module reads these variables and Celery is slow to import.
         app_module: Any = importlib.import_module("broker.cli.dev.demo_app")
         step = max(1, self.tasks // 8)
 
@@ -191,7 +191,7 @@ class _Demo:
         try:
             wait_for(all_there, EXECUTED_S, "all tasks to be executed")
         except DemoFailed:
-            self.explain()  # the table will say how many are missing
+            self.explain()  # the report shows how many tasks are missing
 
     def _wait_level(self, killed: LocalNode) -> bool:
         self.say(f"waiting until {killed.id} has applied what the others have")
@@ -223,10 +223,10 @@ class _Demo:
         click.echo(table(("RESULT", ""), [(name, str(value)) for name, value in rows]))
         return lost == 0 and twice == 0 and rejoined
 
-    # --- around ---------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def executed(self) -> Counter[int]:
-        """Return how often each task was executed."""
+        """Return the number of executions of each task."""
         if not self.file.exists():
             return Counter()
         return Counter(int(line) for line in self.file.read_bytes().splitlines())
@@ -235,7 +235,7 @@ class _Demo:
         click.echo(f"{time.monotonic() - self.began:6.1f} s  {text}")
 
     def explain(self) -> None:
-        """Print the last lines of the logs."""
+        """Print the last lines of the node and worker logs."""
         worker = self.worker_log.read_text(errors="replace") if self.worker_log.exists() else ""
         for line in [*self.node_lines[-LOG_LINES_SHOWN:], "--- worker ---"]:
             click.echo(line, err=True)
@@ -258,8 +258,7 @@ class _Demo:
 
 
 def wait_for(condition: Callable[[], _T], timeout_s: float, what: str) -> _T:
-    """Call `condition` until it returns a true value, and return that. Raise `DemoFailed` after
-    `timeout_s`."""
+    """Poll `condition` and return its first true value. Raise `DemoFailed` after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):
         if time.monotonic() > deadline:

@@ -1,7 +1,7 @@
-"""The Celery application of `raftmq demo`. Its only task records each execution in a file.
+"""The Celery application for `raftmq demo`. Its only task records each execution in a file.
 
-The worker is another process, so environment variables configure the application: RAFTMQ_DEMO_URL
-is the URL of the broker, and RAFTMQ_DEMO_FILE the file.
+The worker runs in another process, so the application is configured through the environment:
+RAFTMQ_DEMO_URL is the broker URL and RAFTMQ_DEMO_FILE is the file's path.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ app.conf.update(
 
 @app.task(name="raftmq_demo.record")  # type: ignore[untyped-decorator]
 def record(number: int) -> None:
-    """Append the number to the file, in one write, so that lines of several processes do not
-    mix."""
+    """Append the number to the file in a single write, so that processes do not interleave."""
     file = os.open(os.environ["RAFTMQ_DEMO_FILE"], os.O_APPEND | os.O_CREAT | os.O_WRONLY, 0o644)
     try:
         os.write(file, b"%d\n" % number)

@@ -1,10 +1,10 @@
-"""Runs a cluster of node processes on this machine, for `raftmq dev` and `raftmq demo`.
+"""A local cluster of node processes, for `raftmq dev` and `raftmq demo`.
 
-    stopped --start--> running --stop (SIGTERM), kill (SIGKILL), or by itself--> ended
-                          ^--------------------start_node------------------------'
+    stopped --start--> running --stop (SIGTERM), kill (SIGKILL), or own exit--> exited
+                          ^--------------------start_node-------------------------'
 
-The caller gets each line that a node prints, with the node's name. The nodes stop when this process
-ends, even if it is killed: see child_program.py.
+Every line that a node prints is passed to the caller along with the node's name. The nodes exit
+with this process, even if it is killed (see child_program.py).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ HTTP_PORT_OFFSET = 200
 STOP_S = 10.0
 
 OnLine = Callable[[str, str], None]
-"""Called with (node, line). Each node has a thread of its own for these calls."""
+"""A callback for (node name, output line). It is called from a separate thread per node."""
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class LocalNode:
 
 
 class LocalCluster:
-    """Nodes n1, n2, ... with consecutive ports and their data below one folder."""
+    """A cluster of nodes n1, n2, ... with consecutive ports and a common parent directory."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class LocalCluster:
         cluster_name: str = "dev",
         on_line: OnLine,
     ) -> None:
-        """port, http_port: ports of the first node. The other nodes use the following ports."""
+        """Configure the nodes, with `port` and `http_port` for the first and counting up."""
         http = port + HTTP_PORT_OFFSET if http_port is None else http_port
         self.cluster_name = cluster_name
         self.nodes = [
@@ -87,7 +87,7 @@ class LocalCluster:
 
     @property
     def url(self) -> str:
-        """The broker URL that names every node."""
+        """The broker URL that lists all nodes."""
         return f"raftmq://{','.join(f'{HOST}:{node.port}' for node in self.nodes)}//"
 
     @property
@@ -96,13 +96,13 @@ class LocalCluster:
 
     @property
     def ready(self) -> bool:
-        """Whether every node serves clients."""
+        """Whether every node is serving clients."""
         statuses = self.statuses()
         return len(statuses) == len(self.nodes) and all(status.ready for _, status in statuses)
 
     @property
     def why_not_ready(self) -> str:
-        """The reason of each node that does not serve clients."""
+        """The reason why each node that is not ready is not serving clients."""
         statuses = {node.id: status for node, status in self.statuses()}
         reasons = []
         for node in self.nodes:
@@ -114,13 +114,13 @@ class LocalCluster:
         return "; ".join(reasons)
 
     def start(self) -> None:
-        """Start all nodes. Raise `ConfigError`, and start none, if one of their ports is in use."""
+        """Start all nodes. If any port is in use, raise `ConfigError` without starting any."""
         self._check_ports()
         for node in self.nodes:
             self.start_node(node)
 
     def start_node(self, node: LocalNode) -> None:
-        """Start a stopped node with its existing data, without waiting until it is ready."""
+        """Start a stopped node on its existing data, without waiting for it to be ready."""
         assert not node.running
         node.process = subprocess.Popen(
             self._command(node),
@@ -129,7 +129,7 @@ class LocalCluster:
             stderr=subprocess.STDOUT,
             text=True,
             errors="replace",
-            # In a group of its own, the node does not get Ctrl-C. This process stops the nodes.
+            # A separate session shields the node from Ctrl-C; this process stops it instead.
             start_new_session=True,
         )
         reader = threading.Thread(target=self._read, args=(node, node.process), daemon=True)
@@ -137,13 +137,13 @@ class LocalCluster:
         self._readers.append(reader)
 
     def kill(self, node: LocalNode) -> None:
-        """kill -9."""
+        """Kill a node with SIGKILL and wait for it to exit."""
         assert node.process is not None
         node.process.kill()
         node.process.wait()
 
     def stop(self, timeout_s: float = STOP_S) -> None:
-        """Stop all nodes with SIGTERM, and kill those that still run after `timeout_s`."""
+        """Stop all nodes with SIGTERM, and kill any that are still running after `timeout_s`."""
         for node in self.running:
             assert node.process is not None
             node.process.send_signal(signal.SIGTERM)
@@ -158,7 +158,7 @@ class LocalCluster:
             reader.join(1.0)
 
     def leader_of(self, shard: int) -> LocalNode | None:
-        """Return the leader of a shard, according to the newest term that a node reports."""
+        """Return the node that leads a shard in the highest reported term, if any."""
         best: tuple[int, LocalNode] | None = None
         for node, status in self.statuses():
             for view in status.shards:
@@ -167,14 +167,14 @@ class LocalCluster:
         return best[1] if best else None
 
     def applied(self) -> dict[str, dict[int, int]]:
-        """Return the applied index of each shard, for each node that answers."""
+        """Return the applied index of each shard on each node that responds."""
         return {
             node.id: {view.shard: view.applied for view in status.shards}
             for node, status in self.statuses()
         }
 
     def statuses(self) -> list[tuple[LocalNode, NodeStatus]]:
-        """Return the status of each running node. Ignore answers of other processes at its port."""
+        """Return the status of each running node, ignoring other processes on its port."""
         asked = [(node, status_of(node.http_url)) for node in self.running]
         return [
             (node, status)
@@ -214,7 +214,7 @@ class LocalCluster:
             "--cluster-nodes": peers,
             "--cluster-name": self.cluster_name,
             "--data-dir": node.data_dir,
-            # Override the environment, whose values are for another node.
+            # Override any values in the environment, which are meant for another node.
             "--join": "",
             "--advertise-host": "",
         }
@@ -229,12 +229,11 @@ class LocalCluster:
 
 
 def free_ports(count: int) -> int:
-    """Return a first port for a `LocalCluster` with `count` nodes, so that all its ports are free.
+    """Return a base port at which all ports of a `LocalCluster` with `count` nodes are free.
 
-    The ports are below the range that the kernel uses for outgoing connections. Otherwise a client
-    that reconnects to a stopped node could get that very port, and connect to itself. The search
-    starts at a port that depends on the process id, so that processes that start at the same time
-    do not choose the same ports.
+    The ports are below the kernel's ephemeral range. Otherwise, a client that reconnects to a
+    stopped node could be assigned that node's port and connect to itself. The search starts at an
+    offset derived from the process ID, so that concurrent processes choose different ports.
     """
     apart = PEER_PORT_OFFSET + HTTP_PORT_OFFSET
     for base in range(17650 + os.getpid() % 40 * apart, 32000, 10):
@@ -245,8 +244,7 @@ def free_ports(count: int) -> int:
 
 
 def port_is_free(host: str, port: int) -> bool:
-    """Whether a process could listen at this port now. Raise `OSError` if `host` is not an address
-    of this machine."""
+    """Return whether a port can be bound now. Raise `OSError` if `host` is not a local address."""
     family, kind, protocol, _, address = socket.getaddrinfo(
         host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )[0]
@@ -262,7 +260,7 @@ def port_is_free(host: str, port: int) -> bool:
 
 
 def port_fault(host: str, port: int, option: str) -> str:
-    """Return why a node cannot listen at this port, and what to do; "" if it can."""
+    """Return why a node cannot listen on a port and how to fix it, or "" if it can."""
     place = join_address(host, port)
     try:
         free = port_is_free(host, port)

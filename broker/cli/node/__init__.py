@@ -1,1 +1,1 @@
-"""`raftmq node`: runs a node, and maintains the data directory of a stopped one."""
+"""The `raftmq node` commands, which run a node or maintain a stopped node's data directory."""

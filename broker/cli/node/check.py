@@ -1,7 +1,7 @@
-"""`raftmq node --check`: shows the settings of a node with their sources, and finds errors in them.
+"""`raftmq node --check`, which validates a node's settings and shows where each comes from.
 
-The command starts, writes and sends nothing. Exit codes: 0 a node can start with these settings, 2
-it cannot.
+The check does not start, write or send anything. It exits with 0 if a node can start with these
+settings, and with 2 otherwise.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _PASSWORD = re.compile(r"(//[^/@\s:]*):[^/@\s]+@")
 
 
 def check(given: Mapping[str, Any], log_level: str, settled: Settled) -> int:
-    """Print all settings and their errors. Return the exit code."""
+    """Print all settings and any errors, and return the exit code."""
     faults: list[str] = []
     config = None
     try:
@@ -67,7 +67,7 @@ def check(given: Mapping[str, Any], log_level: str, settled: Settled) -> int:
             click.echo(f"raftmq: {sentence}", err=True)
         faults += [fault for name in PORTS if (fault := _fault_of_port(config, name))]
         try:
-            if config.tls_cert and not config.join:  # a node learns its address when it joins
+            if config.tls_cert and not config.join:  # a joining node learns its address later
                 click.echo(_certificate(config))
         except ConfigError as error:
             faults.append(str(error))
@@ -92,7 +92,7 @@ def check(given: Mapping[str, Any], log_level: str, settled: Settled) -> int:
 def _in_force(
     name: str, default: object, given: Mapping[str, Any], config: Config | None, settled: Settled
 ) -> tuple[str, str]:
-    """Return the value of a setting, and its source."""
+    """Return the effective value of a setting and its source."""
     value = given.get(name, default) if config is None else getattr(config, name)
     if name in given:
         return _shown(name, value), _source(name, settled)
@@ -114,7 +114,7 @@ def _field_of(variable: str) -> str:
 
 
 def _shown(name: str, value: Any) -> str:
-    """Return a value as text, with masked secrets."""
+    """Format a setting's value, with secrets masked."""
     if name == "cluster_nodes" and not isinstance(value, str):
         return ",".join(map(_address, value))
     if value and name in SECRETS:
@@ -134,8 +134,8 @@ def _fault_of_port(config: Config, name: str) -> str:
 
 
 def _certificate(config: Config) -> str:
-    """Return for how long the certificate is valid. Raise the errors that a start would raise."""
-    # Imported here, because commands that do not need it start faster without it.
+    """Describe the certificate's remaining validity. Raise the same errors as startup would."""
+    # Imported late to keep startup fast.
     import ssl
 
     from broker.security.tls import TlsFault, expected_name
@@ -156,16 +156,16 @@ def _certificate(config: Config) -> str:
 
 
 def _exposure(config: Config) -> str:
-    """Return who can use the node. Raise the errors that a start would raise."""
-    # Imported here, because commands that do not need it start faster without it.
+    """Describe who can access the node. Raise the same errors as startup would."""
+    # Imported late to keep startup fast.
     from broker.server.exposure import refuse_open
 
     return refuse_open(config)
 
 
 def _directory(config: Config) -> str:
-    """Describe the data directory. Raise the errors that a start would raise."""
-    # Imported here, because commands that do not need it start faster without it.
+    """Describe the data directory. Raise the same errors as startup would."""
+    # Imported late to keep startup fast.
     from broker.cluster.members.identity import founding_charter
     from broker.server.joining import stored_owner
     from raftlog.group_state import Identity

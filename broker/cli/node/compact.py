@@ -1,7 +1,7 @@
-"""`raftmq node compact`: makes a stopped node's file as small as what it holds.
+"""The `raftmq node compact` command, which shrinks a stopped node's data file.
 
-Exit codes: 0 done, 1 the directory is damaged or the disk refuses, 2 it cannot be used now. But
-for 0 nothing was changed.
+Exit codes: 0 on success, 1 if the directory is damaged or a disk operation fails, 2 if the
+directory is currently unusable. Nothing is changed unless the exit code is 0.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from broker.cli.progress import ProgressLine
 def compact(data_dir: str) -> None:
     """Shrink the data file of a stopped node.
 
-    This needs free disk space for a copy of what is in use. A running node uses free space again
-    by itself.
+    This requires enough free disk space for a copy of the live data. A running node reuses free
+    space in the file automatically.
     """
-    # Late: the other commands start without loading the store.
+    # Imported late, so that other commands start without loading the store.
     from raftlog.store.compaction import compact_directory
 
     with directory_errors(), ProgressLine() as say:

@@ -1,4 +1,4 @@
-"""The option --data-dir, and the errors of commands that open the directory of a stopped node."""
+"""The --data-dir option, and error handling for commands that open a stopped node's data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftlog.store_errors import StoreError, StoreLocked, StoreTooNew, StoreUnus
 
 
 def directory(text: str) -> str:
-    """Convert the value of an option for a directory. Replace ~ and $HOME as a shell does."""
+    """Convert a directory option, expanding ~ and variables such as $HOME like a shell."""
     meant = os.path.expandvars(os.path.expanduser(text))
     if meant == text and "$" not in text:
         return text
@@ -45,7 +45,7 @@ data_dir_option = click.option(
 
 @contextmanager
 def directory_errors() -> Iterator[None]:
-    """Convert errors of the store: exit code 2 if the directory cannot be used now, otherwise 1."""
+    """Convert store errors to exit code 2 if the directory is currently unusable, or else 1."""
     try:
         yield
     except (StoreLocked, StoreUnusable, StoreTooNew) as error:

@@ -1,4 +1,4 @@
-"""Refuses to run nodes on Windows. Clients, workers and the other commands run on every system."""
+"""A guard against running nodes on Windows. Clients, workers and other commands run anywhere."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from broker.errors import ConfigError
 
 
 def refuse_windows() -> None:
-    """Raise `ConfigError` on Windows. For commands that run nodes or open their data."""
+    """Raise `ConfigError` on Windows. Used by commands that run nodes or open their data."""
     if sys.platform == "win32":
         raise ConfigError(
             "nodes do not run on Windows: use WSL (`wsl --install`), Docker, or another machine "

@@ -1,4 +1,4 @@
-"""Warns if this Python was built without optimization, which is the default of pyenv."""
+"""A warning for Python builds without optimizations, which pyenv produces by default."""
 
 from __future__ import annotations
 
@@ -15,10 +15,14 @@ SLOW = (
 
 
 def is_slow(arguments: str | None) -> bool:
-    """Whether Python was built without optimization.
+    """Return whether Python was built without optimizations.
 
-    arguments: the options of `configure`; None on Windows, where all builds are optimized. A Python
-    with the prefix /usr is from a Linux distribution, which may optimize it without this option.
+    A build with the prefix /usr comes from a Linux distribution, which may optimize it by other
+    means.
+
+    Args:
+        arguments: The options passed to `configure`. None on Windows, where all builds are
+            optimized.
     """
     if arguments is None:
         return False
@@ -27,11 +31,11 @@ def is_slow(arguments: str | None) -> bool:
 
 
 def is_slow_here() -> bool:
-    """Whether the running Python was built without optimization."""
+    """Return whether the running interpreter was built without optimizations."""
     return is_slow(sysconfig.get_config_var("CONFIG_ARGS"))
 
 
 def tell_slow_build(*, err: bool = False) -> None:
-    """Print the warning if this Python is slow. err: print to stderr."""
+    """Print a warning if the interpreter is unoptimized, to stderr if `err` is true."""
     if is_slow_here():
         click.echo(f"{sys.base_prefix}: {SLOW}", err=err)

@@ -1,12 +1,12 @@
-"""`raftmq node recover FILE`: saves what is left when a cluster has lost most of its disks.
+"""The `raftmq node recover` command, which salvages data after a majority of disks is lost.
 
-    directories of stopped nodes --the best copy of each shard--> what may be lost
-        --somebody types the cluster's name--> FILE, a backup     --> `raftmq restore`
+    directories of stopped nodes --best replica of each shard--> report of possible data loss
+        --the operator types the cluster name--> FILE, a backup --> `raftmq restore`
 
-These nodes cannot be started again: if a lost disk came back, the old cluster would go on beside
-the new one.
+The recovered nodes are prevented from starting again. Otherwise, if a lost disk reappeared, the old
+cluster could run alongside the new one.
 
-Without exit code 0 nothing was changed.
+Nothing is changed unless the command exits with 0.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from broker.backup.surviving_disks import Disk, ShardCopy
 
 MAP_BYTES: Final = 1 << 40
-"""More than any file has: nothing but a few small records is written."""
+"""A map size larger than any data file. Only a few small records are written."""
 CACHE_BYTES: Final = 1 << 20
 
 
@@ -52,11 +52,12 @@ CACHE_BYTES: Final = 1 << 20
     help="The name of the cluster, to go on without a question.",
 )
 def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -> None:
-    """Save what is left of a cluster that has lost most of its disks into FILE.
+    """Salvage a cluster that has lost a majority of its disks into a backup FILE.
 
-    THE NEWEST CHANGES MAY BE LOST. Never use this while a majority of the disks exists. The command
-    shows what may be missing, and asks for the name of the cluster. Then `raftmq restore` makes a
-    new cluster of FILE. The nodes of these directories cannot be started again.
+    THE MOST RECENT CHANGES MAY BE LOST. Never use this while a majority of the disks still exists.
+    The command shows what may be missing and asks you to type the cluster's name. Afterward, use
+    `raftmq restore` to create a new cluster from FILE. The nodes that own these directories can
+    never be started again.
     """
     from broker.backup.create import described
     from broker.backup.surviving_disks import copies_of, has_majority
@@ -87,7 +88,7 @@ def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -
 
 
 def _opened(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
-    """Open the directories. Raise `ConfigError` if they do not belong together."""
+    """Open the data directories. Raise `ConfigError` unless all belong to the same cluster."""
     from broker.backup.surviving_disks import Disk
     from broker.server.joining import stored_owner
     from raftlog.store.store import Identity, LmdbStore
@@ -123,7 +124,7 @@ def _shown(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> str:
 
 
 def losses_of(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> str:
-    """Return what may be missing, for people."""
+    """Describe the data that may be missing after the recovery."""
     from broker.server.node import DIFFERED
 
     gone = [str(number) for number, found in copies.items() if not found]
@@ -143,7 +144,7 @@ def losses_of(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> str:
 
 
 def _agree(name: str, given: str | None) -> None:
-    """Go on only if somebody names the cluster."""
+    """Require the operator to confirm by giving the cluster's name."""
     if given is None:
         if not sys.stdin.isatty():
             raise click.UsageError("add --accept-loss with the name of the cluster")
@@ -159,7 +160,7 @@ def save(
     losses: str,
     say: Callable[[str], None],
 ) -> BackupSummary:
-    """Make a backup of the best copies, as of a running cluster."""
+    """Write a backup from the best replicas, in the same format as an online backup."""
     from broker.backup.create import made
     from broker.backup.surviving_disks import DiskSource
 
@@ -168,7 +169,7 @@ def save(
 
 
 def _seal(disks: Sequence[Disk], file: Path) -> None:
-    """Let none of these nodes start again."""
+    """Mark the data directories so that their nodes can never start again."""
     from broker.server.node import DIFFERED
 
     when = moment_text(time.time_ns() // 1_000_000)

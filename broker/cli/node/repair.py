@@ -1,11 +1,11 @@
-"""`raftmq node repair`: heals a stopped node's directory with copies from the other nodes.
+"""The `raftmq node repair` command, which replaces damaged records with copies from peers.
 
-    verify -> what is damaged -> a copy from each of the others in turn
-           -> taken only when what is left of this directory proves it (raftlog/store/repair.py)
+    verify -> damaged records -> request a copy from each peer in turn
+           -> accept it only if the intact local data proves it correct (raftlog/store/repair.py)
            -> verify again
 
-Exit codes: 0 nothing is damaged (any more), 1 something still is, 2 a setting is wrong or the
-directory cannot be used now. Nothing is ever dropped.
+Exit codes: 0 if no damage remains, 1 if some does, 2 if a setting is invalid or the directory is
+currently unusable. No data is ever discarded.
 """
 
 from __future__ import annotations
@@ -35,28 +35,28 @@ REPLACE = (
     "directory (raftmq cluster add). The other nodes continue meanwhile."
 )
 PAGE = 100
-"""Records asked for at a time."""
+"""Number of records fetched per request."""
 
 
 class RepairSources(Protocol):
-    """The other nodes."""
+    """The peers from which copies of damaged records can be fetched."""
 
     @property
     def nodes(self) -> list[str]:
-        """Their names."""
+        """The names of the peers."""
 
     def ask(
         self, node: str, group: int, incarnation: int, *, entries: list[int], bodies: list[int]
     ) -> EntryPart | None:
-        """Copies of what a node has; None when it does not answer."""
+        """Fetch a peer's copies of entries and bodies, or return None if it does not respond."""
 
 
 @click.command("repair")
 @node_options
 def repair(**settings: Any) -> None:
-    """Repair the data directory of a stopped node with copies from the other nodes.
+    """Repair a stopped node's data directory with copies from the other nodes.
 
-    It takes the options of `raftmq node`, and uses the node's peer port.
+    The command accepts the same options as `raftmq node`, and listens on the node's peer port.
     """
     config = make_config(given_of(settings))
     with directory_errors():
@@ -65,8 +65,8 @@ def repair(**settings: Any) -> None:
 
 
 def repair_node(config: Config, say: Callable[[str], None]) -> int:
-    """The command's exit code; `say` gets one line for each thing that happened."""
-    # Late: neither LMDB nor ZeroMQ is needed by the other commands.
+    """Repair a data directory and return the exit code. `say` receives a line for each step."""
+    # Imported late, because other commands need neither LMDB nor ZeroMQ.
     from broker.cli.node.repair_link import RepairLink
     from raftlog.store.repair import open_repair
     from raftlog.store.verify import verify_directory
@@ -94,7 +94,7 @@ def repair_node(config: Config, say: Callable[[str], None]) -> int:
 def heal(
     opened: Repair, sources: RepairSources, places: Iterable[Place], say: Callable[[str], None]
 ) -> None:
-    """Heal what can be healed, and say of each place what became of it."""
+    """Repair the damaged records where possible, and report the outcome for each."""
     healing = NodeRepair(opened, sources, say)
     entries: dict[int, list[int]] = {}
     places = list(places)
@@ -120,7 +120,7 @@ def heal(
 
 
 def runs(indices: list[int]) -> Iterator[list[int]]:
-    """Neighbours together: between two damaged entries nothing proves either."""
+    """Group consecutive indexes, because adjacent damaged entries can only be verified together."""
     run: list[int] = []
     for index in indices:
         if run and index != run[-1] + 1:
@@ -132,14 +132,14 @@ def runs(indices: list[int]) -> Iterator[list[int]]:
 
 
 class NodeRepair:
-    """One repair."""
+    """Repairs the damaged records in one data directory."""
 
     def __init__(self, opened: Repair, sources: RepairSources, say: Callable[[str], None]) -> None:
         self._opened, self._sources, self._say = opened, sources, say
         self._away: set[str] = set()
 
     def run(self, group: int, indices: list[int]) -> None:
-        """Entries that follow one another."""
+        """Repair a range of consecutive log entries."""
         what = (
             f"entry {indices[0]}" if len(indices) == 1 else f"entries {indices[0]} to {indices[-1]}"
         )
@@ -153,14 +153,14 @@ class NodeRepair:
                 self._opened.repair_entries(group, [copies[index] for index in indices])
             except RepairRefused as error:
                 why = str(error)
-                copies.clear()  # another node may have another history
+                copies.clear()  # another peer's log may differ
                 continue
             self._say(f"{what} of group {group}: repaired with a copy from node {node}")
             return
         self._say(f"{what} of group {group}: not repaired: {why}{self._who_was_away()}")
 
     def body(self, group: int, id: int) -> None:
-        """A message's body."""
+        """Repair a message body."""
         why = "no other node has it"
         for node in self._sources.nodes:
             part = self._ask(node, group, [], [id])
@@ -175,7 +175,7 @@ class NodeRepair:
         self._say(f"body {id} of group {group}: not repaired: {why}{self._who_was_away()}")
 
     def _fetch(self, node: str, group: int, indices: list[int], copies: dict[int, Entry]) -> None:
-        """What a node has of the entries that are not copied yet."""
+        """Fetch from a peer the entries that are not yet in `copies`."""
         wanted = [index for index in indices if index not in copies]
         while wanted:
             part = self._ask(node, group, wanted[:PAGE], [])

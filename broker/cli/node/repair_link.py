@@ -1,8 +1,8 @@
-"""How the repair of a stopped node's directory talks to the other nodes.
+"""Peer connections for repairing a stopped node's data directory.
 
-It listens on the node's own peer port and speaks in its name, for that is where the others send
-their answers. It asks for copies and does nothing else: what they say of Raft is passed over, so
-it promises nothing, votes for nobody, and counts for no majority.
+The link listens on the node's own peer port and uses its name, because that is where peers send
+their responses. It only requests copies and ignores all Raft messages, so it acknowledges nothing,
+never votes, and does not count toward a quorum.
 """
 
 from __future__ import annotations
@@ -30,21 +30,26 @@ from broker.wire.peers import (
 )
 
 ASK_AGAIN_S = 1.0
-"""An answer is lost when the other node has not connected yet."""
+"""Retry interval. A response is lost if the peer has not yet connected back."""
 PATIENCE_S = 8.0
-"""Then a node that has not answered counts as away."""
+"""Timeout after which a peer is considered unreachable."""
 
 
 class RepairLink:
-    """Connections with all other nodes, for as long as a `with` lasts.
+    """A context manager that holds connections to all peers.
 
-    Their loop runs while `ask` waits. With a certificate they use TLS, as those of a node do.
+    The event loop runs only during `ask`. With a certificate the connections use TLS, like those of
+    a running node.
     """
 
     def __init__(self, config: Config, *, cluster: bytes, disk: bytes) -> None:
-        """`cluster` and `disk` as the directory has them. Raise `ConfigError`."""
+        """Open the peer port, using the cluster and disk IDs stored in the data directory.
+
+        Raises:
+            ConfigError: If the port cannot be opened, for example because the node is running.
+        """
         own = config.peer(config.node_id)
-        # Without an address for clients: none of them is to be sent here.
+        # Advertise no client address, so that no client is redirected here.
         self._head = Head(
             cluster, config.node_id, time.time_ns(), "", disk, join_address(own.host, own.peer_port)
         )
@@ -96,19 +101,19 @@ class RepairLink:
         for link in self._links.values():
             link.close()
         self._port.close()
-        self._loop.run_until_complete(asyncio.sleep(0))  # the links' tasks end
+        self._loop.run_until_complete(asyncio.sleep(0))  # let the links' tasks finish
         self._watch.close()
         self._loop.close()
 
     @property
     def nodes(self) -> list[str]:
-        """The names of the other nodes."""
+        """The names of the peers."""
         return list(self._links)
 
     def ask(
         self, node: str, group: int, incarnation: int, *, entries: list[int], bodies: list[int]
     ) -> EntryPart | None:
-        """What a node has of these, in part when it is much; None when it does not answer."""
+        """Fetch a peer's copies, which may be a partial set. Return None if it does not respond."""
         self._number += 1
         pull = EntryPull(self._number, group, incarnation, entries, bodies)
         return self._loop.run_until_complete(self._ask(node, pull))

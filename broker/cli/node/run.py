@@ -1,12 +1,12 @@
-"""`raftmq node`: one node of a cluster, in this process, until SIGTERM or SIGINT.
+"""The `raftmq node` command, which runs one node in this process until SIGTERM or SIGINT.
 
-    raftmq node --node-id ...                 runs a node
-    raftmq node --check ...                   shows the node's settings, and does not start it
-    raftmq node compact | verify | repair     work on the data directory of a stopped node
-    raftmq node recover                       recovers a cluster that has lost its majority
+    raftmq node --node-id ...                 run a node
+    raftmq node --check ...                   validate and show the settings without starting
+    raftmq node compact | verify | repair     maintain the data directory of a stopped node
+    raftmq node recover                       salvage a cluster that has lost its majority
 
-Exit codes: 0 after SIGTERM or SIGINT, 1 after a disk error or a bug, 2 if a setting is wrong or the
-data directory belongs to another node. With exit code 2, nothing has changed.
+Exit codes: 0 after SIGTERM or SIGINT, 1 after a disk error or a bug, 2 if a setting is invalid or
+the data directory belongs to another node. With exit code 2, nothing has been changed.
 """
 
 from __future__ import annotations
@@ -75,9 +75,10 @@ NOT_OURS = (
     help="Check and show the settings, and do not start the node.",
 )
 def node(log_level: str, log_format: str, only_check: bool, **settings: Any) -> None:
-    """Run one node of a cluster, or repair the data directory of a stopped one.
+    """Run a node, or maintain the data directory of a stopped one.
 
-    Each option can also be set by an environment variable, for example --node-id by RAFTMQ_NODE_ID.
+    Every option can also be set through an environment variable, such as RAFTMQ_NODE_ID for
+    --node-id.
     """
     refuse_windows()
     context = click.get_current_context()
@@ -89,7 +90,7 @@ def node(log_level: str, log_format: str, only_check: bool, **settings: Any) -> 
         sys.exit(check(given, log_level, settled))
     config = make_config(given)
     settled.refuse_founding(given, Path(config.data_dir))
-    # Imported here, because commands that do not need it start faster without it.
+    # Imported late to keep startup fast.
     from broker.server.log_lines import write_log
 
     write_log(config.node_id, log_level, as_json=log_format == "json")
@@ -97,14 +98,17 @@ def node(log_level: str, log_format: str, only_check: bool, **settings: Any) -> 
 
 
 def run(config: Config, given: Collection[str] = ()) -> int:
-    """Run the node, and return the exit code. Raise `ConfigError` if a setting is wrong, before the
-    node changes anything.
+    """Run the node and return the exit code.
 
-    given: names of the settings that were set explicitly.
+    Args:
+        given: The names of the settings that were set explicitly.
+
+    Raises:
+        ConfigError: If a setting is invalid. The node has not changed anything at that point.
     """
     from broker.server.node import run_node
 
-    # Check the HTTP port before opening the data, because the node opens this port last.
+    # Check the HTTP port before touching the data, because the node opens this port last.
     fault = port_fault(config.http_host, config.http_port, "--http-port")
     if fault:
         raise ConfigError(fault)

@@ -1,6 +1,6 @@
-"""`raftmq node verify`: reads all of a stopped node's directory, and names what is damaged.
+"""The `raftmq node verify` command, which scans a stopped node's data for damaged records.
 
-Exit codes: 0 nothing is, 1 something is, 2 the directory cannot be read now.
+Exit codes: 0 if nothing is damaged, 1 if something is, 2 if the directory cannot currently be read.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ WHAT_NOW = (
 
 
 class DamageShown(msgspec.Struct, frozen=True):
-    """A damaged record as JSON has it; without `database`, the file as a whole."""
+    """A damaged record in JSON output. An empty `database` refers to the whole file."""
 
     wrong: str
     database: str = ""
     group: int | None = None
-    number: int | None = None  #: entry's index, message id, or number of a chunk
-    checkpoint: int | None = None  #: the index of a chunk's checkpoint
-    name: str | None = None  #: of a record of the node
+    number: int | None = None  #: entry index, message ID or chunk number
+    checkpoint: int | None = None  #: index of the checkpoint that a chunk belongs to
+    name: str | None = None  #: name of a node-level record
 
 
 class ReportShown(msgspec.Struct, frozen=True):
-    """What was found, as JSON has it."""
+    """The verification result in JSON output."""
 
     data_dir: str
     cluster: str | None
@@ -46,14 +46,14 @@ class ReportShown(msgspec.Struct, frozen=True):
     groups: list[int]
     records: int
     damages: list[DamageShown]
-    text: list[str]  #: of each of the damages, for people
+    text: list[str]  #: a human-readable line for each damaged record
 
 
 @click.command("verify")
 @data_dir_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 def verify(data_dir: str, as_json: bool) -> None:
-    """List the damaged records of a stopped node. This changes nothing."""
+    """Check a stopped node's data for damaged records, without changing anything."""
     with directory_errors(), ProgressLine() as say:
         say(f"reading all records of {data_dir}")
         found = verified(Path(data_dir))
@@ -65,8 +65,8 @@ def verify(data_dir: str, as_json: bool) -> None:
 
 
 def verified(path: Path) -> ReportShown:
-    """What there is to say of a directory. Raise a `StoreError` when it cannot be read now."""
-    # Late: LMDB is not needed by the other commands.
+    """Verify a data directory. Raise `StoreError` if it cannot currently be read."""
+    # Imported late, because other commands do not need LMDB.
     from raftlog.store.verify import verify_directory
 
     try:
@@ -78,7 +78,7 @@ def verified(path: Path) -> ReportShown:
 
 
 def shown(path: Path, report: Report) -> ReportShown:
-    """What a look at a directory has found, as JSON has it."""
+    """Convert a verification report into its JSON form."""
     owner = report.identity
     return ReportShown(
         str(path),
@@ -92,7 +92,7 @@ def shown(path: Path, report: Report) -> ReportShown:
 
 
 def as_text(found: ReportShown) -> str:
-    """One line for each damage, and what to do."""
+    """Format a summary, a line for each damaged record, and the recommended next step."""
     count = len(found.damages)
     of = f"{found.data_dir} (node {found.node or 'unknown'})"
     if not count:

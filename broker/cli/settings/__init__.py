@@ -1,1 +1,1 @@
-"""Settings from options, environment variables and `.env` files."""
+"""Parsing of settings from options, environment variables and `.env` files."""

@@ -1,7 +1,7 @@
-"""Reads the settings in a file `.env`, and finds lines that are probably mistakes.
+"""Reading of `.env` files, including detection of lines that are probably mistakes.
 
-The file often belongs to a whole project, so only lines for RaftMQ have to be valid. A line that
-looks like a setting but is not one is returned as `Misread`, with its place and without its value.
+The file is often shared with a whole project, so only the RaftMQ lines must be valid. A line that
+resembles a setting but is not one is reported as a `Misread`, with its location but not its value.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ _COMMENTS = (";", "//", "--", "REM ", "rem ")
 
 @dataclass(frozen=True, slots=True)
 class Misread:
-    """A line or variable that has no effect, although it looks like a setting."""
+    """A line or variable that looks like a setting but has no effect."""
 
-    name: str  #: name of the apparent setting; "" if it is not for RaftMQ
+    name: str  #: name of the apparent setting; "" if the line is not meant for RaftMQ
     where: str  #: file and line
-    why: str  #: what is wrong, and what to do
+    why: str  #: the problem and its remedy
 
 
 @dataclass(slots=True)
 class EnvFile:
-    """The RAFTMQ_ settings in a file, and the place of each."""
+    """The RAFTMQ_ settings in a file, with the location of each."""
 
     values: dict[str, str] = field(default_factory=dict)
     places: dict[str, str] = field(default_factory=dict)
@@ -48,9 +48,10 @@ class EnvFile:
 
 
 def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
-    """Read the settings in a file. Replace ${NAME} by its value in `environment` or in lines above.
+    """Read the settings in a file, expanding ${NAME} from `environment` or earlier lines.
 
-    Raise `ConfigError` if the file or the value of a setting cannot be read.
+    Raises:
+        ConfigError: If the file or the value of a setting cannot be read.
     """
     try:
         data = path.read_bytes()
@@ -59,7 +60,7 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
             f"cannot read {path} ({error.strerror}): make it readable, or set RAFTMQ_ENV_FILE= "
             "(empty) to start without it"
         ) from error
-    # In East Asian encodings a backslash can be the second byte of a character, and is no escape.
+    # In East Asian encodings, a backslash byte can be part of a character rather than an escape.
     text = re.sub("([\udc80-\udcff])\\\\", r"\1", decoded(path, data))
     found = EnvFile()
     scope: dict[str, str | None] = dict(environment)
@@ -80,8 +81,11 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
 
 
 def _atoms(binding: Binding) -> list[Atom]:
-    """Split a value into text and variables. In a secret in single quotes ${NAME} is plain text, as
-    in shells and Docker Compose. In all other settings it is a variable."""
+    """Split a value into literals and variable references.
+
+    In a single-quoted secret, ${NAME} is literal, as in shells and Docker Compose. In all other
+    settings it is expanded.
+    """
     value = binding.value or ""
     if _IN_SINGLE_QUOTES.match(binding.original.string):
         return [Literal(value)]
@@ -108,7 +112,7 @@ def _value(binding: Binding, where: str, scope: Mapping[str, str | None]) -> str
 
 
 def _misread(binding: Binding, where: str) -> list[Misread]:
-    """Return the warnings for a line that cannot be parsed, or has no RAFTMQ_ setting."""
+    """Return the warnings for a line that cannot be parsed or sets no RAFTMQ_ variable."""
     text = binding.original.string.strip()
     if text.startswith(_COMMENTS):
         return []
@@ -116,7 +120,7 @@ def _misread(binding: Binding, where: str) -> list[Misread]:
     if name is not None:
         sets = not binding.error and binding.value is not None
         return [Misread(name[0], where, NO_SETTING if sets else _NO_EQUALS)]
-    # If a quote is not closed in its line, the value contains the lines below.
+    # An unclosed quote swallows the following lines into the value.
     swallowed = [
         Misread(ours, where, "is ignored, because it is inside a quote that begins in this line")
         for ours in _LINE_OF_OURS.findall(text)
@@ -127,7 +131,7 @@ def _misread(binding: Binding, where: str) -> list[Misread]:
 
 
 def _line_of(binding: Binding) -> int:
-    """Return the number of the first line of a setting that is not empty."""
+    """Return the line number at which a setting starts, skipping leading blank lines."""
     text = binding.original.string
     before = text[: len(text) - len(text.lstrip())]
     return binding.original.line + len(re.findall(r"\r\n|\n|\r", before))

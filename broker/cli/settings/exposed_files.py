@@ -1,4 +1,4 @@
-"""Finds files with secrets that every user of this machine can read."""
+"""Detection of world-readable files that contain secrets."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from broker.config import SECRETS, Config, option, variable
 
 
 def exposed_files(config: Config, places: Mapping[str, str]) -> Iterator[str]:
-    """Yield a sentence with advice for each file.
+    """Yield a warning with a remedy for each world-readable file that contains a secret.
 
-    places: file and line of variables that were read from a file, for example `.env line 3`.
+    Args:
+        places: The location of each variable that was read from a file, such as `.env line 3`.
     """
     files = {"--tls-key": config.tls_key or config.tls_cert}
     files |= {f"{option(name)}-file": getattr(config, f"{name}_file") for name in SECRETS}
@@ -31,7 +32,7 @@ def exposed_files(config: Config, places: Mapping[str, str]) -> Iterator[str]:
 
 
 def _is_exposed(path: str) -> bool:
-    """Whether other users can read a file and enter all folders above it."""
+    """Return whether other users can read a file and traverse all of its parent directories."""
     path = os.path.realpath(path)
     with suppress(OSError):
         if not os.stat(path).st_mode & stat.S_IROTH:

@@ -1,4 +1,4 @@
-"""Knows the names of all RAFTMQ_ variables, and finds the likely one for a misspelled name."""
+"""The names of all RAFTMQ_ variables, and suggestions for misspelled ones."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ FOUNDING = (
     *("node_id", "cluster_nodes", "cluster_name", "join", "data_dir"),
     *("shards", "replication_factor"),
 )
-"""Fields of `Config` that cannot be changed after the first start of a node."""
+"""The `Config` fields that cannot be changed after a node's first start."""
 JOINING = ("cluster_nodes", "cluster_name", "shards", "replication_factor")
-"""Those of them that a node gets from the cluster that it joins."""
+"""The permanent settings that a joining node receives from the cluster."""
 
 ELSEWHERE = frozenset(
     {
         "RAFTMQ_ENV_FILE",  # read before any option
         "RAFTMQ_CA",  # broker/security/tls.py
-        "RAFTMQ_USER",  # of clients
+        "RAFTMQ_USER",  # client credentials
         "RAFTMQ_PASSWORD",
         "RAFTMQ_PASSWORD_FILE",
         "RAFTMQ_IMAGE",  # deploy/compose.yaml
@@ -35,21 +35,21 @@ ELSEWHERE = frozenset(
         "RAFTMQ_TEST_READY",
     }
 )
-"""Variables that no option reads, but other parts of the project do."""
+"""Variables that are read by other parts of the project rather than by an option."""
 
 _SERVICE = re.compile(
     r"RAFTMQ(_\w+)?_(SERVICE_HOST|SERVICE_PORT(_\w+)?"
     r"|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?|ENV_\w+)"
 )
 _ADDRESS = re.compile(r"(tcp|udp|sctp)://\S+")
-_ALIKE = 0.65  #: lowest similarity of two words at the same place
-_ALIKE_IN_PART = 0.8  #: the same if the names have different numbers of words
-_ALIKE_JOINED = 0.85  #: the same for whole names without underscores
+_ALIKE = 0.65  #: minimum similarity of two words in the same position
+_ALIKE_IN_PART = 0.8  #: minimum similarity of words if the names differ in word count
+_ALIKE_JOINED = 0.85  #: minimum similarity of whole names, ignoring underscores
 _STRANGERS = (False, 0, 0.0)
 
 
 def is_of_a_service(name: str, value: str) -> bool:
-    """Whether Kubernetes or Docker has set this variable for a service or container `raftmq`."""
+    """Return whether Kubernetes or Docker injected a variable for a service named `raftmq`."""
     if _SERVICE.fullmatch(name):
         return True
     if name == "RAFTMQ_NAME":
@@ -58,7 +58,7 @@ def is_of_a_service(name: str, value: str) -> bool:
 
 
 def variables_of(command: click.Command) -> dict[str, click.Option]:
-    """Return the variables that a command reads, each with its option, without subcommands."""
+    """Return a command's options by environment variable, excluding its subcommands."""
     return {
         name: param
         for param in command.params
@@ -76,7 +76,7 @@ def names_of(command: click.Command) -> set[str]:
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """Return the known name that is most similar; "" if none is similar enough."""
+    """Return the most similar known name, or "" if none is close enough."""
     typed = _words(name)
     if not typed:
         return ""
@@ -85,14 +85,13 @@ def nearest(name: str, known: Iterable[str]) -> str:
 
 
 def _words(name: str) -> list[str]:
-    """Return the words after the prefix, which may be misspelled too."""
+    """Split a name into words after its prefix, which may itself be misspelled."""
     text = re.sub(r"^RAFT_?MQ_*", "", name.upper().replace("-", "_"))
     return [word for word in text.split("_") if word]
 
 
 def _likeness(typed: list[str], other: list[str]) -> tuple[bool, int, float]:
-    """Return a value that is greater for more similar names; `_STRANGERS` if they are too
-    different."""
+    """Return a sort key that grows with similarity, or `_STRANGERS` for unrelated names."""
     joined = _ratio("".join(typed), "".join(other))
     if joined >= _ALIKE_JOINED:
         return True, 0, joined

@@ -1,6 +1,6 @@
-"""Creates the options and environment variables for the settings of a node.
+"""Generation of command-line options and environment variables for node settings.
 
-Each field of `Config` has both: `tick_ms` has `--tick-ms` and `RAFTMQ_TICK_MS`.
+Every `Config` field gets both. For example, `tick_ms` becomes `--tick-ms` and `RAFTMQ_TICK_MS`.
 """
 
 from __future__ import annotations
@@ -34,23 +34,22 @@ from broker.system.text_files import expanded
 
 HOSTS = ("host", "peer_host", "http_host")
 AS_THEY_ARE = ("cluster_name", "data_dir", *SECRETS)
-"""Settings whose white space is not removed, because names of existing clusters and directories may
-end with it."""
+"""Settings that are not stripped, because existing names and paths may end in whitespace."""
 
 
 class _Integer(click.types.IntParamType):
-    """A whole number. A time or a size may have a unit: 5s, 10GB."""
+    """An integer parameter. Durations and sizes may have a unit, such as 5s or 10GB."""
 
     def __init__(self, setting: str) -> None:
-        """setting: the field of `Config`."""
+        """Create the type for a `Config` field, whose name determines the accepted units."""
         self._is_time = "_ms" in setting
         self._is_size = "bytes" in setting
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Convert the value, or call `fail`, as click expects."""
+        """Convert the value, or report a usage error through `fail`."""
         with suppress(ValueError):
             return int(value)
-        # Imported here, because commands that do not need it start faster without it.
+        # Imported late to keep startup fast.
         from broker.client.session.checks import count
         from broker.client.session.durations import duration, size
 
@@ -64,15 +63,14 @@ class _Integer(click.types.IntParamType):
 
 
 class _Setting(NodeSetting):
-    """An option for a setting. Error messages name its environment variable, but the help does
-    not."""
+    """A node option that names its environment variable in errors, but not in the help."""
 
     def get_error_hint(self, *context: Any) -> str:
         return f"{super().get_error_hint(*context)} (env var: {variable(self.name or '')!r})"
 
 
 def _refuse_to_show(context: click.Context, own: click.Parameter, value: str) -> str:
-    """Refuse a secret on the command line, because other users of the machine can read it there."""
+    """Reject a secret given on the command line, where other users could read it."""
     assert own.name is not None
     if context.get_parameter_source(own.name) is ParameterSource.COMMANDLINE:
         raise ConfigError(
@@ -83,7 +81,7 @@ def _refuse_to_show(context: click.Context, own: click.Parameter, value: str) ->
 
 
 def node_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option for each field of `Config`. `--help` shows common ones, `--help-all` all."""
+    """Add an option for each `Config` field. Uncommon ones appear only in `--help-all`."""
     command = click.option(
         "--help-all",
         is_flag=True,
@@ -131,7 +129,7 @@ def _option(field: Field[Any]) -> Callable[[Callable[..., None]], Callable[..., 
 
 
 def given_of(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of the running command that were set, without defaults."""
+    """Return the settings that were set explicitly, omitting defaults."""
     source = click.get_current_context().get_parameter_source
     return {
         name: value
@@ -141,8 +139,7 @@ def given_of(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def make_config(given: dict[str, Any]) -> Config:
-    """Create the `Config`. Settings that are not given have their defaults. Raise `ConfigError` if
-    a setting is wrong."""
+    """Build the `Config` from the given settings. Raise `ConfigError` if one is invalid."""
     given = {
         name: expanded(value.strip())
         if isinstance(value, str) and name not in AS_THEY_ARE
@@ -152,7 +149,7 @@ def make_config(given: dict[str, Any]) -> Config:
     if "cluster_nodes" in given:
         nodes = parse_cluster_nodes(given["cluster_nodes"])
         given = {**given, "cluster_nodes": nodes}
-    hosts = {name: given[name].strip("[]") for name in HOSTS if name in given}  # IPv6, as in URLs
+    hosts = {name: given[name].strip("[]") for name in HOSTS if name in given}  # IPv6 brackets
     given = {**given, **hosts}
     config = Config(**_completed(given))
     check_secrets(config)
@@ -160,9 +157,8 @@ def make_config(given: dict[str, Any]) -> Config:
 
 
 def _completed(given: dict[str, Any]) -> dict[str, Any]:
-    """Add the settings that a node got when it joined the cluster. They are in its data directory,
-    and need not be given at later starts."""
-    # Imported here, because commands that do not need it start faster without it.
+    """Add the settings that the node stored when it joined, so that restarts can omit them."""
+    # Imported late to keep startup fast.
     from broker.server.joining import stored_owner
 
     defaults = Config()
@@ -176,7 +172,7 @@ def _completed(given: dict[str, Any]) -> dict[str, Any]:
     if all(peer.id != owner.node for peer in given.get("cluster_nodes", ())):
         owner.charter.check_given(given)
         peers = owner.charter.peers()
-        if "peer_port" in given:  # this node reports its new port to the others
+        if "peer_port" in given:  # the node announces its new port to its peers
             own = partial(replace, peer_port=given["peer_port"])
             peers = tuple(own(peer) if peer.id == node_id else peer for peer in peers)
         given |= {"cluster_nodes": peers, **owner.charter.founded()}
