@@ -1,15 +1,16 @@
-"""RaftMQ for Kombu and Celery. Importing this package makes `raftmq://` URLs known to Kombu.
+"""RaftMQ support for Kombu and Celery. Importing this package registers `raftmq://` URLs.
 
-Celery loads the package by itself, see `kombu_transport.register`. For Celery applications it has:
+Celery imports the package automatically (see `kombu_transport.register`). It exports these helpers
+for Celery applications:
 
-    safe_defaults(app)       settings that prevent the loss of a task if its worker dies
-    report_worker(app, ...)  workers report their state to the broker and keep a readiness file
-    publish_together()       a block in which `delay()` does not wait, but its end does
-    task_state(app, id)      the state of a task, from the result backend and the broker
-    is_cancelled()           whether the task that runs here was revoked
-    app_cache(app, name)     a cache for the tasks of all workers, with copies in each process
-    SingletonTask, singleton tasks that run one at a time for each key
-    Hold(seconds)            raised in a task: its key waits, and the other keys go on
+    safe_defaults(app)       apply settings that prevent task loss when a worker crashes
+    report_worker(app, ...)  configure worker status reports and a readiness file
+    publish_together()       batch `delay()` calls and wait for their confirms only once
+    task_state(app, id)      look up a task's state in the result backend and the broker
+    is_cancelled()           check whether the current task has been revoked
+    app_cache(app, name)     get a cache shared by all workers, with in-process copies
+    SingletonTask, singleton define tasks that run one at a time per key
+    Hold(seconds)            raise in a task to requeue it and put its fairness key on hold
 """
 
 from __future__ import annotations
@@ -58,8 +59,9 @@ _LATE = {
     "task_state": "kombu_transport.app.task_state",
     "publish_together": "kombu_transport.together",
 }
-"""These names are imported on first use. Kombu imports this package during its own import, and
-Celery must not be imported at that moment."""
+"""Names that are imported lazily. Kombu imports this package while Kombu itself is still being
+imported, and importing Celery at that point would fail.
+"""
 
 
 def __getattr__(name: str) -> Any:

@@ -1,4 +1,4 @@
-"""The transport of `raftmq://` while an application module hides RaftMQ's package `broker`."""
+"""A stub transport for `raftmq://`, used when an application module shadows `broker`."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from kombu.transport import base
 
 
 class BlockedTransport(base.Transport):
-    """Reports the collision when the connection is used.
+    """A transport that reports the name collision when the connection is first used.
 
-    Kombu's connections are lazy, and Celery creates one even for a task that runs eagerly. Like any
-    other unusable broker, this one therefore fails when it is needed, not when it is configured.
+    Kombu connections are lazy, and Celery creates one even for an eager task. As with any other
+    unusable broker, the error is therefore raised on use rather than at configuration time.
     """
 
     can_parse_url = True
     driver_type = driver_name = "raftmq"
     error = ""
-    """Set when the collision is found, because Celery changes `sys.path` temporarily."""
+    """The error message. It is saved on detection because Celery changes `sys.path` temporarily."""
 
     def establish_connection(self) -> NoReturn:
-        """Raise `ImportError`, which Kombu and Celery do not retry."""
+        """Raise `ImportError`, which neither Kombu nor Celery retries."""
         raise ImportError(self.error, name="broker")
 
     def as_uri(self, *_: Any, **__: Any) -> NoReturn:
-        """Raise too: masking the password needs the client, and a worker should stop early."""
+        """Raise `ImportError`: password masking needs the client, and workers should fail early."""
         self.establish_connection()

@@ -1,14 +1,14 @@
-"""A channel for Kombu: one prefetch window, its consumers, and their unsettled messages.
+"""The Kombu channel: a prefetch window, its consumers and their unacknowledged messages.
 
-    open --close()--> closed                 `connection` is None from then on
+    open --close()--> closed                 `connection` is None once closed
     open --connection lost or closed--> closed
 
-    a message:  delivered --(tag in `_unsettled`)--> settled by ack or reject
-                delivered --(no_ack)--> settled on arrival, by the client
+    message:  delivered --(tag in `_unsettled`)--> settled by ack or reject
+              delivered --(no_ack)--> settled by the client on arrival
 
-A delivery tag is valid for one channel object, and a channel for one session. An ack after the loss
-of the session finds the channel closed. So it cannot settle a message that another consumer holds
-by now. A refusal (an AMQP channel error) leaves the channel open.
+A delivery tag is valid only on its channel, and a channel only within its session. Losing the
+session closes the channel, so a late ack cannot settle a message that has since been redelivered to
+another consumer. A rejected operation (an AMQP channel error) leaves the channel open.
 """
 
 from __future__ import annotations
@@ -41,14 +41,13 @@ from kombu_transport.publishing.stream import BLOCK, Sent, Stream
 logger = logging.getLogger(__name__)
 
 REVOKE_TIMEOUT_S = 5.0
-"""Longest time that a control message waits until the broker has removed the revoked tasks."""
+"""Seconds that a revoke command waits for the broker to remove the revoked tasks."""
 
 CANCEL_TIMEOUT_S = 5.0
-"""Longest time that the broker may take to cancel one consumer, or all of them when the channel
-closes."""
+"""Timeout in seconds for cancelling a consumer, or all consumers when the channel closes."""
 
 LOCKED_S = BEYOND_GRACE_S
-"""The exclusive queue of a dead client may last this much longer than its grace."""
+"""Seconds by which a dead client's exclusive queue can outlive the grace period."""
 
 LOCKED_AGAIN_S = 0.25
 
@@ -58,7 +57,7 @@ EXCHANGE_TYPES = frozenset({"direct", "topic", "fanout", "headers"})
 
 
 class ChannelConnection(Protocol):
-    """The part of a `Connection` that a channel uses."""
+    """The subset of `Connection` that a channel depends on."""
 
     broker: Client
     options: Options
@@ -70,7 +69,7 @@ class ChannelConnection(Protocol):
 
     @property
     def connected(self) -> bool:
-        """Whether operations can succeed."""
+        """Whether the connection is usable."""
 
     def publish_ahead(
         self,
@@ -82,29 +81,29 @@ class ChannelConnection(Protocol):
         *,
         mandatory: bool = False,
     ) -> None:
-        """Publish without waiting for the confirm."""
+        """Publish a message without waiting for its confirm."""
 
     def flush(self, timeout: float | None = None) -> None:
-        """Wait for the confirms of all that was published ahead."""
+        """Wait for all outstanding publisher confirms."""
 
     def on_consumer_cancelled(self) -> None:
-        """Handle the events that have arrived."""
+        """Dispatch the events that have already arrived."""
 
 
 class Channel(StdChannel):
-    """The channel. Kombu and Celery call its methods, which mean the same as in AMQP."""
+    """A Kombu channel. The methods that Kombu and Celery call follow AMQP semantics."""
 
     supports_batch_publish = True
 
     stream: Stream | None = None
-    """Set while a group is published: it waits for the confirms of the group's tasks."""
+    """Collects the confirms while a Celery group is being published; otherwise None."""
 
     def __init__(self, connection: ChannelConnection, channel_id: int) -> None:
         self.connection: ChannelConnection | None = connection
         self.channel_id = channel_id
-        #: Kombu puts callbacks into `events["basic_return"]`.
+        #: Kombu registers callbacks in `events["basic_return"]`.
         self.events: defaultdict[str, set[Callable[..., Any]]] = defaultdict(set)
-        #: Kombu's messages check here whether they have to be settled.
+        #: Kombu messages check this set to find out whether they need an acknowledgment.
         self.no_ack_consumers: set[str] = set()
         self._broker = connection.broker
         self._channel = connection.broker.channel()
@@ -128,7 +127,7 @@ class Channel(StdChannel):
         headers: dict[str, Any] | None = None,
         properties: dict[str, Any] | None = None,
     ) -> Content:
-        """Return the message that `basic_publish` sends."""
+        """Build the message object to pass to `basic_publish`."""
         return to_content(body, priority, content_type, content_encoding, headers, properties)
 
     def basic_publish(
@@ -141,14 +140,17 @@ class Channel(StdChannel):
         timeout: float | None = None,
         confirm_timeout: float | None = None,
     ) -> None:
-        """Publish a message. Wait for the confirm, unless the connection publishes without waiting.
+        """Publish a message and, unless `confirm_publish` is off, wait for its confirm.
 
-        mandatory: if no queue takes the message, call the callbacks in `events["basic_return"]`;
-        without callbacks raise a channel error. For a Celery task whose queue is gone, raise
-        `QueueMissing` in any case.
-        immediate: has no effect, because AMQP 0-9-1 dropped it.
-        timeout, confirm_timeout: seconds for the whole call, which then raises a recoverable
-        connection error.
+        A Celery task whose queue no longer exists raises `QueueMissing` even without `mandatory`.
+
+        Args:
+            mandatory: If the message is unroutable, call the callbacks in
+                `events["basic_return"]`, or raise a channel error if there are none.
+            immediate: Ignored, because AMQP 0-9-1 brokers dropped this flag.
+            timeout: Seconds for the whole call, after which a recoverable connection error
+                is raised.
+            confirm_timeout: Overrides `timeout`.
         """
         connection = self.connection
         if connection is None:
@@ -187,16 +189,16 @@ class Channel(StdChannel):
             self._revoke(message)
 
     def _stream_now(self) -> Stream | None:
-        """Return what waits for the caller's messages, if that is not the caller itself."""
+        """Return the stream that collects the caller's confirms, or None outside of a batch."""
         for stream in (self.stream, BLOCK.get()):
             if stream is not None and stream.is_mine:
                 return stream
         return None
 
     def _revoke(self, message: Content) -> None:
-        """Remove the waiting messages of tasks that this control message revokes.
+        """Remove the queued messages of the tasks that a control message revokes.
 
-        The control message itself is already sent. So an error here is logged and not raised.
+        The control message has already been sent, so errors are logged instead of raised.
         """
         ids = revoked_tasks(message)
         if not ids:
@@ -222,21 +224,21 @@ class Channel(StdChannel):
             callback(returned, exchange, routing_key, message)
 
     def create_publish_batch(self, max_size: int = 1000) -> PublishBatch:
-        """Return a batch for `Producer.batch`."""
+        """Create the batch object used by `Producer.batch`."""
         return PublishBatch(self, max_size)
 
     def flush(self, timeout: float | None = None) -> None:
-        """Wait until all messages that were published without waiting are confirmed.
+        """Wait for all outstanding publisher confirms.
 
-        timeout: seconds, `request_timeout` by default. Raise a recoverable connection error if a
-        message was not confirmed; the program decides whether to publish it again.
+        `timeout` is in seconds and defaults to `request_timeout`. Raises a recoverable connection
+        error if a message was not confirmed. The application decides whether to republish it.
         """
         self._open().flush(timeout)
 
     # --- declaring ------------------------------------------------------------------------
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **kwargs: Any) -> dict[str, Any]:
-        """Convert Kombu's names and seconds into `x-` arguments and milliseconds."""
+        """Convert Kombu's queue options to `x-` arguments, and seconds to milliseconds."""
         prepared: dict[str, Any] = to_rabbitmq_queue_arguments(arguments, **kwargs)
         return prepared
 
@@ -251,8 +253,10 @@ class Channel(StdChannel):
         arguments: dict[str, Any] | None = None,
         internal: bool = False,
     ) -> None:
-        """Declare an exchange. Raise a channel error: 540 if the broker does not know the type, 406
-        if an exchange with this name has other settings, 404 if `passive` is set and there is none.
+        """Declare an exchange.
+
+        Raises a channel error with code 540 for an unsupported type, 406 if the exchange exists
+        with different settings, or 404 if `passive` is set and the exchange does not exist.
         """
         if type not in EXCHANGE_TYPES and not passive:
             kinds = ", ".join(sorted(EXCHANGE_TYPES))
@@ -272,7 +276,7 @@ class Channel(StdChannel):
         )
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
-        """Delete an exchange and its bindings, if it exists."""
+        """Delete an exchange and its bindings. Do nothing if the exchange does not exist."""
         self._ask(self._broker.delete_exchange, exchange, if_unused=bool(if_unused))
 
     def exchange_bind(
@@ -283,8 +287,7 @@ class Channel(StdChannel):
         nowait: bool = False,
         arguments: dict[str, Any] | None = None,
     ) -> None:
-        """Bind an exchange to another: messages of `source` with a matching key also go to
-        `destination`."""
+        """Bind two exchanges, so that `source` routes matching messages to `destination`."""
         self._ask(
             self._broker.bind_exchange,
             destination,
@@ -319,13 +322,14 @@ class Channel(StdChannel):
         nowait: bool = False,
         arguments: dict[str, Any] | None = None,
     ) -> queue_declare_ok_t:
-        """Declare a queue. Return (name, ready messages, consumers). Without a name the queue gets
-        one.
+        """Declare a queue and return its name, ready message count and consumer count.
 
-        Raise a channel error: 404 if `passive` is set and there is no such queue, 405 if it is the
-        exclusive queue of another connection, 406 if it has other settings. For an exclusive queue
-        of another connection, this first tries again for `session_grace` plus `LOCKED_S` seconds.
-        Then a session without a client has ended.
+        An empty name is replaced by a generated one. Raises a channel error with code 404 if
+        `passive` is set and the queue does not exist, 405 if the queue is exclusive to another
+        connection, or 406 if it exists with different settings.
+
+        Before raising 405, an exclusive declaration is retried for `session_grace` plus `LOCKED_S`
+        seconds, which is long enough for a dead client's session to expire.
         """
         ends = time.monotonic() + self._open().options.session_grace + LOCKED_S
         while True:
@@ -340,8 +344,8 @@ class Channel(StdChannel):
                     arguments=arguments or None,
                 )
             except ResourceLocked:
-                # A restarted worker declares its exclusive queue again. Its old session may still
-                # own the queue.
+                # A restarted worker redeclares its exclusive queue, which its previous session may
+                # still own.
                 if passive or not exclusive or time.monotonic() >= ends:
                     raise
                 time.sleep(LOCKED_AGAIN_S)
@@ -387,15 +391,17 @@ class Channel(StdChannel):
         if_empty: bool = False,
         nowait: bool = False,
     ) -> int:
-        """Delete a queue. Return how many messages it had, or 0 if there was no such queue."""
+        """Delete a queue and return the number of messages in it, or 0 if it did not exist."""
         deleted: int = self._ask(
             self._broker.delete_queue, queue, if_unused=bool(if_unused), if_empty=bool(if_empty)
         )
         return deleted
 
     def queue_purge(self, queue: str = "", nowait: bool = False) -> int:
-        """Remove the ready messages of a queue and return their number. Raise a channel error 404
-        if there is no such queue."""
+        """Remove a queue's ready messages and return how many were removed.
+
+        Raises channel error 404 if the queue does not exist.
+        """
         purged: int = self._ask(self._broker.purge_queue, queue)
         return purged
 
@@ -404,9 +410,10 @@ class Channel(StdChannel):
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, a_global: bool = False
     ) -> None:
-        """Limit the unsettled messages of all consumers of this channel together. 0 means no limit.
+        """Set the prefetch limit shared by all consumers on this channel. 0 means unlimited.
 
-        The limit applies at once, also to running consumers. The size in bytes has no effect.
+        The limit takes effect immediately, including for existing consumers. `prefetch_size` is
+        ignored.
         """
         self._ask(self._channel.set_prefetch, prefetch_count, read_ahead=self._reads_ahead)
 
@@ -422,7 +429,7 @@ class Channel(StdChannel):
         arguments: dict[str, Any] | None = None,
         on_cancel: Callable[[str], Any] | None = None,
     ) -> str:
-        """Consume from a queue and return the consumer tag. `drain_events` calls `callback`."""
+        """Start a consumer and return its tag. `drain_events` passes messages to `callback`."""
         tag = consumer_tag or f"amq.ctag-{uuid.uuid4().hex}"
         arguments = dict(arguments or {})
         priority = plain(arguments.pop("x-priority", 0))
@@ -446,15 +453,14 @@ class Channel(StdChannel):
         return tag
 
     def queue_of(self, consumer_tag: str) -> str:
-        """Return the queue of a consumer; "" if the channel has no such consumer."""
+        """Return the name of a consumer's queue, or "" if the consumer tag is unknown."""
         consumer = self._consumers.get(consumer_tag)
         return "" if consumer is None else consumer.queue
 
     def _receiver(
         self, consumer_tag: str, no_ack: bool, callback: Callable[[Message], Any]
     ) -> Callable[[Delivery], None]:
-        """Return the function that the connection calls with each delivery to this consumer (hot
-        path)."""
+        """Return the delivery callback for a consumer. The callback is on the hot path."""
         tags, unsettled = self._tags, self._unsettled
 
         def receive(delivery: Delivery) -> None:
@@ -483,26 +489,27 @@ class Channel(StdChannel):
     def _canceller(
         self, tag: str, on_cancel: Callable[[str], Any] | None
     ) -> Callable[[Consumer], None]:
-        """Return the function that the connection calls if the broker ends this consumer, because
-        its queue is gone."""
+        """Return the callback for when the broker cancels a consumer whose queue was deleted."""
 
         def cancelled(consumer: Consumer) -> None:
             self._consumers.pop(tag, None)
             if on_cancel is None:
-                # This is a recoverable connection error, so Celery declares the queue and consumes
-                # again.
+                # This is a recoverable connection error, so Celery redeclares the queue and resumes
+                # consuming.
                 raise ConsumerCancelled(f"the broker cancelled consumer {tag!r}")
             on_cancel(tag)
 
         return cancelled
 
     def basic_cancel(self, consumer_tag: str, nowait: bool = False) -> None:
-        """End a consumer. Messages that were already on their way to it are dispatched before this
-        returns, except by a Celery worker that has to stop at once.
+        """Cancel a consumer, waiting up to `CANCEL_TIMEOUT_S` seconds.
 
-        Programs rely on that when they leave `with consumer:`. It takes `CANCEL_TIMEOUT_S` at most.
-        A closed channel has no consumers, and this does nothing, as with AMQP: Celery cancels them
-        after it has lost the connection.
+        Messages that were already sent to the consumer are dispatched before the call returns,
+        because applications rely on that when they leave a `with consumer:` block. The exception is
+        a Celery worker in cold shutdown.
+
+        As in AMQP, the call does nothing on a closed channel, because Celery cancels its consumers
+        after losing the connection.
         """
         consumer = self._consumers.pop(consumer_tag, None)
         if consumer is None:
@@ -515,7 +522,7 @@ class Channel(StdChannel):
         connection.on_consumer_cancelled()
 
     def basic_get(self, queue: str = "", no_ack: bool = False) -> Message | None:
-        """Return one message, or None if no message is ready."""
+        """Fetch one message from a queue, or return None if no message is ready."""
         delivery = self._ask(self._channel.get, queue, no_ack)
         if delivery is None:
             return None
@@ -533,51 +540,54 @@ class Channel(StdChannel):
         return Message(self, delivery, tag, info)
 
     def message_to_python(self, raw_message: Message) -> Message:
-        """Return the message as it is. Kombu calls this to convert messages, which is not necessary
-        here."""
+        """Return the message unchanged. This transport needs no conversion step."""
         return raw_message
 
-    # --- settling -------------------------------------------------------------------------
+    # --- acknowledgments ------------------------------------------------------------------
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
-        """Acknowledge a message, or with `multiple` all messages up to it. Raise a recoverable
-        connection error if the session that received it has ended. The message is then delivered
-        again."""
+        """Acknowledge a message or, with `multiple`, all messages up to and including it.
+
+        Raises a recoverable connection error if the session that received the message has ended, in
+        which case the message is redelivered.
+        """
         self._settle(delivery_tag, multiple, Outcome.ACK)
 
     def begin(self, delivery_tag: int) -> Delivery | None:
-        """Settle the message of a task that begins. The broker knows until `end` who runs it.
+        """Acknowledge a starting task early, while the broker tracks its worker until `end`.
 
-        Return what `end` needs; None if the message has to be acknowledged as usual.
+        Returns the delivery to pass to `end`, or None if the message needs a regular acknowledgment
+        instead.
         """
         delivery = self._unsettled.get(delivery_tag)
         if delivery is None or not delivery.message.may_begin:
             return None
         try:
             self._channel.begin(delivery)
-        except RaftMQError:  # the acknowledgement meets the same error, and Celery logs it
+        except RaftMQError:  # the regular ack will hit the same error, which Celery logs
             return None
         del self._unsettled[delivery_tag]
         return delivery
 
     def end(self, delivery: Delivery, outcome: Outcome = Outcome.ENDED) -> None:
-        """Settle a message for which `begin` was called.
+        """Report the outcome of a delivery that was returned by `begin`.
 
-        If the connection is lost, the broker knows already that the worker is.
+        Connection errors are ignored, because the broker then already treats the worker as lost.
         """
         with contextlib.suppress(RaftMQError):
             self._channel.end(delivery, outcome)
 
     def start(self, delivery_tag: int) -> None:
-        """Tell the broker that the work on an unsettled message begins, if a rate counts it."""
+        """Report that processing of an unacknowledged message has started, for rate limiting."""
         if (delivery := self._unsettled.get(delivery_tag)) is not None:
-            with contextlib.suppress(RaftMQError):  # then it counts until the session's end
+            with contextlib.suppress(RaftMQError):  # the message then counts until the session ends
                 self._channel.start(delivery)
 
     def hold(self, delivery_tag: int, begun: Delivery | None, seconds: float) -> None:
-        """Return a message to its place, and let its key wait. begun: what `begin` has returned.
+        """Requeue a message at its original position and put its fairness key on hold.
 
-        If the connection is lost, the broker has the message back already.
+        `begun` is the return value of `begin`. Connection errors are ignored, because the broker
+        has then already taken the message back.
         """
         delivery = begun or self._unsettled.pop(delivery_tag, None)
         if delivery is not None:
@@ -585,16 +595,18 @@ class Channel(StdChannel):
                 self._channel.hold(delivery, seconds, has_begun=begun is not None)
 
     def release(self, delivery_tag: int) -> None:
-        """Return a message to its place in the queue, as if it had not been delivered."""
+        """Requeue a message at its original position without counting the delivery."""
         self._settle(delivery_tag, False, Outcome.RELEASE)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        """Return a message to its place in the queue, or drop it. A dropped message goes to the
-        dead-letter exchange, if there is one."""
+        """Requeue a message at its original position, or discard it.
+
+        A discarded message is routed to the queue's dead-letter exchange, if there is one.
+        """
         self._settle(delivery_tag, False, Outcome.REQUEUE if requeue else Outcome.DROP)
 
     def basic_nack(self, delivery_tag: int, multiple: bool = False, requeue: bool = True) -> None:
-        """Reject a message as `basic_reject` does, or with `multiple` all messages up to it."""
+        """Like `basic_reject`, but `multiple` also rejects all earlier unacknowledged messages."""
         self._settle(delivery_tag, multiple, Outcome.REQUEUE if requeue else Outcome.DROP)
 
     def _settle(self, tag: int, multiple: bool, outcome: Outcome) -> None:
@@ -614,15 +626,15 @@ class Channel(StdChannel):
             raise translated(error) from error
 
     def basic_recover(self, requeue: bool = False) -> None:
-        """Return all unsettled messages to their queues, to be delivered again."""
+        """Requeue all unacknowledged messages for redelivery."""
         self._open()
         self._unsettled.clear()
         self._ask(self._channel.recover)
 
-    # --- flow and end ---------------------------------------------------------------------
+    # --- flow control and closing ---------------------------------------------------------
 
     def flow(self, active: bool) -> None:
-        """Refuse to stop the flow, as RabbitMQ does. Use a prefetch limit instead."""
+        """Reject requests to pause the flow, as RabbitMQ does. Use a prefetch limit instead."""
         if not active:
             raise BrokerRefused(
                 "channel.flow is not supported; limit the prefetch count instead",
@@ -630,10 +642,9 @@ class Channel(StdChannel):
             )
 
     def close(self) -> None:
-        """Return unsettled messages, and end the consumers. Later calls do nothing.
+        """Cancel all consumers and requeue unacknowledged messages. Idempotent.
 
-        Raise a recoverable connection error if a message published without waiting was not
-        confirmed.
+        Raises a recoverable connection error if an asynchronous publish was not confirmed.
         """
         connection = self.connection
         if connection is None:
@@ -654,8 +665,7 @@ class Channel(StdChannel):
             raise translated(error) from error
 
     def forget(self) -> None:
-        """Close the channel without telling the broker, because the connection is closed or
-        lost."""
+        """Mark the channel as closed without notifying the broker, once the connection is gone."""
         self.connection = None
         self._consumers.clear()
         self._unsettled.clear()
@@ -675,4 +685,4 @@ class Channel(StdChannel):
 
 
 def _discard(message: Message) -> None:
-    """Ignore a message: the callback of consumers that have none."""
+    """Ignore a message. This is the default consumer callback."""

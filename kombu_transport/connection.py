@@ -1,15 +1,15 @@
-"""A connection for Kombu: one client session and its channels.
+"""The Kombu connection: one client session and its channels.
 
-    open --close()------------------> closed     (the broker requeues unsettled messages at once)
-    open --session lost-------------> failed     (`drain_events` and the rest raise)
-    open --collect(), or a fork-----> forgotten  (nothing is sent, because the session may belong
-                                                  to the parent process, which still uses it)
+    open --close()------------------> closed     (unacknowledged messages are requeued)
+    open --session lost-------------> failed     (`drain_events` and other calls raise)
+    open --collect(), or a fork-----> discarded  (nothing is sent, because a parent process
+                                                  may still be using the session)
 
-A lost network connection alone changes nothing: the client finds another node and resumes the
-session. Kombu gets an error and connects again only if the session has ended.
+Losing the TCP connection does not change the state, because the client fails over to another node
+and resumes the session. Kombu sees an error, and reconnects, only when the session has ended.
 
-Events: the client receives in the background. Its `fileno()` is readable while an event waits.
-`drain_events` handles exactly one event, in the calling thread.
+The client receives events in the background, and its `fileno()` is readable while any are pending.
+`drain_events` dispatches exactly one event in the calling thread.
 """
 
 from __future__ import annotations
@@ -36,24 +36,27 @@ from kombu_transport.worker.shutdown import is_handling_signal, is_told
 logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
-"""Longest time for closing a connection, including the wait for confirms."""
+"""Timeout in seconds for closing a connection, including the wait for confirms."""
 
 NOTHING_TO_COME_S = 0.001
-"""A connection that never had a consumer waits this long for events, instead of `MOMENT_S` or less,
-because none can come.
+"""Replacement for timeouts up to `MOMENT_S` on a connection that has never had a consumer.
 
-Celery's green workers wait 0.1 s for events of their event dispatcher between any two messages, to
-keep heartbeats going. They would run only 10 tasks a second.
+No events can arrive on such a connection. Celery's gevent and eventlet workers poll their event
+dispatcher's connection for 0.1 s between messages to keep heartbeats going, which would limit them
+to 10 tasks per second.
 """
 
 MOMENT_S = 0.1
 
 EVENTS_PER_TURN = 100
-"""Most events that are handled in one turn of an event loop, before its other callbacks run."""
+"""Maximum number of events dispatched per event loop iteration, so that other callbacks can run."""
 
 TURN_S = 0.001
-"""After this time a turn handles no further event. A worker with the solo pool runs a task while it
-handles the event, and acknowledges it in the next turn. It also looks there whether to stop."""
+"""Seconds after which a loop iteration stops dispatching events.
+
+The solo pool runs a task while its event is being dispatched. The worker acknowledges the task, and
+checks for shutdown, only in the next iteration.
+"""
 
 
 _NO_LOCK = contextlib.nullcontext()
@@ -62,34 +65,32 @@ _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 
 
 class Connection:
-    """The object in `kombu.Connection.connection`. The transport creates it with an open client."""
+    """The value of `kombu.Connection.connection`. The transport creates it from an open client."""
 
     def __init__(self, broker: Client, options: Options, kombu_connection: Any) -> None:
         self.broker = broker
         self.options = options
-        self.eta_lead_ms = int(
-            options.eta_lead * 1000
-        )  #: computed once, because every publish needs it
-        #: The `kombu.Connection` that owns this one; Kombu looks for it here.
+        self.eta_lead_ms = int(options.eta_lead * 1000)  #: precomputed for publishing
+        #: The owning `kombu.Connection`. Kombu expects this attribute name.
         self.client: Any = kombu_connection
         self.channels: dict[int, Channel] = {}
-        #: Seconds between heartbeats that a program must send. It is 0, because none are needed.
-        #: With heartbeats, a Celery worker that runs in a thread, as in tests, would stop late.
+        #: Heartbeat interval in seconds. Applications need not send heartbeats, and a nonzero value
+        #: would delay the shutdown of a Celery worker that runs in a thread, as in tests.
         self.heartbeat: float = 0
-        self.has_consumed = False  #: whether any channel has or had a consumer
+        self.has_consumed = False  #: whether any channel has ever had a consumer
         self._channel_ids = itertools.count(1)
         self._pid = os.getpid()
         self._closed = False
         self.is_worker = False
-        """Whether this connection belongs to a Celery worker, which runs the tasks that arrive."""
+        """Whether this is the connection on which a Celery worker receives its tasks."""
         self.finalizes_tasks = False
-        """Whether that worker recognizes the messages of tasks that must not run."""
+        """Whether the worker can finalize tasks that the broker has marked as not to be run."""
         self.is_stopping = False
-        """Whether the program is stopping. Messages that it has not handled return to their
-        queues."""
+        """Whether the application is shutting down, so that undispatched messages are requeued."""
         self.ends_at_once = False
-        """Whether the worker has to stop at once and has cancelled a consumer. It must not handle
-        any more messages then, because a solo worker would run the task within that call."""
+        """Whether the worker cancelled a consumer during a cold shutdown. No more messages may be
+        dispatched, because the solo pool would run the task inside the cancel call.
+        """
         self._ahead = broker.pipeline()
         self._last_ahead: Pending | None = None
         self._beginning = threading.Lock()
@@ -101,11 +102,11 @@ class Connection:
 
     @property
     def connected(self) -> bool:
-        """Whether operations can succeed. This is false in a forked child."""
+        """Whether the connection is usable. Always false in a forked child."""
         return not self._closed and self._pid == os.getpid() and self.broker.is_open
 
     def check(self) -> None:
-        """Raise a recoverable connection error unless `connected`."""
+        """Raise a recoverable connection error if the connection is not usable."""
         if self._closed:
             raise BrokerUnavailable("the connection is closed")
         if self._pid != os.getpid():
@@ -115,10 +116,10 @@ class Connection:
         if not self.broker.is_open:
             raise BrokerUnavailable(f"the broker session has ended: {self.broker.error}")
 
-    # --- what Kombu does with it ----------------------------------------------------------
+    # --- Kombu interface ------------------------------------------------------------------
 
     def channel(self, channel_id: int | None = None) -> Channel:
-        """Open a channel."""
+        """Open and return a new channel."""
         self.check()
         number = next(self._channel_ids) if channel_id is None else channel_id
         try:
@@ -128,12 +129,16 @@ class Connection:
         return channel
 
     def drain_events(self, timeout: float | None = None) -> None:
-        """Handle exactly one event of any channel.
+        """Wait for one event on any channel and dispatch it.
 
-        timeout: seconds; 0 does not wait, None has no limit. (A connection that never had a
-        consumer waits for `NOTHING_TO_COME_S` instead of `MOMENT_S` or less.) Raise TimeoutError,
-        which is `socket.timeout`, when there was no event, a recoverable connection error when
-        the session is lost.
+        Args:
+            timeout: Seconds to wait; 0 polls and None waits indefinitely. If the connection
+                has never had a consumer, a timeout up to `MOMENT_S` is shortened to
+                `NOTHING_TO_COME_S`.
+
+        Raises:
+            TimeoutError: No event arrived. This is the same class as `socket.timeout`.
+            BrokerUnavailable: The session was lost.
         """
         if timeout and timeout <= MOMENT_S and not self.has_consumed:
             timeout = min(timeout, NOTHING_TO_COME_S)
@@ -149,7 +154,7 @@ class Connection:
             event = self.broker.next_event(timeout)
         except RaftMQError as error:
             if ends_with_program():
-                # The program is stopping, so do not report the error and do not connect again.
+                # The process is exiting, so suppress the error to avoid a reconnect.
                 time.sleep(DAY_S if timeout is None else timeout)
                 return False
             raise translated(error) from error
@@ -164,9 +169,10 @@ class Connection:
         return True
 
     def on_consumer_cancelled(self) -> None:
-        """Handle the events that have arrived, without waiting for more, unless `is_stopping`."""
+        """Dispatch the events that have already arrived, unless the application is stopping."""
         if is_handling_signal():
-            self.ends_at_once = self.is_worker  # not that of a task, in another thread
+            # not for a connection that a task uses in another thread
+            self.ends_at_once = self.is_worker
             return
         if self.is_stopping:
             return
@@ -175,12 +181,11 @@ class Connection:
                 break
 
     def forget_declared(self) -> None:
-        """Make Kombu declare its queues and exchanges again, before it publishes through this
-        connection."""
+        """Clear Kombu's declaration cache, so that it redeclares before the next publish."""
         if self.client is not None:
             self.client.declared_entities.clear()
 
-    # --- publishing ahead of the confirms -------------------------------------------------
+    # --- asynchronous publishing ----------------------------------------------------------
 
     def publish_ahead(
         self,
@@ -192,17 +197,18 @@ class Connection:
         *,
         mandatory: bool = False,
     ) -> None:
-        """Publish without waiting for the confirm. Wait only if the window is full.
+        """Publish without waiting for the confirm. Blocks only if the publish window is full.
 
-        If an earlier message has failed, this one is not sent. Instead wait for all unconfirmed
-        messages and raise `PublishFailed`. A mandatory message fails if no queue takes it.
+        If an earlier message has failed, this message is not sent. Instead, the call waits for all
+        outstanding confirms and raises `PublishFailed`. A mandatory message fails if it is
+        unroutable.
         """
         last = self._last_ahead
         if last is not None:
             assert last.group is not None
             if last.group.error is not None:
                 self.flush()
-        # The first message starts the pipeline, so two threads must not send it at the same time.
+        # The first message starts the pipeline, so only one thread may send it.
         with self._beginning if last is None else _NO_LOCK:
             self._last_ahead = self._ahead.publish(
                 payload,
@@ -214,10 +220,10 @@ class Connection:
             )
 
     def flush(self, timeout: float | None = None) -> None:
-        """Wait for the confirms of all messages that were published without waiting.
+        """Wait for all outstanding publisher confirms.
 
-        timeout: seconds, `request_timeout` by default. Raise `PublishFailed`, a recoverable
-        connection error, if a message was not confirmed.
+        `timeout` is in seconds and defaults to `request_timeout`. Raises `PublishFailed`, a
+        recoverable connection error, if a message was not confirmed.
         """
         if self._last_ahead is None:
             return
@@ -226,51 +232,51 @@ class Connection:
         except RaftMQError as error:
             self.forget_declared()  # the queue may have been deleted
             text = f"a message published without waiting was not confirmed: {error}"
-            # Kombu repeats the publish that meets this error, but not the one that caused it.
+            # Kombu retries the publish that raises this error, but not the one that failed.
             logger.error("%s", text)
             raise PublishFailed(text) from error
 
     @property
     def unconfirmed(self) -> int:
-        """How many messages were published without waiting and are not confirmed yet."""
+        """Number of asynchronously published messages that are not yet confirmed."""
         last = self._last_ahead
         return 0 if last is None or last.group is None else last.group.under_way
 
     # --- event loop -----------------------------------------------------------------------
 
     def register(self, loop: Any) -> None:
-        """Let an event loop (Kombu's hub) handle the events."""
+        """Register with an event loop (Kombu's hub), which then dispatches the events."""
         self.check()
         self.unregister()
         self._loop, self._loop_fd = loop, self.broker.fileno()
-        # If events are here already, the descriptor is readable at once. Do not handle them in
-        # `call_soon`: the hub would delay their acks until something else wakes it.
+        # Pending events make the descriptor readable immediately. Dispatching them with `call_soon`
+        # would delay their acks until something else woke the hub.
         loop.add_reader(self._loop_fd, self._on_readable)
 
     def unregister(self) -> None:
-        """Remove the connection from the event loop. Later calls do nothing."""
+        """Remove the connection from the event loop. Idempotent."""
         loop, self._loop = self._loop, None
-        # A forked child shares the epoll object with its parent. Removing the descriptor there
-        # would stop the events of the parent.
+        # A forked child shares the epoll object with its parent, so removing the descriptor in the
+        # child would cut off the parent's events.
         if loop is not None and self._pid == os.getpid() and self._loop_fd in loop.readers:
             loop.remove_reader(self._loop_fd)
 
     def _on_readable(self) -> None:
-        if is_told():  # a worker's first turn may have run a task before, and got the signal in it
+        # a task may already have run in the worker's first iteration and received the signal
+        if is_told():
             return
-        # The descriptor stays readable while events wait, so the next turn handles the rest.
+        # The descriptor stays readable, so the next iteration dispatches any remaining events.
         end = time.monotonic() + TURN_S
         for _ in range(EVENTS_PER_TURN):
             if not self._handle_one(0) or time.monotonic() >= end:
                 break
 
-    # --- end ------------------------------------------------------------------------------
+    # --- closing --------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the session, within `CLOSE_TIMEOUT_S` seconds. Later calls do nothing.
+        """Close the session, taking at most `CLOSE_TIMEOUT_S` seconds. Idempotent.
 
-        Raise a recoverable connection error if a message published without waiting was not
-        confirmed.
+        Raises a recoverable connection error if an asynchronous publish was not confirmed.
         """
         if self._closed:
             return
@@ -286,7 +292,7 @@ class Connection:
             self.broker.close(max(0.1, deadline - time.monotonic()))
 
     def collect(self) -> None:
-        """Drop the connection without telling the broker. Later calls do nothing."""
+        """Discard the connection without notifying the broker. Idempotent."""
         if self._closed:
             return
         if self._pid == os.getpid() and self.unconfirmed:
@@ -307,12 +313,12 @@ class Connection:
 
 
 def _at_exit() -> None:
-    """Wait for unconfirmed messages, because a program may end right after its last publish."""
+    """Wait for outstanding confirms, because a process may exit right after publishing."""
     for connection in list(_connections):
         if connection.unconfirmed and connection.connected:
-            with contextlib.suppress(PublishFailed):  # the error is already logged
+            with contextlib.suppress(PublishFailed):  # already logged
                 connection.flush(CLOSE_TIMEOUT_S)
 
 
-# Registered after the client's exit function, because the last one registered runs first.
+# Exit functions run in reverse order, so this one runs before the client closes its sessions.
 at_exit(_at_exit)

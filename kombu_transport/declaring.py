@@ -1,7 +1,7 @@
-"""Declares many queues at once, so that the cluster writes them together.
+"""Concurrent queue declaration, which lets the cluster commit many declarations together.
 
-Kombu declares one queue after the other, and waits three times for each. A worker of several
-hundred queues would wait for a minute on a busy cluster.
+Kombu declares queues sequentially, with three round trips each. On a busy cluster, a worker with
+several hundred queues would take a minute to start.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.errors import RaftMQError
 
 AT_ONCE: Final = 32
-"""Number of queues that are declared at the same time."""
+"""Number of queues that are declared concurrently."""
 MANY: Final = 8
-"""If a worker has fewer queues, Kombu declares them."""
+"""Minimum number of queues for concurrent declaration. Below it, Kombu declares them as usual."""
 
 log = logging.getLogger(__name__)
 
 
 def declare_queues(connection: Connection, queues: Iterable[Queue]) -> None:
-    """Declare queues with their exchanges and bindings. Raise the first error of a queue.
+    """Declare queues concurrently, including their exchanges and bindings.
 
-    connection: any `kombu.Connection` to `raftmq://`.
+    `connection` is any `kombu.Connection` to RaftMQ. If declarations fail, the first error is
+    raised.
     """
 
     def declare(queue: Queue) -> None:
@@ -43,10 +44,10 @@ def declare_queues(connection: Connection, queues: Iterable[Queue]) -> None:
 
 
 def declare_for_worker(instance: Any, **_: Any) -> None:
-    """Declare the queues of a Celery worker before it consumes.
+    """Declare a Celery worker's queues concurrently before it starts consuming.
 
-    The worker declares them again later. That writes nothing, and reports errors as usual. If the
-    last queue exists already, assume that all queues do, and declare none.
+    The worker later redeclares them, which writes nothing and reports errors in the usual way. If
+    the last queue already exists, all queues are assumed to exist and this step is skipped.
     """
     queues = [queue for queue in instance.app.amqp.queues.consume_from.values() if queue.exchange]
     if len(queues) < MANY:

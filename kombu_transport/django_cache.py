@@ -1,4 +1,4 @@
-"""A backend of Django's cache framework that uses the cluster's cache.
+"""A Django cache backend that stores its values in the cluster.
 
     CACHES = {
         "default": {
@@ -7,7 +7,8 @@
         }
     }
 
-Django creates one backend object for each thread. All of them share the copies of their process.
+Django creates one backend instance per thread. All instances in a process share the same cached
+copies.
 """
 
 from __future__ import annotations
@@ -31,16 +32,18 @@ from kombu_transport.results.link import address_of
 
 OPTIONS: Final = frozenset(
     {field.name for kind in (CacheLink, CacheOptions) for field in fields(kind)}
-    | {"MAX_ENTRIES", "CULL_FREQUENCY"}  # Django's; they mean nothing here
+    | {"MAX_ENTRIES", "CULL_FREQUENCY"}  # standard Django options; ignored
 )
 
 
 class RaftMQCache(BaseCache):
-    """A cache as Django's documentation describes it. Raise the errors of `broker.client.Client` if
-    the cluster does not answer, and `TypeError` if the value to add to is not a number.
+    """An implementation of Django's cache API.
 
-    All values except whole numbers are pickled. So anyone who can write to the cluster can run code
-    here.
+    Methods raise `broker.client.Client` errors if the cluster is unavailable. Incrementing a value
+    that is not a number raises `TypeError`.
+
+    All values except integers are pickled, so anyone with write access to the cluster can execute
+    code in this process.
     """
 
     def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
@@ -56,10 +59,9 @@ class RaftMQCache(BaseCache):
         except (ConfigError, InvalidArgument) as error:
             raise ImproperlyConfigured(f"CACHES: {error}") from error
         self.raftmq: Cache = cache
-        """Gives access to methods that Django does not have: `get_or_compute`, `compare_and_set`,
-        `stats`."""
+        """The underlying cache, which also has `get_or_compute`, `compare_and_set` and `stats`."""
 
-    # --- one key --------------------------------------------------------------------------
+    # --- single keys ----------------------------------------------------------------------
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         return self.raftmq.get(self.key_of(key, version), default)
@@ -89,8 +91,7 @@ class RaftMQCache(BaseCache):
         return self.raftmq.delete(self.key_of(key, version))
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Add to a number. The cluster does the addition, so parallel calls return different
-        sums."""
+        """Increment a value atomically and return the new value."""
         try:
             return self.raftmq.incr(self.key_of(key, version), delta, initial=None)
         except NotFound:
@@ -98,7 +99,7 @@ class RaftMQCache(BaseCache):
         except PreconditionFailed as error:
             raise TypeError(f"Key {key!r}: {error}") from None
 
-    # --- many -----------------------------------------------------------------------------
+    # --- multiple keys --------------------------------------------------------------------
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self.key_of(key, version): key for key in keys}
@@ -122,7 +123,7 @@ class RaftMQCache(BaseCache):
         self.raftmq.delete_many([self.key_of(key, version) for key in keys])
 
     def clear(self) -> None:
-        """Delete all keys of the cache, including those with other prefixes and versions."""
+        """Delete every key in the cache, regardless of prefix and version."""
         self.raftmq.flush()
 
     def lock(
@@ -135,11 +136,15 @@ class RaftMQCache(BaseCache):
         blocking_timeout: float | None = None,
         **_: Any,
     ) -> CacheLock:
-        """Return a lock for all processes that use the cache, as the cache of django-redis does.
+        """Return a django-redis compatible lock, shared by all processes that use this cache.
 
-        timeout: seconds after which the lock is released; None: no limit. blocking_timeout: seconds
-        to wait for the lock; None: no limit. The other options have no effect: see `CacheLock`. The
-        lock and the value of the key are independent.
+        The lock is independent of any value stored under `key`. See `CacheLock` for details.
+
+        Args:
+            timeout: Seconds after which the lock is released automatically, or None for never.
+            sleep: Ignored, as are any additional keyword arguments.
+            blocking: Whether acquiring waits for a busy lock.
+            blocking_timeout: Seconds to wait for the lock, or None to wait indefinitely.
         """
         return CacheLock(
             self.raftmq.client,
@@ -150,7 +155,7 @@ class RaftMQCache(BaseCache):
             timeout=timeout,
         )
 
-    # --- in asyncio: what Django would do in several steps, or in another thread ------------
+    # --- async methods that Django would run in several steps or in a thread ----------------
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         value = self.raftmq.held(self.key_of(key, version), default)
@@ -173,16 +178,17 @@ class RaftMQCache(BaseCache):
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
 
-    # --- what it is called, and how long it stays -------------------------------------------
+    # --- key names and TTLs -----------------------------------------------------------------
 
     def key_of(self, key: Any, version: int | None) -> str:
-        """Return the key's name in the cluster. A name that is too long is cut and ends in a
-        hash."""
+        """Return the cluster key for a cache key, truncating a long key and appending a hash."""
         return bounded(self.make_and_validate_key(key, version), KEY_BYTES_MAX)
 
     def ttl_of(self, timeout: Any) -> float | None:
-        """Return the ttl in seconds: 0 if the value never expires, None if it has expired already.
-        The cluster's longest ttl is 34 years; a longer one is cut to that."""
+        """Convert a Django timeout to a TTL in seconds: 0 for no expiry, None if already expired.
+
+        The TTL is capped at the cluster's maximum of 34 years.
+        """
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
         if timeout is None:

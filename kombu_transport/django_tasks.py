@@ -1,13 +1,12 @@
-"""A backend of Django's task framework (`django.tasks`). Ordinary Celery workers run the tasks.
+"""A backend for Django's task framework (`django.tasks`) that runs tasks on Celery workers.
 
     TASKS = {"default": {"BACKEND": "kombu_transport.django_tasks.RaftMQBackend"}}
 
-    enqueue --> the record of the task, in the result backend
-            \\-> a message for the Celery task `RUN`, which calls the function of the Django task
+    enqueue --> a task record in the result backend
+            \\-> a message for the Celery task `RUN`, which calls the Django task's function
 
-`django_task_records` stores the record. Celery's result determines the final state of the task.
-
-With Django before version 6 this needs the package `django-tasks`, which has the same interface.
+`django_task_records` stores the record, and the Celery result determines the task's final state.
+Before Django 6, this module requires the `django-tasks` package, which has the same interface.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ try:
     from django.tasks.exceptions import TaskResultDoesNotExist
     from django.tasks.signals import task_enqueued, task_finished, task_started
     from django.utils.json import normalize_json
-except ImportError:  # Django before version 6
+except ImportError:  # before Django 6
     from django_tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.base import Task, TaskError
@@ -62,17 +61,17 @@ except ImportError:  # Django before version 6
     from django_tasks.utils import normalize_json
 
 RUN: Final = DJANGO_RUNNER
-"""The name of the Celery task. It is in messages, so it must not change."""
+"""Name of the Celery task that runs Django tasks. It appears in messages and must not change."""
 OPTIONS: Final = frozenset({"app"})
 MIDDLE: Final = 4
-"""The priority in the broker of a task with Django's priority 0."""
+"""Broker priority that corresponds to Django's priority 0."""
 
 
 class RaftMQBackend(BaseTaskBackend):
-    """The backend. Raise Kombu's `OperationalError` if the cluster does not answer.
+    """A `django.tasks` backend. Raises Kombu's `OperationalError` if the cluster is unavailable.
 
-    The option `app` is the path of the Celery application, as in `shop.celery.app`. Without it, the
-    current application counts, which is that of the Django project.
+    The `app` option is the import path of the Celery application, such as `shop.celery.app`. It
+    defaults to the current application, which is normally the Django project's.
     """
 
     supports_defer = True
@@ -91,7 +90,7 @@ class RaftMQBackend(BaseTaskBackend):
 
     @cached_property
     def app(self) -> Any:
-        """The Celery application. Raise `ImproperlyConfigured` if it does not use RaftMQ."""
+        """The Celery application. Raises `ImproperlyConfigured` if it does not use RaftMQ."""
         path = self.options.get("app")
         app = symbol_by_name(path) if path else current_app._get_current_object()
         try:
@@ -105,7 +104,7 @@ class RaftMQBackend(BaseTaskBackend):
         return app
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Send a task to the workers. When this returns, a majority of the nodes has it on disk."""
+        """Enqueue a task. On return, a majority of the nodes has written it to disk."""
         self.validate_task(task)
         record = TaskRecord(
             task=task.module_path,
@@ -121,7 +120,7 @@ class RaftMQBackend(BaseTaskBackend):
         store(app, id, record)
         result = result_of(id, task, record)
         is_eager = app.conf.task_always_eager
-        if is_eager:  # the task runs inside `apply_async`, and must be enqueued before it starts
+        if is_eager:  # the task runs inside `apply_async`, so the signal must be sent first
             task_enqueued.send(type(self), task_result=result)
         default = task.queue_name == DEFAULT_TASK_QUEUE_NAME
         app.tasks[RUN].apply_async(
@@ -141,13 +140,12 @@ class RaftMQBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> Any:
-        """Return the state of a task. Raise `TaskResultDoesNotExist` if there is none, for example
-        because it has expired."""
+        """Return a task's result. Raises `TaskResultDoesNotExist` if it is unknown or expired."""
         backend = self.app.backend
         try:
             keys = [KEY + str(result_id), backend.get_key_for_task(str(result_id))]
             keys[0].encode()
-        except (ValueError, InvalidArgument) as error:  # empty, too long, or not valid Unicode
+        except (ValueError, InvalidArgument) as error:  # empty, too long or invalid Unicode
             raise TaskResultDoesNotExist(result_id) from error
         data, ended = backend.mget(keys)
         if data is None:
@@ -160,24 +158,24 @@ class RaftMQBackend(BaseTaskBackend):
 
 
 def broker_priority(priority: int) -> int:
-    """Return the broker's priority, 0 to 9, for one of Django's, -100 to 100."""
-    # Rounded away from 0, so that 1 comes before 0, and -1 after it.
+    """Map a Django priority (-100 to 100) to a broker priority (0 to 9)."""
+    # Round away from zero so that 1 runs before 0, and -1 after it.
     return MIDDLE - (-priority // 20) if priority > 0 else MIDDLE + priority // 25
 
 
 def _serializer(app: Any) -> str:
-    """Return JSON, unless the application's workers do not accept it."""
+    """Return "json" if the application's workers accept it, otherwise its task serializer."""
     accepts_json = {"json", "application/json"} & set(app.conf.accept_content or ["json"])
     return "json" if accepts_json else str(app.conf.task_serializer)
 
 
 def _short_repr(value: object, length: int) -> str:
-    """Return arguments for a header: truncated as Celery does, and with lone surrogates escaped."""
+    """Format arguments for a header, truncated as in Celery and with lone surrogates escaped."""
     return str(saferepr(value, length)).encode(errors="backslashreplace").decode()
 
 
 def task_of(record: TaskRecord) -> Any:
-    """Return the Django task of a record, as it was enqueued."""
+    """Return the Django task for a record, with the options that it was enqueued with."""
     task = import_string(record.task)
     if not isinstance(task, Task):
         raise ImproperlyConfigured(f"{record.task} is no task of Django")
@@ -190,7 +188,7 @@ def task_of(record: TaskRecord) -> Any:
 
 
 def result_of(id: str, task: Any, record: TaskRecord) -> Any:
-    """Return the `TaskResult` of a task that has not ended."""
+    """Build the `TaskResult` of an unfinished task."""
     return TaskResult(
         task=task,
         id=id,
@@ -208,7 +206,7 @@ def result_of(id: str, task: Any, record: TaskRecord) -> Any:
 
 
 def _add_end(result: Any, meta: Mapping[str, Any], record: TaskRecord) -> None:
-    """Add to a `TaskResult` what Celery has stored."""
+    """Update a `TaskResult` with the state and result that Celery stored."""
     status, value = meta["status"], meta["result"]
     if status == states.RETRY:
         _change(result, status=TaskResultStatus.READY)
@@ -224,8 +222,7 @@ def _add_end(result: Any, meta: Mapping[str, Any], record: TaskRecord) -> None:
 
 
 def _stored_class_path(error: Any) -> str:
-    """Return the class of a failure that Celery has stored: as an object with pickle, else as a
-    dict."""
+    """Return the class path of a stored exception, whether it was pickled or stored as a dict."""
     if isinstance(error, UnpickleableExceptionWrapper):
         return f"{error.exc_module}.{error.exc_cls_name}"
     if isinstance(error, Mapping):
@@ -238,13 +235,13 @@ def _class_path(error: object) -> str:
 
 
 def _change(result: Any, **fields: Any) -> None:
-    """Change a `TaskResult`, which is frozen, as Django's own backends do."""
+    """Set fields on a frozen `TaskResult`, as Django's own backends do."""
     for name, value in fields.items():
         object.__setattr__(result, name, value)
 
 
 def _moment(stored: str | datetime | None) -> datetime | None:
-    """Return a time that Celery has stored, as Django's settings want times."""
+    """Convert a timestamp stored by Celery to an aware or naive datetime, following `USE_TZ`."""
     if stored is None:
         return None
     moment = datetime.fromisoformat(stored) if isinstance(stored, str) else stored
@@ -256,10 +253,10 @@ def _moment(stored: str | datetime | None) -> datetime | None:
     bind=True, name=RUN, ignore_result=False, store_eager_result=True
 )
 def run(self: Any, data: dict[str, Any]) -> Any:
-    """Run a Django task in a Celery worker. Return its value as plain data."""
+    """Run a Django task in a Celery worker and return its result as JSON-compatible data."""
     request, record = self.request, msgspec.convert(data, TaskRecord)
     if request.retries or request.delivery_info.get("redelivered"):
-        stored = self.app.backend.get(KEY + request.id)  # it has the attempts before
+        stored = self.app.backend.get(KEY + request.id)  # includes the earlier attempts
         record = decode_record(stored) if stored else record
     now, started = django_time.now(), time.monotonic()
     record.started_at, record.last_attempted_at = record.started_at or now, now
@@ -271,7 +268,7 @@ def run(self: Any, data: dict[str, Any]) -> Any:
     context = [TaskContext(task_result=result)] if task.takes_context else []
     try:
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
-    except (Ignore, Reject, Retry):  # it has not ended
+    except (Ignore, Reject, Retry):  # the task has not finished
         raise
     except Exception as error:
         record.error_class, trace = _class_path(error), "".join(format_exception(error))
@@ -306,7 +303,7 @@ def _on_revoked(sender: Any, request: Any, expired: bool, **_: Any) -> None:
 
 
 def _announce_failure(request: Any, error: BaseException) -> None:
-    """Send `task_finished` for a task that could not send it: one that was lost or revoked."""
+    """Send `task_finished` on behalf of a task that was lost or revoked."""
     if not request.args or request.get("is_announced"):
         return
     request.is_announced = True

@@ -1,10 +1,10 @@
-"""A backend of dogpile.cache that uses the cluster's cache.
+"""A dogpile.cache backend that stores its values in the cluster.
 
     region = make_region().configure(
         "raftmq", expiration_time=300, arguments={"url": "raftmq://192.0.2.1,192.0.2.2//"}
     )
 
-A region computes a value under a lock of the cluster. So only one process computes it.
+A region holds a cluster lock while it computes a value, so only one process does the work.
 """
 
 from __future__ import annotations
@@ -30,31 +30,32 @@ from kombu_transport.options import parsed
 from kombu_transport.results.link import address_of
 
 OWNERS: Final = 1 << 31
-"""A client accepts owner numbers of locks below this."""
+"""Exclusive upper bound for lock owner numbers."""
 
 _owners = itertools.count()
 
 
 class BackendOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options in `arguments`, besides those of the connection and of the cache."""
+    """Backend options in `arguments`, in addition to the connection and cache options."""
 
     url: str = ""
-    """All nodes, written like the URL of a broker."""
+    """Cluster URL, in the same format as a broker URL."""
 
     ttl: float = 0.0
-    """Seconds until the cluster deletes a value; 0 means never. Set it longer than the region's
-    `expiration_time`, because the region still returns an expired value while one process computes
-    a new one."""
+    """Seconds until the cluster deletes a value, or 0 for never. Set it higher than the region's
+    `expiration_time`, because the region keeps serving an expired value while one process
+    recomputes it.
+    """
 
     distributed_lock: bool = True
-    """True: only one process computes a value at a time. False: one thread in each process does."""
+    """Whether the lock for computing a value is cluster-wide rather than per process."""
 
 
 class RaftMQBackend(BytesBackend):
-    """The backend. `region.configure("raftmq", arguments={...})` creates it. Raise `ConfigError` if
-    an argument is wrong.
+    """The backend created by `region.configure("raftmq", arguments={...})`.
 
-    Regions with the same `name` share their keys. The default name is "dogpile".
+    Regions with the same `name` argument (by default "dogpile") share their keys. An invalid
+    argument raises `ConfigError`.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
@@ -89,21 +90,22 @@ class RaftMQBackend(BytesBackend):
 
 
 def key_of(key: str) -> str:
-    """Return the key's name in the cluster. A long key, for example of a function with many
-    arguments, is cut and ends in a hash."""
+    """Return the cluster key for a region key, truncating a long key and appending a hash."""
     return bounded(key, KEY_BYTES_MAX)
 
 
 class Mutex(CacheMutex):
-    """The lock for computing one key's value. It is not reentrant. Any thread may release it,
-    because dogpile.cache may pass it to a background thread."""
+    """A non-reentrant lock that guards the computation of one key's value.
+
+    Any thread may release it, because dogpile.cache can hand it to a background thread.
+    """
 
     def __init__(self, cache: Cache, key: str) -> None:
         self._client, self._lock = cache.client, lock_of(cache.name, key)
         self._held: Lock | None = None
 
     def acquire(self, wait: bool = True) -> bool:
-        """Acquire the lock; return False if it is taken. `wait` waits without a time limit."""
+        """Acquire the lock and return whether that succeeded. With `wait`, block indefinitely."""
         lock = self._client.lock(**self._lock, owner=next(_owners) % OWNERS, confirm=True)
         try:
             lock.acquire(wait=None if wait else 0)
@@ -113,27 +115,30 @@ class Mutex(CacheMutex):
         return True
 
     def release(self) -> None:
-        """Release the lock. This never raises an error: if the lock was lost, two processes have
-        computed a value, and both values are valid."""
+        """Release the lock. Never raises.
+
+        Losing the lock is harmless: two processes may compute the value, and both are valid.
+        """
         lock, self._held = self._held, None
         if lock is not None:
             with suppress(LockError, Unavailable):
                 lock.release()
 
     def locked(self) -> bool:
-        """Whether any process holds the lock."""
+        """Return whether any process holds the lock."""
         seen = self._client.locks.show(self._lock["name"], self._lock["domain"])
         return seen is not None and seen.held > 0
 
 
 class SharedInvalidation(RegionInvalidationStrategy):
-    """Makes `region.invalidate()` work in all processes at once. Without it, only the calling
-    process is affected.
+    """An invalidation strategy that applies `region.invalidate()` to all processes.
+
+    By default, dogpile.cache invalidates a region only in the calling process.
 
         region.configure("raftmq", ..., region_invalidator=SharedInvalidation(region))
 
-    A value is invalid if it was created before the invalidation, so the clocks of the machines must
-    agree. Regions that share a cache need different names.
+    Values are invalidated by comparing timestamps, so the machines' clocks must be synchronized.
+    Regions that share a cache need distinct names.
     """
 
     def __init__(self, region: CacheRegion) -> None:
@@ -161,7 +166,7 @@ class SharedInvalidation(RegionInvalidationStrategy):
         return kind == "soft" and timestamp < at
 
     def _last(self) -> tuple[str, float]:
-        """Return the kind and the time of the last invalidation."""
+        """Return the kind ("hard" or "soft") and timestamp of the last invalidation."""
         said: bytes = self._cache().get(self._key, b" 0")
         kind, _, at = said.decode().partition(" ")
         return kind, float(at)

@@ -1,16 +1,16 @@
-"""Computes the priority and the options that the broker gets with a message.
+"""Derivation of a message's broker priority and publish options.
 
-    from the properties   priority                    0 to 9, by which the broker sorts
-                          expiration                  ttl_ms; dead_ttl_ms for Celery's tasks,
-                                                      because a worker must report their expiry
-    from the headers      task and id: Celery's       key, to find the message by the task's id
-                          group, of Celery's tasks    another kind of key: others wait for the task
-                          eta, of Celery's messages   not_before_ms: held until shortly before it;
-                                                      with an `x-key`, until that time
-                          x-deduplication-id          dedup_id
-                          x-deduplication-window      dedup_ms
+    properties   priority                  0 to 9; determines the delivery order
+                 expiration                ttl_ms, or dead_ttl_ms for Celery tasks, whose
+                                           expiry a worker must report
+    headers      task and id (Celery)      key, used to find the message by task id
+                 group (Celery)            marks the key as awaited by other tasks
+                 eta (Celery)              not_before_ms: shortly before the ETA, or exactly
+                                           the ETA if the message has an `x-key`
+                 x-deduplication-id        dedup_id
+                 x-deduplication-window    dedup_ms
 
-The payload does not change. The worker sees the headers as the program wrote them.
+The payload is not modified, so the worker sees the headers that the application set.
 """
 
 from __future__ import annotations
@@ -28,18 +28,17 @@ from kombu_transport.errors import refusal
 
 PRIORITY_MAX = 9
 MS_MAX = (1 << 53) - 1
-"""The broker accepts no longer time."""
+"""Longest duration that the broker accepts, in milliseconds."""
 
 DEDUPLICATION_ID = "x-deduplication-id"
 DEDUPLICATION_WINDOW = "x-deduplication-window"
 
 Options = dict[str, Any]
-"""`Publish.options`."""
+"""The type of `Publish.options`."""
 
 
 def envelope_priority(properties: dict[str, Any]) -> int:
-    """Return the priority for the broker, 0 to 9. Raise a channel error 406 if it is not a whole
-    number."""
+    """Return the priority clamped to 0-9. Raises channel error 406 if it is not an integer."""
     priority: int = properties.get("priority") or 0
     if type(priority) is not int and type(priority := plain(priority)) is not int:
         text = f"priority must be a whole number, not {priority!r}"
@@ -50,12 +49,12 @@ def envelope_priority(properties: dict[str, Any]) -> int:
 def envelope_options(
     properties: dict[str, Any], headers: dict[str, Any], eta_lead_ms: int
 ) -> Options | None:
-    """Return the options for the broker; None if the message needs none.
+    """Return the publish options for a message, or None if it needs none.
 
-    eta_lead_ms: how long before its `eta` a Celery message is delivered. Raise a channel error 406
-    if `expiration` or a header is not valid.
+    `eta_lead_ms` is how long before its `eta` a Celery task is delivered. Raises channel error 406
+    if `expiration` or a header is invalid.
     """
-    # Hot path: for a message without options this costs only a few lookups in two small dicts.
+    # Hot path: a message without options costs only a few dictionary lookups.
     expiration = properties.get("expiration")
     options: Options | None = None if expiration is None else {"ttl_ms": _ttl_ms(expiration)}
     if not headers:
@@ -71,9 +70,10 @@ def envelope_options(
         options["key"] = task_key(task_id, awaited=headers.get("group") is not None)
         eta = headers.get("eta")
         if eta is not None:
-            # While a worker waits for the `eta`, the task would count as running for its key.
+            # A task delivered early would count as running for its fairness key while the worker
+            # waits for the `eta`.
             _hold(eta, 0 if headers.get(KEY) else eta_lead_ms, options)
-        # A retry has the same headers as the first attempt, but it is not a duplicate.
+        # A retry reuses the headers of the first attempt, but is not a duplicate.
         if headers.get("retries"):
             return options
     if headers.get(DEDUPLICATION_ID) is not None:
@@ -84,13 +84,13 @@ def envelope_options(
 
 
 def _as_received(value: Any) -> Any:
-    """Return an id as the worker receives it, so that equal ids have the same key."""
+    """Normalize an id to the form that the worker receives, so that equal ids get equal keys."""
     value = plain(value)
     return str(value) if isinstance(value, UUID) else value
 
 
 def _ttl_ms(expiration: Any) -> int:
-    """Return `expiration` in milliseconds. In AMQP it is a string."""
+    """Parse the `expiration` property, which AMQP defines as a string, into milliseconds."""
     try:
         ttl_ms = int(plain(expiration))
     except (TypeError, ValueError, OverflowError):
@@ -102,10 +102,10 @@ def _ttl_ms(expiration: Any) -> int:
 
 
 def _hold(eta: Any, lead_ms: int, options: Options) -> None:
-    """Let the broker hold the message until shortly before its `eta`.
+    """Add the options that make the broker delay a message until shortly before its `eta`.
 
-    An `eta` without a time zone depends on the time zone of the worker, and the worker refuses an
-    invalid one. So in both cases the message is delivered at once.
+    The message is delivered immediately if the `eta` is naive, because it then depends on the
+    worker's time zone, or invalid, because the worker will reject it.
     """
     due_ms = _unix_ms(eta)
     if due_ms is None:
@@ -117,8 +117,8 @@ def _hold(eta: Any, lead_ms: int, options: Options) -> None:
     options["not_before_ms"] = now_ms + hold_ms
     for name in ("ttl_ms", "dead_ttl_ms"):
         if name in options:
-            # `expiration` counts from the publish, but the broker's time to live begins when the
-            # hold ends.
+            # `expiration` counts from the publish, whereas the broker's TTL starts when the message
+            # becomes due.
             options[name] = max(0, options[name] - hold_ms)
 
 
@@ -126,7 +126,7 @@ def _unix_ms(eta: Any) -> int | None:
     if not isinstance(eta, str):
         return None
     if eta.endswith(("Z", "z")):
-        eta = eta[:-1] + "+00:00"  # Python 3.10 does not accept "Z"
+        eta = eta[:-1] + "+00:00"  # Python 3.10 cannot parse "Z"
     try:
         time_of = datetime.fromisoformat(eta)
     except ValueError:

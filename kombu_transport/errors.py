@@ -1,14 +1,14 @@
-"""Translates the broker's errors into those that Kombu and Celery know.
+"""Translation of broker errors into the exceptions that Kombu and Celery expect.
 
     broker.errors                       raised by the transport
-    Refused, with its code              an AMQP channel error; the channel stays usable
+    Refused, with its code              an AMQP channel error; the channel remains usable
     Unavailable and its subclasses      an AMQP recoverable connection error
-    any other                           the same error
+    anything else                       the original error
 
-After a recoverable connection error, Kombu repeats the operation on a new connection. After most
-channel errors it does not. So the kind of error decides whether a message is published again. A
-timeout is a recoverable connection error too, and never a `socket.timeout`, which means "nothing to
-receive" here.
+Kombu retries an operation on a new connection after a recoverable connection error, but not after
+most channel errors, so the exception type determines whether a message is republished. Request
+timeouts are also recoverable connection errors. They are never `socket.timeout`, which Kombu
+interprets as "no events".
 """
 
 from __future__ import annotations
@@ -21,49 +21,51 @@ from broker.errors import Code, RaftMQError, Refused, Unavailable, is_storage_fu
 
 
 class BrokerRefused(amqp.IrrecoverableChannelError):
-    """A refusal for which AMQP has no channel error; `code` is a `broker.errors.Code`."""
+    """A rejection with no equivalent AMQP channel error. `code` is a `broker.errors.Code`."""
 
     def __init__(self, text: str, code: int) -> None:
         super().__init__(text, reply_code=code)
         self.code = code
 
     def __reduce__(self) -> tuple[type[BrokerRefused], tuple[str, int]]:
-        """Worker pools pickle a task's exception to pass it to another process."""
+        """Support pickling, which worker pools use to pass exceptions between processes."""
         return type(self), (self.reply_text, self.code)
 
 
 class ResourceExhausted(amqp.RecoverableChannelError):
-    """A limit of the broker is reached. Nothing was done; a later try may succeed."""
+    """A broker limit was reached. The operation had no effect and may succeed later."""
 
     code = Code.RESOURCE_EXHAUSTED
 
 
 class LimitReached(ResourceExhausted):
-    """Such a limit that may pass within moments, so Kombu repeats the operation."""
+    """A limit that is likely to clear quickly, so Kombu retries the operation."""
 
 
 class StorageFull(ResourceExhausted, OperationalError):
-    """A node is short of disk space or memory, and the message was not stored.
+    """A node is low on disk space or memory, and the message was not stored.
 
-    Kombu does not repeat the publish, because a backlog does not drain within its retry policy.
+    Kombu does not retry the publish, because a backlog would not drain before the retries run out.
     """
 
 
 class BrokerUnavailable(amqp.RecoverableConnectionError):
-    """The session has ended, or the broker did not answer in time. `__cause__` has the details."""
+    """The session ended or the broker did not respond in time. See `__cause__` for details."""
 
 
 class PublishFailed(amqp.RecoverableConnectionError):
-    """A message published without waiting was not confirmed; it may be lost."""
+    """An asynchronously published message was not confirmed and may have been lost."""
 
 
 class Unsendable(EncodeError, TypeError):
-    """A header or a property is not plain data, or is nested too deeply. Nothing was sent."""
+    """A header or property is not serializable or is nested too deeply. Nothing was sent."""
 
 
 class ResultsUnavailable(ConnectionError):
-    """A result could not be stored or read, because no node could be reached or answered in time.
-    It may have been stored. `__cause__` has the details."""
+    """A result could not be stored or read because no node responded in time.
+
+    A write may still have taken effect. See `__cause__` for details.
+    """
 
 
 _REFUSALS: dict[int, type[amqp.ChannelError]] = {
@@ -79,11 +81,11 @@ _REFUSALS: dict[int, type[amqp.ChannelError]] = {
 _NAMED = frozenset(
     {Code.ACCESS_REFUSED, Code.NOT_FOUND, Code.RESOURCE_LOCKED, Code.PRECONDITION_FAILED}
 )
-"""Refusals whose text begins with the code's name, as with RabbitMQ: programs look for it there."""
+"""Codes whose name prefixes the error message, as in RabbitMQ. Applications match on the prefix."""
 
 
 def translated(error: RaftMQError) -> Exception:
-    """Return the exception that the caller must raise `from error`."""
+    """Return the Kombu exception for a broker error. Callers should raise it `from error`."""
     if isinstance(error, Refused):
         refused: Exception = refusal(error.text, error.code)
         return refused
@@ -93,7 +95,7 @@ def translated(error: RaftMQError) -> Exception:
 
 
 def refusal(text: str, code: int) -> amqp.ChannelError:
-    """Return the channel error for the code of a refusal."""
+    """Return the AMQP channel error for a rejection code and message."""
     if code in _NAMED:
         text = f"{Code(code).name} - {text}"
     kind = StorageFull if is_storage_full(code, text) else _REFUSALS.get(code)

@@ -1,9 +1,9 @@
-"""Every change that RaftMQ makes to Celery: what it replaces, why, in which versions, and when.
+"""The table of all patches that RaftMQ applies to Celery, with their reasons and timing.
 
-Public extension points need no row here: signals, bootsteps, entry points and `Task.Request`.
+Public extension points (signals, bootsteps, entry points and `Task.Request`) are not listed.
 
-Every Celery application loads this module, so it must not import `broker`. Wrappers are named as
-strings, and imported only when they are installed.
+Every Celery application loads this module, so it must not import `broker`. Wrappers are referenced
+by name and imported only when they are installed.
 """
 
 from __future__ import annotations
@@ -23,30 +23,36 @@ logger = logging.getLogger(__name__)
 
 
 class Moment(Enum):
-    """When a patch is installed. Only the first three also concern applications on other brokers,
-    and for those the wrappers call Celery's method unchanged."""
+    """The point at which a patch is installed.
+
+    Only the first three also affect applications on other brokers. For those applications, the
+    wrappers delegate to Celery's original method.
+    """
 
     FIRST_APP = auto()
-    """When the first application is created. The call can be the first use of the broker, so the
-    transport would be created too late."""
+    """When the first application is created. The patched call may be the first use of the broker,
+    so waiting for the transport would be too late.
+    """
     COMMAND_LINE = auto()  #: when the `celery` command starts
     CANCELLATION = auto()
-    """When `celery worker` or a RaftMQ worker starts. Tasks that call `self.is_cancelled()` must
-    keep working if their application moves to another broker."""
-    TRANSPORT = auto()  #: when a connection to RaftMQ is created, or a RaftMQ worker starts
-    WORKER = auto()  #: when a RaftMQ worker, or a spawned process of its pool, starts
-    CONSUMER = auto()  #: each time that a RaftMQ worker has connected
+    """When `celery worker` or any RaftMQ worker starts. Tasks that call `self.is_cancelled()` must
+    keep working if the application switches brokers.
+    """
+    TRANSPORT = auto()  #: when a RaftMQ connection is created or a RaftMQ worker starts
+    WORKER = auto()  #: when a RaftMQ worker or one of its spawned pool processes starts
+    CONSUMER = auto()  #: each time a RaftMQ worker connects
 
 
 class Patch(NamedTuple):
     moment: Moment
     target: str
-    """`module:attribute`, or `app:attribute` and `consumer:attribute` for one worker's objects."""
+    """`module:attribute`, or `app:attribute` or `consumer:attribute` for per-worker objects."""
     wrapper: str
-    """A function in this package. It gets the original and its root object (the module, `app` or
-    `consumer`), and returns the replacement."""
+    """A function in this package that takes the original and its root object (the module, `app` or
+    `consumer`) and returns the replacement.
+    """
     reason: str
-    versions: str = "all"  #: a target that only some versions have may be missing
+    versions: str = "all"  #: any other value means that the target may be missing
     only_if_imported: bool = False
 
 
@@ -174,17 +180,17 @@ PRIVATE_NAMES: Final = (
     "celery._state:_task_stack",
     "kombu.messaging:Consumer._receive_callback",
 )
-"""What the worker's subclasses override or read, besides the targets of the patches."""
+"""Private names that RaftMQ's worker classes override or read, in addition to patch targets."""
 
 _MARK: Final = "patched_by_raftmq"
 _LOADED_BY_FIRST_APP: Final = "celery.fixups.django"
 
 _installed: set[str] = set()
-"""The targets in modules. A worker's objects are recognized by `_MARK` instead."""
+"""Module-level targets that are already patched. Per-worker objects are tagged with `_MARK`."""
 
 
 def install(moment: Moment, **roots: Any) -> None:
-    """Install the patches of one moment, unless they are installed. roots: `app` and `consumer`."""
+    """Install any pending patches for `moment`. `roots` supplies `app` and `consumer`."""
     for patch in PATCHES:
         if patch.moment is not moment or patch.target in _installed:
             continue
@@ -193,7 +199,7 @@ def install(moment: Moment, **roots: Any) -> None:
         try:
             root, owner, name = _resolve(patch.target, roots)
             original = _child(owner, name)
-        except (ImportError, AttributeError, KeyError):  # Kombu alone, or another version
+        except (ImportError, AttributeError, KeyError):  # no Celery, or a different version
             continue
         if not getattr(original, _MARK, False):
             module, _, function = patch.wrapper.partition(":")
@@ -209,7 +215,7 @@ def install(moment: Moment, **roots: Any) -> None:
 
 
 def missing_names(**roots: Any) -> list[str]:
-    """Return the names that a worker needs and that this version of Celery does not have."""
+    """Return the names that a RaftMQ worker needs but the installed Celery lacks."""
     moments = (Moment.WORKER, Moment.CONSUMER)
     targets = [each.target for each in PATCHES if each.moment in moments and each.versions == "all"]
     missing = []
@@ -222,7 +228,7 @@ def missing_names(**roots: Any) -> list[str]:
 
 
 def _resolve(target: str, roots: dict[str, Any]) -> tuple[Any, Any, str]:
-    """Return a target's root object, the object that has the attribute, and its name."""
+    """Return a target's root object, the object that owns the attribute, and the attribute name."""
     root_name, _, path = target.partition(":")
     root = roots[root_name] if root_name in roots else import_module(root_name)
     *parents, name = path.split(".")
@@ -233,15 +239,15 @@ def _child(owner: Any, name: str) -> Any:
     return owner[name] if isinstance(owner, dict) else getattr(owner, name)
 
 
-# --- the first application ----------------------------------------------------------------
+# --- first application --------------------------------------------------------------------
 
 
 @cache
 def install_for_apps() -> None:
-    """Install the first patches, and extend the workers that this process starts later."""
+    """Install the `FIRST_APP` patches, and hook into workers that this process starts later."""
     try:
         from celery import signals
-    except ImportError:  # Kombu alone
+    except ImportError:  # Celery is not installed
         return
     install(Moment.FIRST_APP)
     signals.import_modules.connect(_on_import_modules, weak=False)
@@ -250,13 +256,13 @@ def install_for_apps() -> None:
 
 
 def _on_import_modules(**_: Any) -> None:
-    """Register the Celery task that runs the tasks of `django.tasks`, if the project uses it."""
+    """Register the Celery task that runs `django.tasks` tasks, if the project uses that backend."""
     if "django.conf" not in sys.modules or "DJANGO_SETTINGS_MODULE" not in os.environ:
         return
     from django.conf import settings
 
     module = "kombu_transport.django_tasks"
-    # Before Django 6.0 the name was free, so a project may have a setting of its own here.
+    # `TASKS` was not reserved before Django 6.0, so a project may use it for something else.
     setting = getattr(settings, "TASKS", None)
     backends = setting.values() if isinstance(setting, Mapping) else ()
     paths = [str(each.get("BACKEND")) for each in backends if isinstance(each, Mapping)]
@@ -275,8 +281,8 @@ def _on_pool_process_init(**_: Any) -> None:
 def install_with_first_app() -> None:
     """Call `install_for_apps` when the first application is created, or now if one exists.
 
-    Kombu loads the entry point in the middle of Celery's own import, which is too early. An import
-    hook therefore waits for a module that Celery loads for its first application.
+    Kombu loads the entry point while Celery is still being imported, which is too early. An import
+    hook therefore waits for a module that Celery loads when it creates its first application.
     """
     if _LOADED_BY_FIRST_APP in sys.modules:
         install_for_apps()
@@ -290,7 +296,7 @@ class _FirstAppFinder:
     ) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path) if name == _LOADED_BY_FIRST_APP else None
         if spec is None or not isinstance(spec.loader, SourceFileLoader):
-            return None  # in a frozen application, the transport calls `install_for_apps`
+            return None  # frozen application: the transport calls `install_for_apps` instead
         spec.loader = _InstallingLoader(name, spec.loader.path)
         return spec
 
@@ -300,5 +306,5 @@ class _InstallingLoader(SourceFileLoader):
         super().exec_module(module)
         try:
             install_for_apps()
-        except Exception:  # must not stop an application that uses another broker
+        except Exception:  # must not break an application that uses another broker
             logger.exception("cannot extend Celery for RaftMQ")

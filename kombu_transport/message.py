@@ -1,11 +1,11 @@
-"""Converts messages between Kombu's form and the payload of a publish.
+"""Conversion between Kombu messages and broker payloads.
 
     Kombu: body (str or bytes), properties, headers
       <-> broker.protocol.Content: properties, headers, body (bytes)
-      <-> payload: MessagePack of it, opaque to the broker
+      <-> payload: the content as MessagePack, opaque to the broker
 
-A text body is sent in its `content_encoding` and arrives as str, as Kombu's JSON and YAML expect. A
-compressed or binary body stays bytes. Nothing is encoded as base64.
+A text body is encoded with its `content_encoding` and delivered as `str`, as Kombu's JSON and YAML
+serializers expect. Compressed and binary bodies remain bytes. Base64 is never used.
 """
 
 from __future__ import annotations
@@ -37,18 +37,19 @@ _AMQP = (
 FENCING_TOKEN = "fencing_token"
 RUN_PROPERTY = "raftmq_run"
 MAY_HOLD_PROPERTY = "may_hold"
-"""Properties that a worker adds, because a running task can read them: the publish time and id of
-its message, and whether the worker and the cluster support `Hold`."""
+"""Properties that the worker adds so that a running task can read them: the publish time and id of
+the message, and whether both the worker and the cluster support `Hold`.
+"""
 
 _TEXTS = frozenset({str})
 _TEXT = frozenset({"utf-8", "UTF-8", "utf8", "us-ascii", "ascii"})
 
 
 class RunId(NamedTuple):
-    """Identifies the message of a run. A retry, and a second call with the same task id, have
-    another one.
+    """The identity of a run's message. Retries and repeated calls with one task id each differ.
 
-    The fencing token will not do: a lost task is finalized in a new delivery, with a new token.
+    The fencing token cannot serve this purpose, because a lost task is finalized through a new
+    delivery with a new token.
     """
 
     shard: int
@@ -56,15 +57,15 @@ class RunId(NamedTuple):
 
 
 class Message(KombuMessage):
-    """A received message, with the channel that settles it."""
+    """A received message, bound to the channel that acknowledges it."""
 
-    # Most messages have no errors, so a list is created only if one has.
+    # Errors are rare, so the list is allocated only when needed.
     errors: Sequence[Any] = ()
 
-    ending = 0  #: an `Ending`, if the task must be finalized instead of run
-    lifecycle: Any = None  #: of the Celery worker that has received the message
+    ending = 0  #: an `Ending` if the task must be finalized instead of run
+    lifecycle: Any = None  #: the `Lifecycle` of the Celery worker that received the message
     is_counted_as_crash = False  #: see `worker.crash_limit`
-    _begun: Delivery | None = None  #: of a task of which the broker knows that it runs
+    _begun: Delivery | None = None  #: set once the broker is tracking the task as running
     _has_ended = False
 
     def __init__(
@@ -74,29 +75,28 @@ class Message(KombuMessage):
         delivery_tag: int,
         delivery_info: dict[str, Any],
     ) -> None:
-        # Hot path: this sets the attributes that the `__init__` of the base class would set, only
-        # faster.
+        # Hot path: set the attributes directly, which is faster than the base class's `__init__`.
         try:
             content = delivery.content
             properties = content.properties
             headers = content.headers
             raw = content.body
         except ProtocolError:
-            # The message was not published through Kombu. The consumer decides what to do with it.
+            # The message was not published by Kombu, so pass the raw payload to the consumer.
             properties = {"content_type": "application/octet-stream", "content_encoding": "binary"}
             headers, raw = {}, delivery.payload
         if ESCAPED in properties:
             restore_headers(headers, properties.pop(ESCAPED))
         if "task" in headers and "id" in headers:
-            # Celery's tasks see the headers, but little of the other data. A retry brings the token
-            # of the attempt before, so replace it.
+            # Headers are almost the only message data that Celery exposes to tasks. A retry carries
+            # the previous attempt's token, so overwrite it.
             headers[FENCING_TOKEN] = delivery.message.token
             if delivery.message.revoked:
                 self.ending = delivery.message.ending or Ending.REVOKED
                 if not channel.connection.finalizes_tasks:
                     tell_worker(headers["id"])
             if delivery.message.early and channel.connection.is_worker:
-                headers["eta"] = None  # a worker would wait for it
+                headers["eta"] = None  # otherwise the worker would wait for the ETA
         self.channel = channel
         self.delivery = delivery
         self.delivery_tag = delivery_tag
@@ -118,14 +118,14 @@ class Message(KombuMessage):
             try:
                 self.body = raw.decode(encoding)
             except UnicodeDecodeError:
-                pass  # the encoding is wrong, so the body stays bytes
+                pass  # the declared encoding is wrong, so keep the bytes
 
     @property
     def is_task(self) -> bool:
-        """Whether its headers name a task of Celery."""
+        """Whether the headers identify this message as a Celery task."""
         return all(isinstance(self.headers.get(name), str) for name in ("task", "id"))
 
-    # --- for Celery workers ---------------------------------------------------------------
+    # --- Celery worker support ------------------------------------------------------------
 
     @property
     def run_id(self) -> RunId:
@@ -133,20 +133,20 @@ class Message(KombuMessage):
 
     @property
     def is_connected(self) -> bool:
-        """Whether the session that received the message can still settle it."""
+        """Whether the session that received the message can still acknowledge it."""
         connection = self.channel.connection
         return connection is not None and connection.connected
 
     @property
     def client(self) -> Client:
-        """The client that received the message. Raise `BrokerUnavailable` if it is closed."""
+        """The client that received the message. Raises `BrokerUnavailable` if it is closed."""
         if self.channel.connection is None:
             raise BrokerUnavailable("the channel is closed")
         client: Client = self.channel.connection.broker
         return client
 
     def assign_to(self, lifecycle: Any) -> None:
-        """Note that a worker has received the message."""
+        """Attach the message to the worker that received it, and add the run properties."""
         self.lifecycle, envelope = lifecycle, self.delivery.message
         if envelope.sent_ms:
             self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
@@ -158,10 +158,11 @@ class Message(KombuMessage):
         return self._begun is not None
 
     def begin(self) -> None:
-        """Free the message's prefetch slot. Until `end`, the broker keeps the message, and has it
-        finalized if this worker is lost.
+        """Acknowledge the message early, which frees its prefetch slot.
 
-        Celery acknowledges the message too, but some pools do that only when the task is over.
+        The broker keeps the message until `end` is called, and has the task finalized if this
+        worker is lost. Celery also acknowledges the message, but some pools do so only after the
+        task has finished.
         """
         if self._begun is None:
             self._begun = self.channel.begin(self.delivery_tag)
@@ -171,11 +172,13 @@ class Message(KombuMessage):
                 self.start()
 
     def begin_before_running(self) -> bool:
-        """Call `begin`, and wait until that has left this process, so that a crash cannot make the
-        task run again. Return False if the session has ended, which requeues the message."""
+        """Call `begin` and wait until it has been sent, so that a crash cannot rerun the task.
+
+        Returns False if the session has ended, in which case the message is requeued.
+        """
         self.begin()
         try:
-            if self._begun is None and not self.acknowledged:  # the nodes are too old for `begin`
+            if self._begun is None and not self.acknowledged:  # older nodes do not support `begin`
                 self.ack()
             self.client.io_thread().wait_until_sent()
         except (RaftMQError, BrokerUnavailable):
@@ -183,7 +186,7 @@ class Message(KombuMessage):
         return True
 
     def ack(self, multiple: bool = False) -> None:
-        """Acknowledge the message, unless the worker has done that ahead of Celery."""
+        """Acknowledge the message, unless RaftMQ's worker code has already done so."""
         if self._begun is None and not (self.lifecycle and self._state == "ACK"):
             super().ack(multiple)
 
@@ -194,13 +197,13 @@ class Message(KombuMessage):
             self.end(Outcome.REQUEUE if requeue else Outcome.DROP)
 
     def end(self, outcome: Outcome = Outcome.ENDED) -> None:
-        """Settle the message if `begin` was called. Later calls do nothing."""
+        """Report the outcome of a run that was started with `begin`. Idempotent."""
         if self._begun is not None and not self._has_ended:
             self._has_ended = True
             self.channel.end(self._begun, outcome)
 
     def finish(self) -> None:
-        """Remove the message from its queue, unless it is settled or the connection is lost."""
+        """Remove the message from its queue, unless it is already settled or disconnected."""
         if self._begun is not None:
             self.end()
         elif not self.acknowledged:
@@ -208,8 +211,7 @@ class Message(KombuMessage):
                 self.ack()
 
     def release(self) -> None:
-        """Return the message to its queue as if it had not been delivered, unless the connection is
-        lost."""
+        """Requeue the message without counting the delivery. Connection errors are ignored."""
         self.delivery.end = b""
         if self._begun is not None:
             self.end(Outcome.RELEASE)
@@ -218,22 +220,24 @@ class Message(KombuMessage):
                 self.channel.release(self.delivery_tag)
 
     def start(self) -> None:
-        """Tell the broker that a worker runs the task, if a rate limit counts it."""
+        """Report to the broker that the task has started, if a rate limit applies to it."""
         self.channel.start(self.delivery_tag)
 
     def hold(self, seconds: float) -> None:
-        """Return the message of a running task to its place, and let its key wait."""
+        """Requeue a running task at its original position and put its fairness key on hold."""
         self._state, self._has_ended = "REQUEUED", True
         self.channel.hold(self.delivery_tag, self._begun, seconds)
 
     def came_again_as(self, again: Message) -> bool:
-        """Whether this message of a running task was redelivered, because its session was lost."""
+        """Return whether `again` is a redelivery of this running task after a lost session."""
         is_same = self.run_id == again.run_id and self.delivery.queue == again.delivery.queue
         return self._begun is not None and is_same
 
     def continue_as(self, again: Message) -> None:
-        """Settle the new delivery instead, when the run finishes. Another thread may call `end`
-        meanwhile."""
+        """Adopt the redelivery `again`, so that it is settled when this run finishes.
+
+        Another thread may call `end` concurrently.
+        """
         again.begin()
         before, self.delivery = self.delivery, again.delivery
         self.channel, self._begun = again.channel, again._begun
@@ -250,7 +254,7 @@ def to_content(
     headers: dict[str, Any] | None,
     properties: dict[str, Any] | None,
 ) -> Content:
-    """Return the content for Kombu's `prepare_message`. The properties are copied."""
+    """Build the `Content` for Kombu's `prepare_message`, copying the properties."""
     kept = dict(properties) if properties else {}
     if content_type is not None:
         kept["content_type"] = content_type
@@ -267,7 +271,7 @@ def _encode(body: str, properties: dict[str, Any]) -> bytes:
     try:
         try:
             return body.encode(encoding)
-        except LookupError:  # "binary" and others are not text encodings
+        except LookupError:  # not a text encoding, such as "binary"
             return body.encode()
     except UnicodeEncodeError as error:
         raise Unsendable(f"the body cannot be encoded: {error}") from error
@@ -276,11 +280,10 @@ def _encode(body: str, properties: dict[str, Any]) -> bytes:
 def encode_message(
     message: Content | str | bytes, eta_lead_ms: int = 0
 ) -> tuple[int, dict[str, Any] | None, bytes]:
-    """Return (priority, options, payload) for a publish. A body without properties is sent as it
-    is.
+    """Return the priority, options and payload for publishing a message or a bare body.
 
-    eta_lead_ms: see `envelope_options`. Raise a channel error 406 if `expiration` or a header is
-    not valid, and `Unsendable` if headers or properties are not plain data.
+    See `envelope_options` for `eta_lead_ms`. Raises channel error 406 if `expiration` or a header
+    is invalid, and `Unsendable` if the headers or properties cannot be serialized.
     """
     if not isinstance(message, Content):
         message = to_content(message, None, None, None, None, None)
@@ -290,7 +293,7 @@ def encode_message(
         headers = without_chord_arguments(headers)
     if headers is not message.headers:
         message = Content(properties, headers, message.body)
-    if not _TEXTS.issuperset(map(type, message.headers)):  # subclasses of str are allowed
+    if not _TEXTS.issuperset(map(type, message.headers)):  # str subclasses are allowed too
         for name in message.headers:
             if not isinstance(name, str):
                 raise Unsendable(f"headers: the name {name!r} is not a string")
@@ -307,7 +310,7 @@ def encode_message(
 
 
 def _converted(message: Content) -> Content:
-    """Return a message that could not be encoded with the values that can be converted."""
+    """Return a copy of a message with its unserializable values converted where possible."""
     properties = message.properties
     try:
         encode_content(Content(properties, {}, b""))
@@ -320,7 +323,7 @@ def _converted(message: Content) -> Content:
 
 
 def _unencodable(content: Content) -> str:
-    """Return the name of the first property or header that cannot be sent."""
+    """Describe the first property or header that cannot be serialized, for an error message."""
     for table, what in ((content.properties, "property"), (content.headers, "header")):
         for name, value in table.items():
             try:
@@ -331,9 +334,11 @@ def _unencodable(content: Content) -> str:
 
 
 def _amqp_properties(given: dict[str, Any]) -> dict[str, Any]:
-    """Remove properties that AMQP does not have. Applications pass them to `publish` by accident,
-    and py-amqp drops them too. `reply_to` may be a `kombu.Queue`, whose name is known only after it
-    is declared."""
+    """Return only the standard AMQP properties.
+
+    Applications pass other properties to `publish` by accident, and py-amqp drops them too.
+    `reply_to` may be a `kombu.Queue`, whose name is known only after it has been declared.
+    """
     properties = {key: given[key] for key in _AMQP if key in given}
     reply_to = properties.get("reply_to")
     if reply_to is not None:

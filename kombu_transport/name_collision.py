@@ -1,8 +1,8 @@
-"""Detects an application module that hides RaftMQ's top-level package `broker`.
+"""Detection of an application module that shadows RaftMQ's top-level `broker` package.
 
-`broker` is a common name for an application's own module. Kombu and Celery load RaftMQ's entry
-points whichever broker is configured, so the code that they load must not import `broker` until the
-application uses RaftMQ. From then on, a collision is reported as one clear error.
+`broker` is a common module name. Kombu and Celery load RaftMQ's entry points regardless of the
+configured broker, so that code must not import `broker` until the application actually uses RaftMQ.
+At that point, a collision is reported with a single clear error.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 
 _MARKER = "broker.lock_view"
-"""A module directly in RaftMQ's package that no other has. As a released path, it never moves."""
+"""A submodule that only RaftMQ's `broker` package has. It is a public path, so it never moves."""
 
 
 def collision_message() -> str | None:
-    """Return an explanation if `import broker` yields a module that is not RaftMQ's, else None.
+    """Return an error message if another module shadows RaftMQ's `broker`, otherwise None.
 
-    This does not execute that module.
+    The other module is not executed.
     """
     loaded = sys.modules.get("broker")
     spec = find_spec("broker") if loaded is None else getattr(loaded, "__spec__", None)
@@ -33,7 +33,7 @@ def collision_message() -> str | None:
 
 
 def check_name_collision() -> None:
-    """Raise `ImportError` if another module hides RaftMQ's package `broker`."""
+    """Raise `ImportError` if another module shadows RaftMQ's `broker` package."""
     message = collision_message()
     if message is not None:
         raise ImportError(message, name="broker")
@@ -41,7 +41,7 @@ def check_name_collision() -> None:
 
 def _is_raftmq(spec: ModuleSpec) -> bool:
     folders = list(spec.submodule_search_locations or ())
-    # A frozen application may have no files to search, but it keeps both packages side by side.
+    # A frozen application may have no files to search, but the two packages are still siblings.
     installed_in = os.path.dirname(os.path.dirname(__file__))
     is_beside = any(os.path.dirname(folder) == installed_in for folder in folders)
     return is_beside or PathFinder.find_spec(_MARKER, folders) is not None

@@ -1,6 +1,6 @@
-"""Keeps public names importable from the modules that defined them in a release.
+"""Aliases that keep public names importable from their modules in earlier releases.
 
-Editors import a name from the module that defines it, and pickles refer to that module.
+Editors auto-import a name from its defining module, and pickles refer to that module too.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ OLD_PATHS: Final = {
     "task_states": ("TaskState", "task_state"),
     "worker_report": ("report_worker",),
 }
-"""Former modules of this package, each with the public names that it had."""
+"""Former modules of this package and the public names that each one defined."""
 
 
 class _FormerModule(ModuleType):
-    """Resolves its names on first use, because the package is imported during Celery's import."""
+    """An alias module. Names resolve lazily because this package loads during Celery's import."""
 
     def __getattr__(self, name: str) -> Any:
         package, _, module = self.__name__.rpartition(".")

@@ -1,8 +1,8 @@
-"""The options in `transport_options`, with their types and defaults.
+"""Types, defaults and validation for `transport_options`.
 
-Kombu also puts the arguments of retry policies into this dict, and a program may have options of
-another transport there. So unknown options are ignored. If one resembles an option of RaftMQ, a
-warning names it.
+Unknown options are ignored, because Kombu also stores retry policy arguments in this dictionary and
+an application may have options for another transport there. A name that resembles a RaftMQ option
+triggers a warning.
 """
 
 from __future__ import annotations
@@ -23,62 +23,65 @@ from broker.wire.plain_values import plain
 logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 4.0
-"""Longest time for connecting, unless the program sets another."""
+"""Default connection timeout in seconds."""
 
 BEYOND_GRACE_S = 20.0
-"""A session without a client may live this much longer than its grace: the cluster must notice that
-its node has stopped too and elect a leader, and then the grace pauses for that node's clients."""
+"""Seconds by which a dead client's session can outlive its grace period. If the client's node has
+failed too, the cluster must detect that and elect a leader, and it then pauses the grace period for
+that node's clients.
+"""
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of one connection. Durations are in seconds."""
+    """Transport options for one connection. Durations are in seconds."""
 
     confirm_publish: bool = True
-    """Wait in every publish until a majority of the nodes has the message on disk. If this is
-    false, publishing does not wait, and the next publish, flush or close raises the error of a
-    message that failed."""
+    """Whether each publish waits until a majority of the nodes has written the message to disk. If
+    false, publishing is asynchronous, and a failure is raised by the next publish, flush or close.
+    """
 
     request_timeout: float = 10.0
-    """Longest time for a declaration or a similar call, and for a publish without a timeout."""
+    """Timeout for declarations and similar requests, and the default timeout for a publish."""
 
     session_grace: float = 5.0
-    """How long the broker keeps the session, with its unsettled messages, after the connection
-    broke."""
+    """Time for which the broker keeps a disconnected session and its unacknowledged messages."""
 
     reconnect_timeout: float = 15.0
-    """After a lost connection, the client looks for another node for this long. Then it raises an
-    error."""
+    """Time for which the client tries other nodes after a disconnect before it raises an error."""
 
     publish_window: int = 1000
-    """Most unconfirmed messages at a time. Publishing waits while there are more."""
+    """Maximum number of unconfirmed messages. Publishing blocks at this limit."""
 
     publish_window_bytes: int = 64 << 20
-    """Most unconfirmed bytes of payload at a time."""
+    """Maximum total payload size of unconfirmed messages, in bytes."""
 
     eta_lead: float = 5.0
-    """The broker delivers a Celery task this long before its `eta`, and the worker waits for the
-    rest. During that time `celery inspect scheduled` shows the task."""
+    """Time before its `eta` at which a Celery task is delivered. The worker waits out the
+    remainder, during which `celery inspect scheduled` lists the task.
+    """
 
     read_ahead: bool = False
-    """While a consumer needs less than 3 ms for a message, fetch 32 more than the prefetch count.
-    Celery's workers set this option if their `worker_prefetch_multiplier` is above 1."""
+    """Whether to prefetch 32 extra messages while a consumer takes under 3 ms per message. Celery
+    workers enable this if `worker_prefetch_multiplier` is greater than 1.
+    """
 
     batch_groups: bool = True
-    """Publish the tasks of a Celery group, and of a chord's header, in one batch."""
+    """Whether to publish the tasks of a Celery group or chord header as one batch."""
 
     crash_limit: int = 20
-    """A Celery task that crashes its process or worker this often fails and is kept as a dead
-    letter, unless its queue has a delivery limit. 0 turns this off."""
+    """Number of process or worker crashes after which a Celery task fails and is dead-lettered. A
+    delivery limit on the queue takes precedence. 0 disables the limit.
+    """
 
     connection_name: str = ""
-    """Shown by the broker's tools."""
+    """Name that identifies the connection in the management tools."""
 
 
 _MAY_BE_ZERO = frozenset({"eta_lead", "crash_limit"})
-"""Options that may be 0, besides those whose default is 0."""
+"""Options that accept 0, in addition to those that default to 0."""
 
 _OF_OTHERS = frozenset({"connect_timeout", "ssl"})
-"""Options of the result backend and of other transports whose names resemble one of RaftMQ's."""
+"""Options of the result backend and other transports that must not be reported as typos."""
 _ALIKE = 0.85
 _OF_REDIS_PRIORITIES = frozenset({"priority_steps", "queue_order_strategy"})
 
@@ -86,15 +89,17 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 def parse(options: Mapping[str, Any] | None) -> Options:
-    """Return the options of a transport, see `parsed`. Warn if the name of an option may be
-    misspelled, or says that priorities are reversed."""
+    """Parse transport options, warning about likely typos and Redis priority options.
+
+    See `parsed` for errors.
+    """
     for name in options or ():
         if name not in Options.__struct_fields__ and name not in _OF_OTHERS:
             _warn_if_mistyped(str(name))
     return parsed(options, Options)
 
 
-@cache  # warns once for each name, not for each connection
+@cache  # warn once per name, not once per connection
 def _warn_if_mistyped(name: str) -> None:
     if name in _OF_REDIS_PRIORITIES:
         logger.warning(
@@ -113,12 +118,15 @@ _NOT_NEEDED = frozenset({"version", "min_version", "ciphers", "server_hostname"}
 
 
 def encrypted(address: Address, wish: object) -> Address:
-    """Return the address with the TLS settings of a program, which may be those for RabbitMQ or
-    Redis.
+    """Return the address with an application's RabbitMQ-style or Redis-style TLS settings applied.
 
-    wish: True, or a dict with the names of files: `ca_certs`, `certfile`, `keyfile`, each also with
-    the prefix `ssl_`. The URL takes precedence. Raise `ConfigError` for an unknown key, and if a
-    setting would switch off the check of certificates.
+    Args:
+        address: The parsed URL. Files named in the URL take precedence.
+        wish: True, or a dict of file names with the keys `ca_certs`, `certfile` and
+            `keyfile`, optionally prefixed with `ssl_`.
+
+    Raises:
+        ConfigError: A key is unknown, or a setting would disable certificate verification.
     """
     if not wish:
         return address
@@ -143,14 +151,14 @@ def encrypted(address: Address, wish: object) -> Address:
 
 
 def _is_off(value: object) -> bool:
-    """Return whether this is `ssl.CERT_NONE`, as a number or a word, or False."""
+    """Return whether a value is False or `ssl.CERT_NONE`, given as a number or a string."""
     if isinstance(value, str):
         return value.upper().removeprefix("CERT_") in ("NONE", "FALSE")
     return value is not None and not value
 
 
 def parsed(options: Mapping[str, Any] | None, kind: type[T]) -> T:
-    """Return the known options. Raise `ConfigError` if one has a value of the wrong type."""
+    """Build `kind` from the options that it defines. Raises `ConfigError` for an invalid value."""
     known: dict[str, Any] = {}
     for field in msgspec.structs.fields(kind):
         value = (options or {}).get(field.name)
@@ -178,7 +186,7 @@ def _checked(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:
 
 
 def __getattr__(name: str) -> Any:
-    """Keep the former import path of `safe_defaults`. The import is lazy to avoid a cycle."""
+    """Keep `safe_defaults` importable from this module. The import is lazy to avoid a cycle."""
     if name == "safe_defaults":
         return import_module("kombu_transport").safe_defaults
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

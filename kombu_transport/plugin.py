@@ -1,15 +1,15 @@
-"""The commands `celery -A app raftmq ...` show and remove an application's tasks in the broker.
+"""The `celery -A app raftmq ...` commands, which inspect and remove tasks in the broker.
 
-    status      nodes, and the workers that report
-    queues      the number of messages in each state
-    peek        messages that wait in a queue; they stay there
-    scheduled   messages of all queues that wait for their time
-    dead        dead messages, with the reason
+    status      show nodes and connected workers
+    queues      show message counts by state
+    peek        browse a queue without consuming from it
+    scheduled   list scheduled messages in all queues
+    dead        list dead letters and their reasons
     purge       remove the waiting messages of one task
 
-Celery loads this module when its command line starts, and reports an error in it as a broken
-command. It also adds options to `celery worker`. Celery does this for every broker, so
-the commands import the package `broker` only when they run.
+This module also adds options to `celery worker`. Celery loads it whenever its command line starts,
+for any broker, and reports an error in it as a broken command. The commands therefore import
+`broker` only when they run.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from broker.client import Client, MessageView
 
 
-# --- tables and times for a terminal ------------------------------------------------------
+# --- table and time formatting ------------------------------------------------------------
 
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
-    """Return a table like those of the `raftmq` command, no wider than the terminal."""
-    # Imported here, because every command of Celery loads this module.
+    """Format a table in the style of the `raftmq` command, fitted to the terminal width."""
+    # Imported lazily because every Celery command loads this module.
     from broker.tables import table as fitting
 
     cells = [["-" if cell == "" else cell for cell in row] for row in rows]
@@ -54,7 +54,7 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
 
 
 def ago(ms: int | None) -> str:
-    """Return how long ago a time in Unix ms was, in its largest unit."""
+    """Format the time elapsed since a Unix timestamp in milliseconds, using a single unit."""
     if not ms:
         return "-"
     seconds = max(0.0, time.time() - ms / 1000)
@@ -65,19 +65,19 @@ def ago(ms: int | None) -> str:
 
 
 def clock(ms: int | None) -> str:
-    """Return a time in Unix ms as text, in UTC."""
+    """Format a Unix timestamp in milliseconds as a UTC date and time."""
     if not ms:
         return "-"
     return datetime.fromtimestamp(ms / 1000, timezone.utc).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 PAGE = 500
-"""Messages in one request."""
+"""Number of messages fetched per request."""
 
 REMOVED_AT_ONCE = 1000
 
 WAITING = ("ready", "scheduled", "parked")
-"""States in which a message can be removed."""
+"""Message states that `purge` can remove."""
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -90,14 +90,14 @@ install(Moment.COMMAND_LINE)
 @click.pass_context
 @handle_preload_options  # type: ignore[untyped-decorator]
 def raftmq(ctx: click.Context, **kwargs: Any) -> None:
-    """Look into a RaftMQ cluster."""
+    """Inspect a RaftMQ cluster."""
     message = collision_message()
     if message is not None:
         raise click.ClickException(message)
 
 
 class _CheckedCommand(CeleryCommand):
-    """A subcommand that rejects empty and repeated values, as the `raftmq` command does."""
+    """A subcommand that rejects empty and repeated option values, like the `raftmq` command."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not ctx.resilient_parsing:
@@ -109,14 +109,13 @@ class _CheckedCommand(CeleryCommand):
 
 
 def _command(**settings: Any) -> Callable[[F], click.Command]:
-    """Return a decorator for a subcommand. After an error of the broker, the command prints it and
-    ends with code 1."""
+    """Return a subcommand decorator that prints broker errors and exits with status 1."""
 
     def decorate(run: F) -> click.Command:
         @raftmq.command(cls=_CheckedCommand, **settings)
         @click.pass_context
         @handle_preload_options  # type: ignore[untyped-decorator]
-        @wraps(run)  # copies the options too
+        @wraps(run)  # also copies the click options
         def guarded(ctx: click.Context, **options: Any) -> None:
             from broker.errors import RaftMQError
             from kombu_transport.app.client import client_of
@@ -176,7 +175,7 @@ task_option = click.option(
 @_command(name="status")
 @as_json
 def status(client: Client, as_json: bool, **_: Any) -> None:
-    """Show the node, the shards, and the workers that report."""
+    """Show the nodes, shard leaders and connected workers."""
     seen = client.inspect("status")
     workers = [
         {"node": session["node"], "connected": session["connected"], **session["info"]}
@@ -224,7 +223,7 @@ def status(client: Client, as_json: bool, **_: Any) -> None:
 @queues_option
 @as_json
 def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) -> None:
-    """Show how many messages each queue has."""
+    """Show message counts for each queue."""
     from broker.wire.queues import STATE_TEXTS
 
     seen = _queues(client, queues)
@@ -237,7 +236,7 @@ def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) ->
         name
         for name in names
         if all(type(q[name]) in (int, type(None)) for q in seen)
-        and any(q[name] is not None for q in seen)  # bytes are counted if they have a limit
+        and any(q[name] is not None for q in seen)  # bytes are tracked only under a limit
     ]
     head = ["queue", *(STATE_TEXTS.get(name, name.replace("_", " ")) for name in counts)]
     rows = [[q["name"], *(q[name] for name in counts)] for q in seen]
@@ -274,7 +273,7 @@ def peek(
     as_json: bool,
     **_: Any,
 ) -> None:
-    """Show the next messages of QUEUE and remove nothing."""
+    """Show the next messages in QUEUE without removing them."""
     chosen = {"task": task, "task_id": task_id, "older_than": older_than}
     found = list(islice(_browse(client, queue, state, must_exist=True, **chosen), limit))
     if as_json:
@@ -309,7 +308,7 @@ def scheduled(
     as_json: bool,
     **_: Any,
 ) -> None:
-    """Show the messages that wait for their time, the next one first."""
+    """Show scheduled messages, earliest first."""
     names = [queue["name"] for queue in _queues(client, queues)]
     found = _messages(client, names, "scheduled", limit, each=True, task=task)
     found = sorted(found, key=lambda m: m.due_ms or 0)[:limit]
@@ -337,11 +336,11 @@ def dead(
     as_json: bool,
     **_: Any,
 ) -> None:
-    """Show dead messages, and the letters in dead-letter queues."""
+    """Show parked messages and the contents of dead-letter queues."""
     names = [queue["name"] for queue in _queues(client, queues)]
     found = _messages(client, names, "parked", limit, task=task)
-    # Apply the limit to each queue, so that ready messages of one queue do not hide dead letters of
-    # another.
+    # Apply the limit per queue, so that one queue's ready messages cannot displace another's dead
+    # letters.
     letters = _messages(client, names, "ready", limit, each=True, task=task)
     found = (found + [letter for letter in letters if letter.deaths])[:limit]
     if as_json:
@@ -395,7 +394,7 @@ def purge(
     as_json: bool,
     **_: Any,
 ) -> None:
-    """Remove the waiting messages of one task by its name."""
+    """Remove all waiting messages with a given task name."""
     found: dict[str, list[int]] = {}
     for queue in _queues(client, queues):
         for state in dict.fromkeys(states):
@@ -415,12 +414,11 @@ def purge(
         click.echo(f"{sum(removed.values())} messages of {task} removed")
 
 
-# --- asking -------------------------------------------------------------------------------
+# --- broker requests ----------------------------------------------------------------------
 
 
 def _queues(client: Client, names: list[str] | None) -> list[dict[str, Any]]:
-    """Return the queues of the virtual host, sorted by name. Exclusive queues are included only if
-    they are named."""
+    """Return the virtual host's queues by name. Exclusive queues are omitted unless requested."""
     from broker.errors import NotFound
 
     vhost = client.address.vhost
@@ -440,8 +438,10 @@ def _queues(client: Client, names: list[str] | None) -> list[dict[str, Any]]:
 def _browse(
     client: Client, queue: str, state: str, *, must_exist: bool = False, **chosen: Any
 ) -> Iterator[MessageView]:
-    """Yield all messages of a queue in one state. If the queue does not exist, yield none, or raise
-    `NotFound` if `must_exist` is set."""
+    """Yield all messages of a queue that are in the given state.
+
+    A missing queue yields nothing, or raises `NotFound` if `must_exist` is set.
+    """
     from broker.errors import NotFound
 
     after = None
@@ -467,7 +467,7 @@ def _messages(
     each: bool = False,
     **chosen: Any,
 ) -> list[MessageView]:
-    """Return at most `limit` messages; with `each`, at most `limit` of each queue."""
+    """Return up to `limit` messages in total or, with `each`, up to `limit` per queue."""
     found: list[MessageView] = []
     for queue in queues:
         left = limit if each else limit - len(found)
@@ -480,7 +480,7 @@ def _remove(client: Client, queue: str, ids: list[int]) -> int:
     return sum(client.remove_messages(queue, ids[at : at + REMOVED_AT_ONCE]) for at in starts)
 
 
-# --- showing ------------------------------------------------------------------------------
+# --- output -------------------------------------------------------------------------------
 
 
 def _print_json(value: Any) -> None:
@@ -498,7 +498,7 @@ def _print_messages(
 
 
 def _arguments(message: MessageView) -> str:
-    """Return the task's arguments, as Celery writes them into the headers."""
+    """Return a short preview of a task's arguments, taken from Celery's headers."""
     headers = message.headers
     if "argsrepr" not in headers:
         return message.body[:40]
@@ -507,7 +507,6 @@ def _arguments(message: MessageView) -> str:
 
 
 def _died(message: MessageView) -> str:
-    """Return how long ago a message died. This is only known of dead letters, not of parked
-    messages."""
+    """Return the time since a message was dead-lettered. It is unknown for parked messages."""
     moments = [one.at_ms for one in message.timeline if one.what == "died"]
     return ago(moments[-1]) if moments else "-"

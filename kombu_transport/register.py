@@ -1,13 +1,14 @@
-"""Registers `raftmq://` and `raftmqs://` with Kombu.
+"""Registration of the `raftmq://` and `raftmqs://` schemes with Kombu.
 
-Kombu has no entry points for transports, but it loads the entry points of the group
-`kombu.serializers` whenever `kombu.serialization` is imported. Celery does that, and so does every
-program that sends or receives. A program that imports only `kombu.Connection` must import
-`kombu_transport` itself. So must a program that was packed without entry points; then this module
-also registers the result backend and the commands with Celery.
+Kombu has no entry point group for transports, but it loads the `kombu.serializers` group whenever
+`kombu.serialization` is imported, which Celery and every producer or consumer do. An application
+that imports only `kombu.Connection` must import `kombu_transport` explicitly. So must an
+application packaged without entry points, in which case this module also registers the result
+backend and the commands with Celery.
 
-This module imports the rest of the package as late as possible. It is loaded during Kombu's own
-import, and an error here would stop Celery. It must not import `broker`: see `name_collision`.
+This module is loaded while Kombu is being imported, and an error here would break Celery, so it
+imports the rest of the package as late as possible. It must not import `broker` (see
+`name_collision`).
 """
 
 from __future__ import annotations
@@ -26,23 +27,25 @@ TRANSPORT = "kombu_transport.transport:Transport"
 BACKEND = "kombu_transport.results:RaftMQBackend"
 
 serializer = (None, None, "application/x-raftmq", "utf-8")
-"""The entry point passes this serializer to Kombu. It has no encoder and no decoder, because only
-the import of this package matters, which registers the scheme."""
+"""Dummy serializer for the entry point. It has no encoder or decoder, because the entry point
+exists only to import this package and thereby register the schemes.
+"""
 
 
 def _run_exit_functions() -> None:
-    """Close RaftMQ's sessions, if it was used, after the application's own `atexit` functions."""
+    """Close any RaftMQ sessions after the application's own `atexit` functions have run."""
     run = getattr(sys.modules.get("broker.system.at_exit"), "run_exit_functions", None)
     if run is not None:
         run()
 
 
-if "broker.system.at_exit" not in sys.modules:  # otherwise it has registered itself, even earlier
+# otherwise that module has already registered itself
+if "broker.system.at_exit" not in sys.modules:
     atexit.register(_run_exit_functions)
 
 
 def register() -> None:
-    """Add the schemes to Kombu's table, unless they are there already."""
+    """Add RaftMQ's URL schemes to Kombu's transport aliases. Idempotent."""
     try:
         from kombu.transport import TRANSPORT_ALIASES
 
@@ -54,12 +57,12 @@ def register() -> None:
         if any(not entry_points(group="celery.result_backends", name=each) for each in SCHEMES):
             _register_with_celery()
     except Exception:
-        # No error may disturb a Celery that uses another broker.
+        # A failure here must not break an application that uses another broker.
         logging.getLogger(__name__).exception("cannot register raftmq:// with Kombu")
 
 
 def _transport() -> str | type:
-    """Kombu calls this once for each of RaftMQ's schemes, when a URL first has it."""
+    """Return the transport to use. Kombu calls this once per scheme, on first use."""
     message = collision_message()
     if message is None:
         return TRANSPORT
@@ -71,7 +74,7 @@ def _transport() -> str | type:
 
 
 def _no_broker() -> str:
-    """Kombu calls this for the URL of a broker that begins with http:// or https://."""
+    """Raise a helpful error. Kombu calls this for an http:// or https:// broker URL."""
     problem = "http:// is not the URL of a broker"
     if collision_message() is not None:
         raise ValueError(problem)
@@ -85,12 +88,14 @@ def _no_broker() -> str:
 
 
 def _register_with_celery() -> None:
-    """Do the work of missing entry points. Two things are impossible: `celery beat` has no table of
-    schedulers, and commands can only be added if Celery's command line is loaded. See
-    docs/celery.md."""
+    """Register the result backend and commands with Celery when entry points are missing.
+
+    The beat scheduler cannot be registered, because Celery has no alias table for schedulers.
+    Commands can be added only if Celery's command line is already loaded. See docs/celery.md.
+    """
     try:
         from celery.app.backends import BACKEND_ALIASES
-    except ImportError:  # Kombu alone
+    except ImportError:  # Celery is not installed
         return
     for scheme in SCHEMES:
         BACKEND_ALIASES.setdefault(scheme, BACKEND)

@@ -1,7 +1,8 @@
-"""Importing this module raises `ImportError` if an application module hides `broker`.
+"""An import guard that raises `ImportError` if an application module shadows `broker`.
 
-Each module that a setting, an entry point or an application names imports it before anything from
-`broker`. Otherwise the error would be "No module named 'broker.client'", which names no cause.
+Every module that a setting, entry point or application can load directly imports this one before
+importing from `broker`. Otherwise the error would be an unhelpful "No module named
+'broker.client'".
 """
 
 from kombu_transport.name_collision import check_name_collision

@@ -1,11 +1,11 @@
-"""Waits once for many tasks. Within a block `delay()` does not wait, and the end of the block does.
+"""Batched publishing, in which `delay()` returns early and the block waits for all confirms.
 
     with publish_together():
-        book.delay(order)       sent
-        send_mail.delay(order)  sent
-    here both are on disk, or the block has raised what `delay()` would raise
+        book.delay(order)       # sent
+        send_mail.delay(order)  # sent
+    # Both tasks are now on disk, or the block raised what `delay()` would have raised.
 
-Web frameworks get such a block around each request:
+To batch the publishes of each web request, add the middleware for your framework:
 
     Django      MIDDLEWARE = ["kombu_transport.together.django_middleware", ...]
     Flask       together_in_flask(app)
@@ -33,13 +33,16 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def publish_together(app: Any = None) -> Iterator[None]:
-    """Let `delay()` and `apply_async()` return before the task is confirmed, and wait at the end.
+    """Publish tasks without waiting for each confirm, and wait for all when the block exits.
 
-    app: the Celery application that repeats lost tasks; by default the current one.
+    This applies to `delay()` and `apply_async()` calls in the current thread, greenlet or
+    coroutine, and in threads that inherit its context. A task may start before the block exits. If
+    a task cannot be published, the block raises the error that `delay()` would have raised, and the
+    other tasks may still have been published.
 
-    This concerns the calls of the present thread, greenlet or coroutine, and of threads that have
-    its context. A task may run before the block ends. If a task cannot be published, raise the
-    error that `delay()` would raise; the others may have been published.
+    Args:
+        app: The Celery application used to republish unconfirmed tasks. Defaults to the
+            current application.
     """
     block = Block(WINDOW)
     with _within(block):
@@ -61,7 +64,7 @@ def _within(block: Block) -> Iterator[None]:
 
 
 def _finish_failed(block: Block, app: Any = None) -> None:
-    """Wait for the tasks, and log an error, because the caller raises another one."""
+    """Wait for the block's confirms, logging errors so that they do not mask the caller's."""
     try:
         _finish(block, app)
     except Exception:
@@ -69,7 +72,7 @@ def _finish_failed(block: Block, app: Any = None) -> None:
 
 
 def _finish(block: Block, app: Any = None) -> None:
-    """Wait for the tasks, and publish lost ones again."""
+    """Wait for the block's confirms, and republish any unconfirmed tasks."""
     block.is_open = False
     lost = block.finish()
     if not lost:
@@ -88,8 +91,10 @@ def _finish(block: Block, app: Any = None) -> None:
 
 
 def django_middleware(get_response: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Django's middleware: a request ends when its tasks are published. If one cannot be, the
-    answer is an error 500."""
+    """Django middleware that batches each request's publishes.
+
+    The response is sent once all tasks are confirmed. A failed publish results in a 500 response.
+    """
     if not iscoroutinefunction(get_response):
 
         def respond(request: Any) -> Any:
@@ -101,7 +106,7 @@ def django_middleware(get_response: Callable[[Any], Any]) -> Callable[[Any], Any
     async def respond_async(request: Any) -> Any:
         block = Block(WINDOW)
         with _within(block):
-            response = await get_response(request)  # an error of the view is a response here
+            response = await get_response(request)  # view errors are already responses here
         await asyncio.to_thread(_finish, block)
         return response
 
@@ -112,8 +117,11 @@ django_middleware.sync_capable = django_middleware.async_capable = True  # type:
 
 
 def together_in_flask(app: Any) -> None:
-    """Let each request of a Flask application end when its tasks are published. If one cannot be,
-    Flask's error handlers get the error."""
+    """Batch the publishes of each request in a Flask application.
+
+    The response is sent once all tasks are confirmed. A failed publish is passed to Flask's error
+    handlers.
+    """
     dispatch = app.dispatch_request
 
     def dispatch_together(*arguments: Any) -> Any:
@@ -124,8 +132,10 @@ def together_in_flask(app: Any) -> None:
 
 
 class TogetherMiddleware:
-    """The middleware for FastAPI, Starlette and other ASGI applications: an answer begins when the
-    tasks of its request are published. If one cannot be, the answer is an error 500."""
+    """ASGI middleware that batches each request's publishes, for FastAPI, Starlette and others.
+
+    The response starts once all tasks are confirmed. A failed publish results in a 500 response.
+    """
 
     def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
         self._app = app
@@ -145,5 +155,5 @@ class TogetherMiddleware:
             try:
                 await self._app(scope, receive, send_later)
             finally:
-                if block.is_open:  # there was no answer
+                if block.is_open:  # no response was sent
                     await asyncio.to_thread(_finish_failed, block)

@@ -1,7 +1,8 @@
-"""The Kombu transport `raftmq://`.
+"""The Kombu transport for `raftmq://`.
 
-It is a native transport like Kombu's pyamqp: the broker itself has exchanges, queues, prefetch and
-redelivery. `driver_type` is "amqp", because Celery turns gossip and mingling on only for that name.
+Like Kombu's pyamqp, this is a native transport: the broker itself implements exchanges, queues,
+prefetch and redelivery. `driver_type` is "amqp" because Celery enables gossip and mingle only for
+that value.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from kombu_transport.publishing.missing_queues import QueueMissing
 from kombu_transport.worker.shutdown import end_if_told
 
 if "celery.app.backends" in sys.modules:
-    # Without current entry points, `kombu_transport.register` has to register the result backend
-    # with Celery. That is not possible while Celery itself is being imported, so do it here.
+    # If the entry points are missing or outdated, `kombu_transport.register` must register the
+    # result backend. It cannot do so while Celery is being imported, so do it here.
     for _scheme in (url.SCHEME, TLS_SCHEME):
         sys.modules["celery.app.backends"].BACKEND_ALIASES.setdefault(
             _scheme, "kombu_transport.results:RaftMQBackend"
@@ -43,17 +44,17 @@ WARN_AGAIN_S = 30.0
 
 
 class _Failures:
-    """Logs that the broker cannot be reached, from the second failure in a row on.
+    """A throttled warning for consecutive connection failures.
 
-    While a worker sends its heartbeat, Kombu repeats the attempt without logging anything, and the
-    worker does nothing else. Programs that try only once get the error, so it is not logged.
+    While a worker sends its heartbeat, Kombu retries silently and the worker does nothing else. The
+    first failure is not logged, because an application that tries only once gets the exception.
     """
 
     def __init__(self) -> None:
         self._count, self._said = 0, -WARN_AGAIN_S
 
     def add(self, error: RaftMQError) -> None:
-        """Count a failure."""
+        """Count a connection failure, and log it if a warning is due."""
         self._count += 1
         now = time.monotonic()
         if self._count > 1 and now - self._said >= WARN_AGAIN_S:
@@ -61,7 +62,7 @@ class _Failures:
             logger.warning("the broker still cannot be reached, trying again: %s", error)
 
     def end(self) -> None:
-        """Note that a connection was opened."""
+        """Reset the count after a successful connection."""
         self._count = 0
 
 
@@ -69,13 +70,12 @@ _failures = _Failures()
 
 
 class Transport(base.Transport):
-    """The transport. Each `kombu.Connection` has one; Kombu reads most attributes from the
-    class."""
+    """The RaftMQ transport. Each `kombu.Connection` has its own instance."""
 
     can_parse_url = True
     default_port = url.PORT
 
-    # These are py-amqp's errors, because Kombu itself raises some of them and catches all of them.
+    # Use py-amqp's exception classes, because Kombu raises some of them and catches them all.
     connection_errors = (amqp.ConnectionError, OSError)
     channel_errors = (amqp.ChannelError,)
     recoverable_connection_errors = (
@@ -89,7 +89,7 @@ class Transport(base.Transport):
         amqp.ContentTooLarge,
         amqp.NoConsumers,
         amqp.ResourceLocked,
-    )  # all except `StorageFull`
+    )  # deliberately excludes `StorageFull`
 
     driver_type = quorum_queues.DriverType("amqp")
     driver_name = "raftmq"
@@ -108,20 +108,19 @@ class Transport(base.Transport):
         install(Moment.TRANSPORT)
 
     def driver_version(self) -> str:
-        """Return the version of the installed package."""
+        """Return the version of the installed `raftmq` package."""
         try:
             return version("raftmq")
-        except PackageNotFoundError:  # the package is not installed, only on the path
+        except PackageNotFoundError:  # importable but not installed
             return "N/A"
 
     # --- connections and channels ---------------------------------------------------------
 
     def establish_connection(self) -> Connection:
-        """Open a session with the first node that answers, of all nodes in the URLs.
+        """Open a session with the first node that responds, within `connect_timeout` seconds.
 
-        This takes at most the connection's `connect_timeout`, in seconds. Raise a recoverable
-        connection error if no node answers, and `ConfigError` if the URL or an option is
-        wrong.
+        Raises a recoverable connection error if no node responds, or `ConfigError` if the URL or an
+        option is invalid.
         """
         client = self.client
         address = url.address_of(client)
@@ -162,12 +161,11 @@ class Transport(base.Transport):
         channel.close()
 
     def drain_events(self, connection: Connection, timeout: float | None = None) -> None:
-        """See `Connection.drain_events`."""
+        """Wait for one event and dispatch it. See `Connection.drain_events`."""
         connection.drain_events(timeout)
 
     def _collect(self, connection: Connection | None) -> None:
-        # Kombu calls this after a fork and after every error, to drop the connection without
-        # sending.
+        # Kombu calls this after a fork or an error to discard the connection without any I/O.
         if connection is not None:
             connection.collect()
 
@@ -180,26 +178,24 @@ class Transport(base.Transport):
         connection.unregister()
 
     def get_heartbeat_interval(self, connection: Connection) -> float:
-        """Return 0, because a program never has to send heartbeats."""
+        """Return 0, because applications never need to send heartbeats."""
         return connection.heartbeat
 
     def heartbeat_check(self, connection: Connection, rate: float = 2) -> None:
         """Raise a recoverable connection error if the session has ended.
 
-        There is nothing to send, because the client keeps its session alive in the background.
+        No heartbeat is sent, because the client keeps the session alive in the background.
         """
         connection.check()
 
-    # --- what Kombu asks to know ----------------------------------------------------------
+    # --- introspection --------------------------------------------------------------------
 
     def qos_semantics_matches_spec(self, connection: Connection) -> bool:
-        """Return False, because a prefetch count applies to the channel. Celery must ask for that
-        as "global"."""
+        """Return False, so that Celery sets `global` QoS. Prefetch limits apply per channel."""
         return False
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """Return one URL with all nodes. The password is masked unless `include_password` is
-        set."""
+        """Return a URL that lists all nodes, masking the password unless `include_password`."""
         if include_password:
             return url.render(url.address_of(self.client))
         return url.render(url.address_of(self.client, password=mask), safe=mask)

@@ -1,15 +1,15 @@
-"""Builds one URL for the client from the attributes of a `kombu.Connection`.
+"""Construction of the client's URL from the attributes of a `kombu.Connection`.
 
-    raftmq://user:password@host1:port,host2:port/vhost       all nodes in one URL, the usual form
-    raftmq://host1:port/vhost;raftmq://host2:port/vhost      Kombu's alternates, one node each
+    raftmq://user:password@host1:port,host2:port/vhost       all nodes in one URL (usual)
+    raftmq://host1:port/vhost;raftmq://host2:port/vhost      Kombu alternates, one node each
 
-`broker/client/session/url.py` parses such a URL.
+`broker/client/session/url.py` parses these URLs.
 
-Kombu passes `hostname` and `alt`, which has all alternates. `hostname` is such a URL. After Kombu's
-own failover it is a bare host, and the rest is in other attributes. As in Kombu itself, a URL takes
-precedence over those attributes.
+Kombu provides `hostname` and the list of alternates in `alt`. `hostname` is normally a full URL,
+but after Kombu's own failover it is a bare host, with the remaining parts in other attributes. As
+in Kombu, the URL takes precedence over those attributes.
 
-With `raftmqs://`, or with Kombu's `ssl` (in Celery: `broker_use_ssl`), connections use TLS.
+TLS is enabled by `raftmqs://` or by Kombu's `ssl` argument (`broker_use_ssl` in Celery).
 """
 
 from __future__ import annotations
@@ -37,21 +37,20 @@ logger = logging.getLogger(__name__)
 
 
 def address_of(connection: Any, *, password: str | None = None) -> Address:
-    """Return the address of a `kombu.Connection`: its current node or nodes first, then all
-    alternates.
+    """Return the address of a `kombu.Connection`, with its current nodes before its alternates.
 
-    password: replaces the real one, which may be a function that is expensive to call. Raise
-    `ConfigError` if a URL is not valid.
+    If `password` is given, it replaces the real password, which may be a callable that is expensive
+    to evaluate. Raises `ConfigError` if a URL is invalid.
     """
     address, secret = _public_address(connection)
     if secret and password is not None:
         secret = password
-    # Kombu allows a function here, which is called for each connection.
+    # Kombu allows a callable password, which is evaluated for each connection.
     return structs.replace(address, password=secret() if callable(secret) else secret)
 
 
 def _public_address(connection: Any) -> tuple[Address, Any]:
-    """Return (address without password, password or a function that returns it) of a connection."""
+    """Return a connection's address without its password, and the password or its callable."""
     host = _with_port((connection.hostname or "").strip() or LOCAL, connection.port)
     url = joined([host, *(connection.alt or ())])
     wish = connection.ssl or (connection.transport_options or {}).get("ssl")
@@ -65,8 +64,7 @@ def _public_address(connection: Any) -> tuple[Address, Any]:
 
 
 def _with_port(host: str, port: int | None) -> str:
-    """Return `hostname`. Add the port if it is only a host, and brackets if it is an IPv6
-    address."""
+    """Return the host with `port` appended if it has none, and with IPv6 addresses bracketed."""
     with suppress(ValueError):
         host = f"[{IPv6Address(host)}]"
     end = host.rpartition("]")[2] if host.startswith("[") else host
@@ -74,10 +72,10 @@ def _with_port(host: str, port: int | None) -> str:
 
 
 def joined(urls: Iterable[str]) -> Address:
-    """Join URLs that were split at ';' again: return the first one, with the nodes of all.
+    """Merge URLs that were split at ';' into the first URL's address with the nodes of all.
 
-    Raise `ConfigError` if a URL is not valid, if the ';' was part of a password, or if only some
-    URLs are with TLS.
+    Raises `ConfigError` if a URL is invalid, if the ';' was part of a password, or if only some of
+    the URLs use TLS.
     """
     first, *others = (url for url in urls if url.strip())
     if "@" not in first and any("@" in other and "://" not in other for other in others):
@@ -93,9 +91,9 @@ def joined(urls: Iterable[str]) -> Address:
     return structs.replace(address, nodes=tuple(nodes))
 
 
-@cache  # warns once for each name, not for each connection
+@cache  # warn once per name, not once per connection
 def warn_of_vhost(vhost: str) -> None:
-    """Warn of a virtual host that is probably a mistake: a database number, or more nodes."""
+    """Warn if the virtual host looks like a Redis database number or a misplaced node list."""
     if vhost.isdecimal() and len(vhost) <= 2:
         logger.warning(
             "the URL names the virtual host %r. RaftMQ has no numbered databases: for the default "
@@ -113,8 +111,7 @@ def warn_of_vhost(vhost: str) -> None:
 
 
 def render(address: Address, *, safe: str = "") -> str:
-    """Return the address as a URL. safe: characters of the password that are not escaped, for a
-    mask."""
+    """Format an address as a URL. `safe` lists password characters to leave unescaped."""
     login = ""
     if address.password or address.user != "guest":
         login = quote(address.user, safe="")
@@ -125,11 +122,11 @@ def render(address: Address, *, safe: str = "") -> str:
 
 
 def tidy(connection: Any) -> None:
-    """Put all nodes of a `kombu.Connection` into one URL, without user and password.
+    """Normalize a `kombu.Connection` to a single URL that has all nodes and no credentials.
 
-    Otherwise Kombu's failover would parse the next alternate, which fails if it has several nodes.
-    And `celery inspect stats` shows the connection of a worker. It leaves out the password
-    attribute, but not a password inside the host name.
+    This prevents two problems. Kombu's failover cannot parse an alternate that lists several nodes.
+    Also, `celery inspect stats` omits a connection's password attribute, but would reveal a
+    password embedded in its host name.
     """
     host = connection.hostname or ""
     if connection.alt or ("://" in host and "@" in host):
@@ -140,4 +137,4 @@ def tidy(connection: Any) -> None:
 
 
 hide_login = tidy
-"""The old name of `tidy`, which programs may still use."""
+"""Former name of `tidy`, kept for backward compatibility."""

@@ -1,1 +1,1 @@
-"""The functions and task classes that a Celery application calls. The package exports them."""
+"""Helpers and task classes for Celery applications, exported by `kombu_transport`."""

@@ -1,13 +1,13 @@
-"""Caches for the tasks of a Celery application. All caches of a process share one session.
+"""Caches for the tasks of a Celery application. All caches in a process share one session.
 
-    prices = app_cache(app, "prices")  # beside the tasks: nothing is sent yet
+    prices = app_cache(app, "prices")  # at module level; does not connect
 
     @app.task
     def quote(article, count):
         return count * prices.get_or_compute(article, lambda: price_of(article), ttl=300.0)
 
-Create a cache before the worker's pool starts. Forked processes then have copies of their own;
-threads and greenlets share the copies of their process.
+Create the cache before the worker's pool starts. Each forked process then keeps its own cached
+copies, which its threads and greenlets share.
 """
 
 from __future__ import annotations
@@ -27,12 +27,19 @@ _caches: dict[tuple[Any, CacheOptions], Cache] = {}
 
 
 def app_cache(app: Any, name: str, **options: Any) -> Cache:
-    """Return the cache with this name. The same arguments return the same object.
+    """Return the named cache. Calls with equal arguments return the same object.
 
-    options: those of `Client.cache`. Raise `ConfigError` if one is wrong. The application can be
-    configured later, because its broker is looked up at the first call. That call raises
-    `ConfigError` if the application uses another broker. `broker_transport_options` apply to the
-    connection.
+    The broker URL and `broker_transport_options` are read on the first cache operation, so the
+    application can be configured later. That operation raises `ConfigError` if the broker is not
+    RaftMQ.
+
+    Args:
+        app: The Celery application.
+        name: The name of the cache.
+        **options: Options accepted by `Client.cache`.
+
+    Raises:
+        ConfigError: An option is invalid.
     """
     said = CacheOptions(name=name, **options)
     cache = _caches.get((app, said))

@@ -1,4 +1,4 @@
-"""Access to the cluster that a Celery application uses as its broker."""
+"""Access to the RaftMQ cluster that a Celery application uses as its broker."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from kombu_transport.channel import Channel
 
 @contextmanager
 def client_of(app: Any) -> Iterator[Client]:
-    """Lend the client of one of the application's pooled connections.
+    """Borrow a client from the application's connection pool for the duration of the block.
 
-    Raise `ConfigError` if the application uses another broker, Kombu's errors if the broker cannot
-    be reached, and the client's errors inside the `with`.
+    Raises `ConfigError` if the broker is not RaftMQ, and a Kombu error if it is unreachable. Client
+    errors raised inside the block are not translated.
     """
     with app.pool.acquire(block=True) as connection:
         channel = connection.default_channel
@@ -31,9 +31,11 @@ def client_of(app: Any) -> Iterator[Client]:
 
 
 def address_of_app(app: Any) -> Address:
-    """Return the address to which the application publishes. Raise `ConfigError` if it uses another
-    broker."""
-    from kombu_transport.transport import Transport  # after Kombu's own modules
+    """Return the address of the cluster that the application publishes to.
+
+    Raises `ConfigError` if the broker is not RaftMQ.
+    """
+    from kombu_transport.transport import Transport  # must load after Kombu's modules
 
     connection = app.connection_for_write()
     try:

@@ -1,7 +1,8 @@
-"""The client session for the locks of a Celery application. All threads of a process share it.
+"""The per-process session that holds a Celery application's locks.
 
-A pooled connection would not do: Kombu may replace it after any error, and a lock ends with its
-session. A forked child gets a session of its own (`kombu_transport.results.link`).
+Locks are released when their session ends, so they cannot use a pooled connection, which Kombu may
+replace after any error. All threads share the session, and a forked child opens its own (see
+`kombu_transport.results.link`).
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ _links: WeakKeyDictionary[Any, dict[str, Link]] = WeakKeyDictionary()
 
 
 def link_of(app: Any, name: str) -> Link:
-    """Return the link to the session. The application's `broker_transport_options` apply to it.
+    """Return the application's shared link with the given connection name.
 
-    name: shown by the broker's tools. Each name has its own session. Raise `ConfigError` if the
-    application uses another broker, or an option is wrong.
+    Each name gets a separate session, which is configured by `broker_transport_options` and appears
+    under that name in the management tools. Raises `ConfigError` if the broker is not RaftMQ or an
+    option is invalid.
     """
     links = _links.setdefault(app, {})
     link = links.get(name)
@@ -35,5 +37,5 @@ def link_of(app: Any, name: str) -> Link:
 
 
 def locks_of(app: Any) -> Client:
-    """Return the client for the locks of the application's tasks. Raise as `link_of`."""
+    """Return the client that holds the application's task locks. See `link_of` for errors."""
     return link_of(app, "locks").client()

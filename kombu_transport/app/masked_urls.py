@@ -1,7 +1,7 @@
-"""Hides passwords in `celery report` and `celery inspect report` for Celery before 5.7.
+"""Password masking for `celery report` and `celery inspect report` before Celery 5.7.
 
-Those versions parse a URL as Kombu does. A URL with several nodes causes a ValueError, and of
-several URLs only the first password is hidden. Celery 5.7 has a function of its own.
+These versions use Kombu's URL parser, which raises `ValueError` for a URL with several nodes and
+masks only the first password in a list of URLs. Celery 5.7 has its own masking function.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ SCHEMES = ("raftmq", "raftmqs")
 
 
 def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap Celery's function that hides the password in a URL."""
+    """Wrap Celery's URL sanitizer so that it supports multi-node RaftMQ URLs."""
 
     def shown(url: Any, mask: str = "**") -> Any:
         scheme, _, rest = url.partition("://") if isinstance(url, str) else ("", "", "")
         scheme = scheme.rpartition("+")[2]
         if not rest or scheme not in SCHEMES:
             return others(url, mask=mask)
-        # Imported here, because every command of Celery loads this module, see `plugin`.
+        # Imported lazily because every Celery command loads this module (see `plugin`).
         import kombu_transport.require_broker  # noqa: F401
         from broker.errors import ConfigError
         from kombu_transport.results.link import address_of, masked
 
         try:
             return masked(address_of(f"{scheme}://{rest}"), mask)
-        except ConfigError:  # the password may be the part that is written wrongly
+        except ConfigError:  # the malformed part may be the password
             return f"{scheme}://{mask}"
 
     return shown

@@ -1,6 +1,6 @@
-"""Settings of Celery that prevent the loss of a task if its worker dies.
+"""Celery settings that prevent task loss when a worker crashes.
 
-docs/celery.md explains the reason and the cost of each.
+docs/celery.md explains the purpose and cost of each setting.
 """
 
 from __future__ import annotations
@@ -16,31 +16,32 @@ SAFE: dict[str, Any] = {
     "worker_prefetch_multiplier": 1,
     "task_publish_retry": True,
 }
-"""Settings of Celery. `safe_defaults` also sets the transport option `confirm_publish`."""
+"""Celery settings applied by `safe_defaults`, which also enables `confirm_publish`."""
 
 _OPTIONS = "broker_transport_options"
 _UNSET = object()
 
 
 def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
-    """Apply the safe settings to a Celery application.
+    """Configure a Celery application so that a worker crash does not lose tasks.
 
-    A value in the application's configuration source, such as Django's `CELERY_*` settings, takes
-    precedence, and so does one assigned to `app.conf` after this call. A different value that was
-    assigned to `app.conf` before is replaced, with a warning.
+    Workers acknowledge a task only after it finishes and reserve one task at a time. If the process
+    that runs a task dies, the task is redelivered. Every publish waits for its confirm. A poison
+    task is therefore redelivered until it reaches the `crash_limit` transport option or its queue's
+    delivery limit.
 
-    A worker acknowledges a task when it is done and reserves one task at a time. If the process
-    that runs a task dies, another worker gets the task. Every publish waits for its confirm.
+    Values in the application's configuration source, such as Django's `CELERY_*` settings, take
+    precedence, as do values assigned to `app.conf` after this call. A conflicting value assigned to
+    `app.conf` before the call is overwritten with a warning.
 
-    A task that crashes its worker therefore runs again, until it reaches the transport option
-    `crash_limit` or its queue's delivery limit.
-
-    keep_failed: keep the message of each task that failed for good in the queue `celery.failed`,
-    and the task's name and arguments in its result, so that people can run it again.
+    Args:
+        app: The Celery application.
+        keep_failed: Keep each permanently failed task in the `celery.failed` queue, and store
+            its name and arguments with its result, so that an operator can retry it.
     """
-    from kombu_transport.worker.cancellation import offer_to_tasks  # late: see `__init__`
+    from kombu_transport.worker.cancellation import offer_to_tasks  # lazy: see `__init__`
 
-    offer_to_tasks()  # a worker does so too, but a task may also be called directly
+    offer_to_tasks()  # workers do this too, but tasks can also be called directly
     defaults = {**SAFE, "result_extended": True} if keep_failed else SAFE
 
     def apply(**_: Any) -> None:
@@ -48,29 +49,29 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
 
     app.conf.finalize()
     apply()
-    # A later `config_from_object` builds the configuration again.
+    # A later `config_from_object` call rebuilds the configuration.
     app.on_after_configure.connect(apply, weak=False)
     if keep_failed:
-        from kombu_transport.worker.keep_failed import KeepFailedTasks  # it imports Celery's worker
+        from kombu_transport.worker.keep_failed import KeepFailedTasks  # imports Celery's worker
 
         app.steps["consumer"].add(KeepFailedTasks)
 
 
 def assign_setting(conf: Any, name: str, value: object) -> None:
-    """Set a Celery setting so that it takes precedence over the configuration source.
+    """Set a Celery setting, overriding the value in the configuration source.
 
-    Before Celery 5.7, a name with the namespace, as in Django's settings, hides an assignment to
-    the plain name.
+    Before Celery 5.7, a namespaced name, as used in Django settings, shadows an assignment to the
+    plain name.
     """
-    from celery.utils.text import match_case  # late: see `__init__`
+    from celery.utils.text import match_case  # lazy: see `__init__`
 
     namespaced = match_case(conf.prefix + name, conf.prefix) if conf.prefix else name
     conf[namespaced if namespaced in conf else name] = value
 
 
 def _apply_defaults(conf: Any, defaults: dict[str, Any]) -> None:
-    # The first map has the values assigned to `app.conf`, and the last one Celery's defaults. The
-    # views also find a setting under its namespace and its old name.
+    # The first map holds values assigned to `app.conf`, and the last holds Celery's defaults. These
+    # views also resolve namespaced and legacy setting names.
     assigned = type(conf)({}, conf.maps[:1], conf._keys, conf.prefix)
     source = type(conf)({}, conf.maps[1:-1], conf._keys, conf.prefix)
     for name, safe in defaults.items():
@@ -79,7 +80,7 @@ def _apply_defaults(conf: Any, defaults: dict[str, Any]) -> None:
             _warn_if_replaced(name, before, safe)
             conf[name] = safe
         elif before is _UNSET and conf[name] != configured:
-            conf[name] = configured  # before 5.7, Celery prefers its default to some old names
+            conf[name] = configured  # before 5.7, Celery's default overrides some legacy names
     if "confirm_publish" not in (source.get(_OPTIONS) or {}):
         options = conf.get(_OPTIONS) or {}
         _warn_if_replaced("confirm_publish", options.get("confirm_publish", _UNSET), True)

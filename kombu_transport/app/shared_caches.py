@@ -1,9 +1,9 @@
-"""The caches of this process, for frameworks that create their own cache objects again and again.
+"""A per-process registry of caches, for frameworks that repeatedly create cache objects.
 
-    (cluster, options of the connection) --> one client --(name, options)--> one `Cache`
+    (cluster, connection options) --> one client --(name, options)--> one `Cache`
 
-Clients and caches can be created before the process forks. Each child then has a session and copies
-of its own. If a session is lost, the next call opens another one.
+Clients and caches can be created before a fork. Each child then gets its own session and cached
+copies. If a session is lost, the next call opens a new one.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from kombu_transport.results.link import LinkOptions
 
 
 class CacheLink(LinkOptions, frozen=True, kw_only=True):
-    """The options of the connection. Durations are in seconds."""
+    """Connection options for a cache. Durations are in seconds."""
 
     connection_name: str = "cache"
 
 
 class CacheOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of the cache, see `Client.cache`. Durations are in seconds."""
+    """Cache options, as described in `Client.cache`. Durations are in seconds."""
 
     name: str
     capacity_bytes: int = 64 << 20
@@ -49,11 +49,10 @@ _known: dict[tuple[Address, CacheLink], _Known] = {}
 
 
 def cache_at(address: Address, link: CacheLink, options: CacheOptions) -> Cache:
-    """Return the cache for these arguments; equal arguments return the same object. Nothing is sent
-    yet.
+    """Return the shared cache for an address and options, without connecting.
 
-    Raise `ConfigError` if an option is wrong, or differs from the options with which this process
-    created the cache before.
+    Equal arguments return the same object. Raises `ConfigError` if an option is invalid or
+    conflicts with the options that this process first used for the cache.
     """
     known = _known.get((address, link))
     if known is None:
@@ -66,8 +65,7 @@ def cache_at(address: Address, link: CacheLink, options: CacheOptions) -> Cache:
 
 
 def cache_from(address: Address, said: Mapping[str, Any], **defaults: Any) -> Cache:
-    """Return the cache for a program's settings, which hold options of both kinds. Others are
-    ignored."""
+    """Return the cache for a mapping of connection and cache options, ignoring other keys."""
     options = parsed({**defaults, **said}, CacheOptions)
     return cache_at(encrypted(address, said.get("ssl")), parsed(said, CacheLink), options)
 
@@ -88,7 +86,10 @@ def _client(address: Address, link: CacheLink) -> Client:
 
 
 def _close(**_: Any) -> None:
-    """Close the clients when a process of Celery's pool ends, because it skips the clean-up of the
-    interpreter. Otherwise writers would have to wait until the leases of its copies expire."""
+    """Close all clients when a Celery pool process exits.
+
+    Pool processes skip interpreter cleanup, so writers would otherwise have to wait for the leases
+    on this process's cached copies to expire.
+    """
     for known in list(_known.values()):
         known.client.close(1.0)

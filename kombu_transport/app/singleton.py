@@ -1,14 +1,15 @@
-"""Tasks that run one at a time for each key, or up to a limit, under a lock of the cluster.
+"""Singleton tasks, which use a cluster lock to limit concurrent runs per key.
 
-    a worker gets the task --lock is free--> runs, the lease is renewed --ends--> lock released
+    task is delivered --lock is free--> runs while the lease is renewed --> lock is released
           |
-          +--busy-- on_running = "wait"    the broker delivers it again later
-          |                      "skip"    it ends at once, as REVOKED
-          |                      "reject"  it is rejected: a dead letter
-          +--an earlier run of the same task, whose worker died, has the lock: always later
+          +--busy-- on_running = "wait"    republished with a countdown
+          |                      "skip"    marked as REVOKED immediately
+          |                      "reject"  rejected, which dead-letters it
+          +--held by a crashed run of the same task: always republished
 
-The lock is held while the task's function runs. The task can pass the lock's token to services that
-check tokens (`docs/locks.md`). If the process dies, the lock is free when its lease has expired.
+The lock is held while the task's function runs, and the task can pass its fencing token to services
+that check tokens (`docs/locks.md`). If the process dies, the lock is released when its lease
+expires.
 """
 
 from __future__ import annotations
@@ -35,59 +36,59 @@ from broker.errors import (
 from kombu_transport.app.locks import locks_of
 from kombu_transport.envelope import DEDUPLICATION_ID
 
-# --- The name of a task's lock ---
+# --- Lock names ---
 #
-# `broker.client.cache.cache` creates it from the task's arguments. A long name is cut and ends
-# in its SHA-256.
+# `broker.client.cache.cache` derives the name from the task's arguments. Long names are truncated
+# and suffixed with their SHA-256 hash.
 
 
 BYTES_MAX = 240
-"""Longest name of a lock. The cluster's limit is 256 by default."""
+"""Maximum length of a lock name in bytes. The cluster's default limit is 256."""
 
 
 def key_of(
     key: Key, run: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> str:
-    """Return the name of the lock for one call of `run`; see `name_of_call`."""
+    """Return the lock name for one call of `run`. See `name_of_call`."""
     return short(name_of_call("singleton_key", key, run, args, kwargs))
 
 
 def short(name: str) -> str:
-    """Return a valid name for a lock or a domain. A long name is cut and ends in a hash."""
+    """Return a valid lock or domain name, truncating a long name and appending a hash."""
     return bounded(name, BYTES_MAX)
 
 
-# --- Acquiring the lock, or ending the task as `singleton_on_running` says ---
+# --- Acquiring the lock and applying `singleton_on_running` ---
 #
-#     acquire --granted--> runs
+#     acquire --granted--> run
 #        |
-#        +-- busy -- by an earlier run of this very task --> put back
-#        |        \- otherwise ---------------------------> wait: put back; skip; reject
-#        +-- the cluster has no room for one more lock ----> put back
-#        +-- the cluster does not answer ------------------> requeued, or the error
+#        +-- busy -- held by an earlier run of this task --> republish
+#        |        \- otherwise ---------------------------> republish (wait), skip or reject
+#        +-- the cluster's lock limit is reached ----------> republish
+#        +-- the cluster is unavailable -------------------> requeue, or raise the error
 #
-# To put a task back means to publish it again with the same id and a countdown, before this message
-# is acknowledged. A task must never be skipped because of its own earlier run. Otherwise it would
-# be lost whenever its worker dies. The note of a lock begins with the id of the task that holds it.
+# A task is republished with the same id and a countdown before its current message is acknowledged.
+# A task must never be skipped because of its own earlier run, or it would be lost whenever its
+# worker crashes. To detect that case, the lock's note starts with the holder's task id.
 
 
 logger = logging.getLogger(__name__)
 
 TRIES: Final = "x-singleton-tries"
-"""Header that counts how often this task was put back."""
+"""Header that counts how many times the task has been republished to wait for its lock."""
 
 LOOKS: Final = 5
-"""Number of attempts if a lock was busy, but has no holder when we ask who holds it."""
+"""Maximum number of attempts when a busy lock is released before its holder can be read."""
 
 
 def take(task: Any, lock: Lock) -> None:
-    """Acquire the lock, or raise the exception that makes Celery end the task."""
+    """Acquire the task's lock, or raise the Celery exception that aborts this run."""
     try:
         view = _acquire(task, lock)
     except Unavailable as error:
         if task.acks_late:
-            # The task has not run yet. The broker will deliver it to another worker when it can be
-            # reached again.
+            # The task has not run yet, so it is safe to have it redelivered once the broker is
+            # reachable again.
             raise Reject(f"cannot get the lock of this task: {error}", requeue=True) from error
         raise
     except ResourceExhausted as error:
@@ -95,7 +96,7 @@ def take(task: Any, lock: Lock) -> None:
     request = task.request
     if view is None:
         if request.headers and TRIES in request.headers:
-            # A retry must begin with a count of 0.
+            # Reset the count so that a retry starts from 0.
             request.headers = {k: v for k, v in request.headers.items() if k != TRIES}
         return
     holders = [one.note for one in view.holders]
@@ -106,27 +107,29 @@ def take(task: Any, lock: Lock) -> None:
     if any(note.partition(" ")[0] == request.id for note in holders):
         _put_back(task, f"an earlier run of this task still holds the lock: {who}")
     if max(view.limit, 1) != task.singleton_limit:
-        # Workers with an older version of the task may use another limit. No task may be skipped
-        # because of that.
+        # Workers running an older version of the task may use a different limit, which must not
+        # cause a task to be skipped.
         _put_back(task, f"{who}, with a limit of {max(view.limit, 1)}")
     ON_RUNNING[task.singleton_on_running](task, who)
 
 
 def give_back(lock: Lock, error: BaseException | None) -> None:
-    """Release the lock, if it is held. Raise `LockLost` if it was lost while the task ran, unless
-    `error` is set."""
+    """Release the lock if it is held.
+
+    Raises `LockLost` if the lock was lost while the task ran, unless `error` is set.
+    """
     if lock.token:
         lock.__exit__(type(error) if error is not None else None, error, None)
 
 
 def _acquire(task: Any, lock: Lock) -> LockView | None:
-    """Acquire the lock. Return None if that succeeded, otherwise a view of its holders."""
+    """Try to acquire the lock. Return None on success, or a view of its current holders."""
     for look in range(LOOKS):
         try:
             lock.acquire() if look == 0 else lock.acquire(0)
             return None
         except PreconditionFailed:
-            pass  # others use it with another limit
+            pass  # the current holders use a different limit
         except LockTimeout:
             pass
         view = locks_of(task.app).locks.show(lock.name, lock.domain)
@@ -141,7 +144,7 @@ def _put_back(task: Any, why: str) -> NoReturn:
     most = task.singleton_countdown_max
     pause = min(task.singleton_countdown * 2.0 ** min(tries, 30), most)
     headers = {**request.as_execution_options()["headers"], TRIES: tries + 1}
-    # This is the same task, so the broker must not drop it as a duplicate.
+    # The same task is being republished, so the broker must not deduplicate it.
     headers.pop(DEDUPLICATION_ID, None)
     again = task.signature_from_request(
         request, countdown=pause, retries=request.retries, headers=headers
@@ -159,7 +162,7 @@ def _put_back(task: Any, why: str) -> NoReturn:
 def _skip(task: Any, why: str) -> NoReturn:
     request = task.request
     ignored = bool(request.ignore_result or task.ignore_result)
-    # Programs that wait for the result, or for its chord, must be told.
+    # Store a final state so that callers and chords waiting for the result can continue.
     task.backend.mark_as_revoked(request.id, f"skipped: {why}", request, not ignored)
     logger.info("Task %s[%s] skipped: %s", task.name, request.id, why)
     raise Ignore(why)
@@ -178,44 +181,45 @@ ON_RUNNING: Final[dict[str, Callable[[Any, str], NoReturn]]] = {
 
 NOTE_BYTES_MAX = 240
 _LOCK = "singleton_lock"
-"""The attribute of the request that holds the lock."""
+"""Name of the request attribute that stores the lock."""
 
 
 class SingletonTask(Task):
-    """Base class of singleton tasks: `@app.task(base=SingletonTask, singleton_key="user")`.
+    """Base class for singleton tasks: `@app.task(base=SingletonTask, singleton_key="user")`.
 
-    A task that is called as a function, or applied eagerly, runs without a lock.
+    A task that is called directly or applied eagerly runs without a lock.
     """
 
     abstract = True
 
     singleton_key: Key = None
-    """The arguments that form the key: a name, several names, or a function of the arguments that
-    returns a string. () means one key for the whole task, None all arguments."""
+    """Arguments that form the lock key: an argument name, a sequence of names, or a function that
+    takes the task's arguments and returns a string. `()` uses one key for all calls, and None uses
+    all arguments.
+    """
 
     singleton_name: str = ""
-    """The domain of the locks. Tasks with the same domain share their locks. "" means the name of
-    the task."""
+    """Lock domain, by default the task name. Tasks in the same domain share their locks."""
 
     singleton_limit: int = 1
-    """How many tasks may run at a time for one key. It must be the same in all tasks that share the
-    lock."""
+    """Maximum number of concurrent runs per key. Tasks that share a lock must use the same
+    limit.
+    """
 
     singleton_on_running: str = "wait"
-    """What happens to a task if the lock is busy: wait, skip or reject."""
+    """Action to take when the lock is busy: "wait", "skip" or "reject"."""
 
     singleton_wait: float = 0.0
-    """Seconds that a task first waits for the lock in the worker's slot, in order of arrival."""
+    """Seconds to queue for the lock, occupying a worker slot, before it is considered busy."""
 
     singleton_countdown: float = 1.0
-    """Seconds until the broker delivers a waiting task again. The time doubles after each attempt
-    ..."""
+    """Seconds until a waiting task is redelivered. The delay doubles after each attempt."""
 
     singleton_countdown_max: float = 30.0
-    """... up to this limit."""
+    """Upper limit for the redelivery delay, in seconds."""
 
     singleton_ttl: float = 10.0
-    """Seconds until the lock of a dead worker is free. The lease is renewed while the task runs."""
+    """Seconds until a crashed worker's lock expires. The lease is renewed while the task runs."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -236,8 +240,7 @@ class SingletonTask(Task):
             result = run(*args, **kwargs)
             give_back(lock, None)
         except BaseException as error:
-            # This also catches a time limit that strikes at any place here, so that the lock is
-            # always released.
+            # A time limit can interrupt any statement above, and the lock must still be released.
             give_back(lock, error)
             raise
         finally:
@@ -246,15 +249,14 @@ class SingletonTask(Task):
 
     @property
     def lock_token(self) -> int:
-        """The token of the running task's lock; 0 if there is none. A later holder of the same lock
-        has a higher token."""
+        """Fencing token of the running task's lock, or 0. Later holders get higher tokens."""
         lock: Lock | None = self.request.get(_LOCK)
         return 0 if lock is None else lock.token
 
     def check_lock(self) -> int:
-        """Return the token if the lock is certainly held now. Otherwise raise `LockLost`.
+        """Return the fencing token, or raise `LockLost` if the lock may no longer be held.
 
-        This does not wait. Call it before every change outside of the task.
+        The check does not block. Call it before each external side effect.
         """
         lock: Lock | None = self.request.get(_LOCK)
         return 0 if lock is None else lock.check()
@@ -271,7 +273,8 @@ class SingletonTask(Task):
             "wait": self.singleton_wait,
             "domain": short(self.singleton_name or self.name),
             "note": note,
-            # Otherwise the next task could be skipped because of one that has ended.
+            # Wait for the release to be confirmed, or the next task could be skipped because of a
+            # run that has already finished.
             "confirm": True,
         }
         if self.singleton_limit == 1:
@@ -279,7 +282,7 @@ class SingletonTask(Task):
         return client.semaphore(name, self.singleton_limit, **how)
 
     def _inner(self) -> Callable[..., Any]:
-        """Return the function to run: the task's own, or the `__call__` of another base class."""
+        """Return the callable to run: another base class's `__call__`, or else `run`."""
         kinds = type(self).__mro__
         for kind in kinds[kinds.index(SingletonTask) + 1 :]:
             if kind is Task:
@@ -303,11 +306,17 @@ def singleton(
     base: type[SingletonTask] = SingletonTask,
     **options: Any,
 ) -> Any:
-    """Define a singleton task: `@singleton(app.task, key="user", on_running="skip")` replaces
-    `@app.task`.
+    """Return a decorator that defines a singleton task.
 
-    task: `app.task` or `shared_task`. options: the arguments of that function. The other arguments
-    are the attributes of `SingletonTask`. Raise `ConfigError` if one is wrong.
+    Use `@singleton(app.task, key="user", on_running="skip")` in place of `@app.task`. The arguments
+    from `key` to `ttl` set the corresponding `singleton_*` attributes of `SingletonTask`.
+
+    Args:
+        task: `app.task` or `shared_task`.
+        **options: Additional arguments for `task`.
+
+    Raises:
+        ConfigError: A singleton option is invalid.
     """
     return task(
         base=base,

@@ -1,6 +1,6 @@
-"""Returns the state of a task. Celery itself reports `PENDING` for waiting and for unknown tasks.
+"""Task state lookup that distinguishes the cases that Celery reports as `PENDING`.
 
-`broker.client.tasks.status` decides the state, and docs/results.md lists its values.
+`broker.client.tasks.status` determines the state, and docs/results.md lists the possible values.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ UNKNOWN: Final = "UNKNOWN"
 
 
 class TaskState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a task. Times are aware, in UTC, exact to about a second."""
+    """The state of a task. Times are timezone-aware, in UTC, and accurate to about a second."""
 
     id: str
-    state: str  #: as in `raftmq task show`
-    result_state: str  #: the state in the result backend; PENDING if it does not know the task
-    name: str = ""  #: name of the task
-    queue: str = ""  #: the queue with its message
-    due: datetime | None = None  #: when a scheduled message becomes ready
-    worker: str = ""  #: that holds it, or with which it was lost; host:pid if it does not report
-    since: datetime | None = None  #: since when the worker holds it, or is gone
-    deliveries: int = 0  #: deliveries so far
-    reason: str = ""  #: why the message is dead, or was removed
+    state: str  #: as shown by `raftmq task show`
+    result_state: str  #: state in the result backend; PENDING if there is no result
+    name: str = ""  #: task name
+    queue: str = ""  #: queue that contains the task's message
+    due: datetime | None = None  #: when a scheduled message becomes ready for delivery
+    worker: str = ""  #: worker that has or lost the task; host:pid if it sends no reports
+    since: datetime | None = None  #: when the worker received the task, or was lost
+    deliveries: int = 0  #: number of deliveries so far
+    reason: str = ""  #: why the message was dead-lettered or removed
 
 
 def task_state(app: Any, task_id: str) -> TaskState:
-    """Ask the broker and the result backend of a Celery application about a task.
+    """Look up a task in the application's broker and result backend.
 
-    This takes a few requests to the broker and one to the result backend. It searches the history,
-    unless the task waits or runs for the first time. Raise as `client_of` does, and the errors of
-    the result backend.
+    The lookup makes a few requests to the broker and one to the result backend. It also searches
+    the task history, unless the task is waiting or on its first run. Raises the same errors as
+    `client_of`, and any error from the result backend.
     """
     with client_of(app) as client:
         found = TaskLookup(client, task_id, partial(_stored_result, app, task_id)).read_history()
@@ -59,7 +59,7 @@ def task_state(app: Any, task_id: str) -> TaskState:
         reason = why_ended(removed.ending, removed.detail)
         return msgspec.structs.replace(state, queue=removed.queue, reason=reason)
     if message is None and found.status is Status.RUNNING:
-        return msgspec.structs.replace(state, state=stored)  # STARTED, or a custom state
+        return msgspec.structs.replace(state, state=stored)  # STARTED or a custom state
     if message is None:
         last = found.past.last
         return state if last is None else msgspec.structs.replace(state, name=last.task)
@@ -82,7 +82,7 @@ def task_state(app: Any, task_id: str) -> TaskState:
 def _stored_result(app: Any, task_id: str) -> dict[str, Any] | None:
     try:
         meta: dict[str, Any] = app.backend.get_task_meta(task_id, cache=False)
-    except (NotImplementedError, AttributeError):  # no result backend
+    except (NotImplementedError, AttributeError):  # no result backend is configured
         return None
     return None if meta["status"] == states.PENDING else meta
 

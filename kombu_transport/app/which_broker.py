@@ -1,4 +1,4 @@
-"""Determines whether an application uses RaftMQ, without importing `broker`."""
+"""Detection of whether an application uses RaftMQ, without importing `broker`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ logger = logging.getLogger(__name__)
 
 
 def is_raftmq_app(app: Any) -> bool:
-    """Return whether an application consumes from RaftMQ. This does not connect."""
+    """Return whether the application consumes from RaftMQ, without connecting."""
     connection = app.connection_for_read()
     transport = connection.get_transport_cls()
-    module = sys.modules.get("kombu_transport.transport")  # loaded by now if the URL is RaftMQ's
+    module = sys.modules.get("kombu_transport.transport")  # already loaded for a RaftMQ URL
     if module is not None and issubclass(transport, module.Transport):
         return True
     if re.match(r"raftmqs?:/(?!/)", str(connection.hostname)):
-        # Kombu uses the whole string as the host name of a RabbitMQ server.
+        # Kombu would treat the whole string as a RabbitMQ host name.
         logger.error("the broker's URL needs two slashes after the colon: raftmq://HOST//")
     return False

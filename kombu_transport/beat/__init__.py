@@ -1,4 +1,4 @@
-"""The scheduler for `celery beat -S raftmq`, of which several instances can run."""
+"""A `celery beat` scheduler with failover: `celery beat -S raftmq`."""
 
 from kombu_transport.beat.scheduler import RaftMQScheduler
 

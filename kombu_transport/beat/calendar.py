@@ -1,8 +1,8 @@
-"""Maps the wall-clock times of a schedule to instants in UTC, across daylight saving changes.
+"""Conversion of wall-clock schedule times to UTC across daylight saving transitions.
 
-A wall-clock time that a change skips keeps the offset from before the change, so 02:30 becomes
-03:30. A time that a change repeats has two instants. The calculation is not left to Celery,
-because its versions disagree on these days and schedulers must compute the same due times.
+A time that a transition skips keeps the earlier offset, so 02:30 becomes 03:30. A repeated time
+maps to two instants. Celery's own calculation is not used because its versions disagree on
+transition days, and all schedulers must compute the same due times.
 """
 
 from __future__ import annotations
@@ -15,30 +15,34 @@ DAY: Final = timedelta(days=1)
 HOUR: Final = timedelta(hours=1)
 MINUTE: Final = timedelta(minutes=1)
 SEARCH_DAYS: Final = 41 * 366
-"""The longest gap of a valid crontab is 40 years: February 29 on a given day of the week."""
+"""Days to search. The longest gap in a valid crontab is 40 years (February 29 on a given
+weekday).
+"""
 
 
 def next_crontab_time(crontab: Any, last: datetime, zone: tzinfo) -> datetime:
-    """Return the first instant after `last` that matches a crontab.
+    """Return the first instant after `last` that matches the crontab.
 
-    As in cron, a crontab with a wildcard hour or minute keeps running through a repeated hour, and
-    one with fixed times runs only at their first occurrence. Raise `ValueError` if no date matches.
+    As in cron, a crontab with a wildcard hour or minute keeps firing during a repeated hour,
+    whereas fixed times fire only on their first occurrence. Raises `ValueError` if no date matches.
     """
     repeats = len(crontab.hour) == 24 or str(crontab._orig_minute).startswith("*")
-    # Near a change, an earlier wall-clock time can be a later instant.
+    # Near a transition, an earlier wall-clock time can map to a later instant.
     start = last.replace(tzinfo=None) + min(_offsets_around(last, zone))
     candidates: list[datetime] = []
     for wall in _matching_times(crontab, start):
         instants = _instants(wall, zone)
         candidates += [each for each in instants[: 2 if repeats else 1] if each > last]
         if instants[0] > last and _wall_time(instants[0], zone) == wall:
-            return min(candidates)  # every later wall-clock time is a later instant
+            return min(candidates)  # all later wall-clock times map to later instants
     raise ValueError(f"{crontab!r} matches no date")
 
 
 def next_relative_time(every: timedelta, last: datetime, zone: tzinfo) -> datetime:
-    """Return the end of an interval with `relative=True`, which Celery rounds down to the local
-    day, hour, minute or second."""
+    """Return the next due time of an interval schedule with `relative=True`.
+
+    Like Celery, this rounds down to the local day, hour, minute or second.
+    """
     end = last + every
     if every >= DAY:
         midnight = datetime.combine(_wall_time(last, zone) + every, time())
@@ -50,7 +54,7 @@ def next_relative_time(every: timedelta, last: datetime, zone: tzinfo) -> dateti
 
 
 def _matching_times(crontab: Any, start: datetime) -> Iterator[datetime]:
-    """Yield the naive times after `start` that match a crontab, in ascending order."""
+    """Yield the naive datetimes after `start` that match the crontab, in ascending order."""
     hours, minutes = sorted(crontab.hour), sorted(crontab.minute)
     for number in range(SEARCH_DAYS):
         day = start.date() + number * DAY
@@ -66,15 +70,15 @@ def _matching_times(crontab: Any, start: datetime) -> Iterator[datetime]:
 
 
 def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
-    """Return the one or two instants of a naive time, in ascending order."""
-    # `replace(tzinfo=zone)` would be shorter, but is wrong for the zones of pytz.
+    """Return the one or two UTC instants for a naive local time, in ascending order."""
+    # `replace(tzinfo=zone)` would be simpler, but gives wrong results for pytz time zones.
     as_utc = wall.replace(tzinfo=timezone.utc)
     before, after = (as_utc - offset for offset in _offsets_around(as_utc, zone))
     return sorted(each for each in {before, after} if _wall_time(each, zone) == wall) or [before]
 
 
 def _offsets_around(instant: datetime, zone: tzinfo) -> list[timedelta]:
-    """Return the UTC offsets of a zone one day before and one day after an instant."""
+    """Return the zone's UTC offsets one day before and one day after `instant`."""
     return [(instant + step).astimezone(zone).utcoffset() or timedelta() for step in (-DAY, DAY)]
 
 

@@ -1,4 +1,4 @@
-"""Describes the entries of a schedule for people, so that a node needs none of their objects."""
+"""Human-readable descriptions of schedule entries, which nodes can display without Celery."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ MONTHS: Final = (
 )
 UNITS: Final = (("day", 86_400), ("hour", 3600), ("minute", 60))
 TIMES_MAX: Final = 6
-"""Times of day that are named one by one."""
+"""Maximum number of times of day that are listed individually."""
 
 
 def description_of(
     entries: Collection[Any], token: int, polled: Collection[str] = ()
 ) -> Description:
-    """Return the description of a scheduler's entries.
+    """Build the description of a scheduler's entries.
 
-    token: of its lock. polled: the names of the entries with a custom `is_due`.
+    Args:
+        entries: The schedule entries.
+        token: The fencing token of the scheduler's lock.
+        polled: The names of entries that override `is_due`.
     """
     described = [
         DescribedEntry(
@@ -48,7 +51,7 @@ def _every_us(schedule: Any) -> int:
 
 
 def schedule_text(schedule: Any) -> str:
-    """Return when a schedule is due, as in "at 04:00 on Monday to Friday (Europe/Berlin)"."""
+    """Describe a schedule, for example "at 04:00 on Monday to Friday (Europe/Berlin)"."""
     try:
         if type(schedule) is interval:
             return _interval_text(schedule.run_every.total_seconds())
@@ -56,8 +59,8 @@ def schedule_text(schedule: Any) -> str:
             return _crontab_text(schedule)
         if type(schedule) is solar:
             return f"at {schedule.event.replace('_', ' ')} at {schedule.lat:g}, {schedule.lon:g}"
-        return repr(schedule)  # a subclass may be due at any time
-    except Exception:  # noqa: BLE001  of the application's class
+        return repr(schedule)  # a subclass may compute its due times differently
+    except Exception:  # noqa: BLE001  from a custom schedule class
         return type(schedule).__name__
 
 
@@ -71,7 +74,7 @@ def _crontab_text(schedule: Any) -> str:
     minutes, hours = sorted(schedule.minute), sorted(schedule.hour)
     days = []
     if len(schedule.day_of_week) < 7:
-        # Monday comes first, so that a weekend is "Saturday and Sunday".
+        # Start the week on Monday so that a weekend reads "Saturday and Sunday".
         week = (day or 7 for day in schedule.day_of_week)
         days.append(f"on {_ranges(week, (*DAYS, DAYS[0]))}")
     if len(schedule.day_of_month) < 31:
@@ -102,13 +105,13 @@ def _times_text(minutes: Sequence[int], hours: Sequence[int]) -> str:
 
 
 def _step(numbers: Sequence[int], cycle: int) -> int:
-    """Return the distance of numbers that divide a cycle evenly from 0 on; else 0."""
+    """Return the step if `numbers` start at 0 and divide `cycle` evenly, otherwise 0."""
     steps = {later - number for number, later in pairwise([*numbers, cycle])}
     return steps.pop() if len(numbers) > 1 and numbers[0] == 0 and len(steps) == 1 else 0
 
 
 def _ranges(numbers: Iterable[int], names: Sequence[str] = ()) -> str:
-    """Return numbers or their names, as in "1 to 5, 8 and 9"."""
+    """Format numbers, or their names, as ranges such as "1 to 5, 8 and 9"."""
     runs: list[list[int]] = []
     for number in sorted(numbers):
         if runs and runs[-1][-1] == number - 1:

@@ -1,13 +1,14 @@
-"""Computes when the entries of a schedule are due.
+"""Due time calculation for schedule entries.
 
-    due time of the last task --the schedule alone--> next due time --> next ...
+    previous due time --schedule--> next due time --schedule--> ...
 
-A due time depends only on the due time before and on the schedule, never on a clock. So two
-schedulers that replace each other compute the same due times. After a pause, all missed due times
-of the last `catch_up` seconds are made up for. If there are none, only the latest missed one is.
+A due time depends only on the previous due time and the schedule, never on a clock, so a scheduler
+that takes over computes the same times as its predecessor. After an outage, all due times missed in
+the last `catch_up` seconds are sent. If there are none in that window, only the most recent missed
+time is sent.
 
-All arithmetic is in UTC. Python compares and subtracts two datetimes of the same zone by their wall
-clocks, which is wrong across a daylight saving change.
+All arithmetic is in UTC, because Python compares and subtracts datetimes of the same zone by wall
+clock, which is wrong across a daylight saving transition.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from kombu_transport.beat.calendar import DAY, next_crontab_time, next_relative_
 EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 MICROSECOND = timedelta(microseconds=1)
 LEAST = timedelta(seconds=1)
-"""The shortest time between two due times of an entry."""
+"""Minimum step when a schedule returns a due time that is not after the previous one."""
 
 
 class Clock:
-    """A replacement for a schedule's `nowfun` that can be stopped at a time."""
+    """A replacement for a schedule's `nowfun` that can be frozen at a given time."""
 
     def __init__(self, now: Callable[[], datetime]) -> None:
         self._now = now
@@ -39,15 +40,16 @@ class Clock:
 
 
 def to_utc(time: datetime) -> datetime:
-    """Return a time in UTC. As in Celery, a naive time is in UTC already."""
+    """Convert a datetime to UTC. As in Celery, a naive datetime is assumed to be in UTC."""
     return time.astimezone(timezone.utc) if time.tzinfo else time.replace(tzinfo=timezone.utc)
 
 
 def to_schedule_time(schedule: Any, time: datetime) -> datetime:
-    """Return a time in the zone of a schedule, to be passed to the schedule's own methods."""
+    """Convert a datetime to the schedule's time zone, for use with the schedule's methods."""
     local = time.astimezone(_zone_of(schedule))
-    # Before Celery 5.7 these methods add to the wall clock and drop `fold`, so in a repeated hour
-    # they return a time in the past. With a fixed offset, the wall clock measures elapsed time.
+    # Before Celery 5.7, these methods use wall-clock arithmetic and drop `fold`, so during a
+    # repeated hour they return a time in the past. A fixed offset makes the wall clock match
+    # elapsed time.
     if local.fold or (isinstance(schedule, interval) and not schedule.relative):
         return local.astimezone(timezone(local.utcoffset() or timedelta()))
     return local
@@ -63,7 +65,7 @@ def _inherits(schedule: Any, base: type, *methods: str) -> bool:
 
 
 def next_due(schedule: Any, last: datetime) -> datetime:
-    """Return the first due time after `last`, in UTC."""
+    """Return the schedule's first due time after `last`, in UTC."""
     last = to_utc(last)
     if _inherits(schedule, crontab, "remaining_estimate", "remaining_delta"):
         due = next_crontab_time(schedule, last, _zone_of(schedule))
@@ -77,7 +79,7 @@ def next_due(schedule: Any, last: datetime) -> datetime:
 
 
 def _remaining_at(schedule: Any, last: datetime) -> timedelta:
-    """Return the schedule's own estimate, with its clock stopped at the last run."""
+    """Return the schedule's `remaining_estimate` with its clock frozen at the last run."""
     clock = schedule.nowfun
     if not isinstance(clock, Clock):
         clock = schedule.nowfun = Clock(clock or schedule.app.now)
@@ -90,8 +92,7 @@ def _remaining_at(schedule: Any, last: datetime) -> timedelta:
 
 
 def due_after(schedule: Any, last: datetime, now: datetime, catch_up: timedelta) -> datetime:
-    """Return the next due time to send a task for, in UTC: the first one after `last` that is not
-    skipped."""
+    """Return the first due time after `last` that the catch-up rule does not skip, in UTC."""
     last, now = to_utc(last), to_utc(now)
     first = next_due(schedule, last)
     horizon = now - catch_up
@@ -100,7 +101,8 @@ def due_after(schedule: Any, last: datetime, now: datetime, catch_up: timedelta)
     if isinstance(schedule, interval) and schedule.run_every >= MICROSECOND:
         every: timedelta = schedule.run_every
         due = first
-        # Skip most of the missed intervals in one step, unless they are calendar days.
+        # Skip most missed intervals in one step. Calendar days vary in length, so they cannot be
+        # skipped this way.
         if (missed := (horizon - first) // every) > 1 and not (schedule.relative and every >= DAY):
             due = next_due(schedule, first + (missed - 2) * every)
         while due <= horizon and (later := next_due(schedule, due)) <= now:
@@ -113,7 +115,7 @@ def due_after(schedule: Any, last: datetime, now: datetime, catch_up: timedelta)
     while True:
         due = next_due(schedule, max(last, horizon - back))
         if due <= now:
-            break  # this is true at the latest for `last` itself
+            break  # guaranteed once the search reaches `last`
         back *= 2
     while (later := next_due(schedule, due)) <= now:
         due = later
@@ -121,7 +123,7 @@ def due_after(schedule: Any, last: datetime, now: datetime, catch_up: timedelta)
 
 
 def to_us(time: datetime) -> int:
-    """Return the exact number of microseconds since 1970."""
+    """Return the exact number of microseconds since the Unix epoch."""
     return (time - EPOCH) // MICROSECOND
 
 

@@ -1,10 +1,11 @@
-"""Elects the active scheduler of an application: the one that holds a lock.
+"""Leader election for beat schedulers. The scheduler that holds the lock is active.
 
-    on standby --elected--> active --silent for the ttl, or lock lost--> on standby
-                               \\--resigns: another one is active at once
+    standby --elected--> active --lease expires or lock is lost--> standby
+                           \\--resigns: another scheduler takes over immediately
 
-The lock is in the domain `celery-beat`; its name is set in `raftmq_beat`. Before each task the
-scheduler checks that it is still active. This check uses only the local clock and does not wait.
+The lock is in the `celery-beat` domain, and its name comes from the `raftmq_beat` setting. Before
+sending each task, the scheduler checks that it is still active. The check uses only the local clock
+and does not block.
 """
 
 from __future__ import annotations
@@ -27,17 +28,16 @@ __all__ = ["DOMAIN", "BeatElection", "BeatState"]
 
 
 class BeatState(Enum):
-    """The state of a scheduler."""
+    """A scheduler's role in the election."""
 
     ACTIVE = "active"
-    ELECTED = "elected"  #: active, and elected by this call
-    UNSURE = "unsure"  #: its lease was not renewed in time, so it must not send tasks now
+    ELECTED = "elected"  #: became active during this call
+    UNSURE = "unsure"  #: the lease was not renewed in time, so tasks must not be sent
     STANDBY = "standby"
 
 
 class BeatElection:
-    """Takes part in the election for this process. It opens a session of its own when it is first
-    needed."""
+    """This process's candidacy in the election. It opens a dedicated session on first use."""
 
     def __init__(self, app: Any, options: BeatOptions) -> None:
         self._app, self._options = app, options
@@ -48,24 +48,23 @@ class BeatElection:
 
     @property
     def client(self) -> Client:
-        """The session that holds the lock. Call `state` first."""
+        """The client whose session holds the lock. Available only after `state` was called."""
         assert self._client is not None
         return self._client
 
     @property
     def token(self) -> int:
-        """The fencing token of this scheduler's lock; 0 if it has none."""
+        """The fencing token of this scheduler's lock, or 0 if it does not hold the lock."""
         return 0 if self._leadership is None else self._leadership.token
 
     def is_active(self) -> bool:
-        """Whether this scheduler certainly holds the lock now."""
+        """Return whether this scheduler is guaranteed to hold the lock at this moment."""
         return self._leadership is not None and self._leadership.leads
 
     def state(self, wait: float) -> BeatState:
-        """Return the present state. If the scheduler is on standby, wait up to `wait` seconds to be
-        elected.
+        """Return the current state, campaigning for up to `wait` seconds if on standby.
 
-        Raise `Unavailable` if the cluster cannot be reached.
+        Raises `Unavailable` if the cluster is unreachable.
         """
         if self._leadership is not None:
             state = self._leadership.state
@@ -91,7 +90,7 @@ class BeatElection:
         return BeatState.ELECTED
 
     def end(self) -> None:
-        """Resign, so that another scheduler is active at once. This never raises an error."""
+        """Resign so that another scheduler can take over immediately. Never raises."""
         self._leadership = None
         if self._client is not None:
             if self._election is not None:

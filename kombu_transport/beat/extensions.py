@@ -1,4 +1,4 @@
-"""Detects the ways in which an application extends Celery's scheduler."""
+"""Detection of application customizations that affect the beat scheduler."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ _STANDARD_IS_DUE: Final = frozenset(
 
 
 def overrides_is_due(scheduler: Any, entry: Any) -> bool:
-    """Whether the application decides when an entry is due: in its schedule, the entry or the
-    scheduler."""
+    """Return whether the entry, its schedule or the scheduler has a custom `is_due` method."""
     methods = (getattr(each, "is_due", None) for each in (entry.schedule, entry, scheduler))
     return any(
         method is not None and getattr(method, "__func__", None) not in _STANDARD_IS_DUE
@@ -24,7 +23,7 @@ def overrides_is_due(scheduler: Any, entry: Any) -> bool:
 
 
 def has_django_celery_beat() -> bool:
-    """Whether this is a Django project with django-celery-beat among its installed apps.
+    """Return whether django-celery-beat is an installed app of the current Django project.
 
     Its tables are not queried, because rows can be added at any time and a slow database must not
     delay the scheduler.

@@ -1,4 +1,4 @@
-"""The options of the scheduler for `celery beat`: a dict in `app.conf.raftmq_beat`."""
+"""Beat scheduler options, read from the `app.conf.raftmq_beat` dictionary."""
 
 from __future__ import annotations
 
@@ -13,23 +13,24 @@ SETTING = "raftmq_beat"
 
 
 class BeatOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options. Durations are in seconds."""
+    """Options of the beat scheduler. Durations are in seconds."""
 
     name: str = ""
-    """Schedulers with the same name in one virtual host elect one of them, which continues the work
-    of the last one. The default is the name of the application."""
+    """Election name, by default the application's name. Schedulers with the same name and virtual
+    host elect one active scheduler, which resumes where its predecessor stopped.
+    """
 
     ttl: float = 10.0
-    """The active scheduler is replaced if it does not answer for this long."""
+    """Time after which an unresponsive active scheduler is replaced."""
 
     catch_up: float = 60.0
-    """After a time without an active scheduler, tasks that were due in the last `catch_up` seconds
-    are sent."""
+    """Catch-up window. After a period with no active scheduler, tasks that were due within this
+    window are still sent.
+    """
 
 
 def beat_options(app: Any) -> BeatOptions:
-    """Return the options of an application. Raise `ConfigError` for an unknown option or a value of
-    a wrong type."""
+    """Return the application's beat options. Raises `ConfigError` if one is unknown or invalid."""
     given = app.conf.get(SETTING) or {}
     known = [field.name for field in msgspec.structs.fields(BeatOptions)]
     for key in given:

@@ -1,4 +1,4 @@
-"""Selects the next entry of a schedule to process, at a constant cost for each due entry."""
+"""A queue of due schedule entries, with constant amortized cost per due entry."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 
 class Wakeup(NamedTuple):
-    """When an entry needs attention. It is valid while the entry and its schedule are the same."""
+    """An entry's next processing time. Valid until the entry or its schedule is replaced."""
 
     at: datetime
     entry: Any
@@ -17,14 +17,14 @@ class Wakeup(NamedTuple):
 
 
 class DueQueue:
-    """The entries that were due at the last scan, the earliest first.
+    """The entries that were due at the last scan, earliest first.
 
-    Applications add, replace and remove entries without notice, so only a scan finds all changes.
-    One scan serves every entry that is due at that time.
+    Applications add, replace and remove entries without notifying the scheduler, so only a full
+    scan detects every change. A single scan serves all entries that are due at that time.
     """
 
     def __init__(self, compute: Callable[[Any, datetime], datetime]) -> None:
-        """compute: returns when an entry needs attention, given the entry and the current time."""
+        """Create an empty queue. `compute(entry, now)` returns an entry's next processing time."""
         self._compute = compute
         self._wakeups: dict[str, Wakeup] = {}
         self._due: deque[Wakeup] = deque()
@@ -33,7 +33,7 @@ class DueQueue:
         return len(self._due)
 
     def scan(self, entries: Mapping[str, Any], now: datetime) -> datetime | None:
-        """Queue the due entries. Return the earliest time of any entry, or None without entries."""
+        """Queue the due entries and return the earliest wakeup time (None if there is none)."""
         cached, self._wakeups = self._wakeups, {}
         for entry in list(entries.values()):
             wakeup = cached.get(entry.name)
@@ -45,7 +45,7 @@ class DueQueue:
         return min((wakeup.at for wakeup in self._wakeups.values()), default=None)
 
     def pop(self, entries: Mapping[str, Any]) -> Any:
-        """Return the next due entry that is still in the schedule, or None."""
+        """Remove and return the next due entry that is still in the schedule, or None."""
         while self._due:
             entry = self._due.popleft().entry
             if entries.get(entry.name) is entry:
@@ -53,5 +53,5 @@ class DueQueue:
         return None
 
     def defer(self, entry: Any, until: datetime) -> None:
-        """Leave an entry out of the scans before this time."""
+        """Exclude an entry from scans until the given time."""
         self._wakeups[entry.name] = Wakeup(until, entry, entry.schedule)

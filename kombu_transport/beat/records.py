@@ -1,8 +1,8 @@
-"""Records that the schedulers of an application share: what was sent last for each entry.
+"""The last run of each schedule entry, stored in the cluster and shared by all schedulers.
 
-`broker.client.schedules` has their keys and fields. A record is written after the task was
-confirmed. If the scheduler dies before it writes the record, the next one sends the task again with
-the same deduplication id, and the broker drops it.
+`broker.client.schedules` defines the keys and fields. A record is written after its task is
+confirmed. If the scheduler crashes in between, its successor resends the task with the same
+deduplication id, and the broker drops the duplicate.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from broker.client.schedules import Record, record_key
 __all__ = ["Record", "Records"]
 
 KEPT_S = 90 * 86_400.0
-"""Records of removed entries expire after this time. The others are written again before."""
+"""Lifetime of a record in seconds. Records of entries that still exist are refreshed earlier."""
 
 
 class Records:
-    """Reads and writes the records of one application."""
+    """Storage for the schedule records of one application."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -29,8 +29,10 @@ class Records:
         self._under_way: list[tuple[str, Record, Asked[bool]]] = []
 
     def load(self, client: Client, entries: Iterable[str]) -> dict[str, Record]:
-        """Return the existing records by entry. Forget unsaved ones, because another scheduler was
-        active meanwhile."""
+        """Return the stored records by entry name.
+
+        Unsaved records are discarded, because another scheduler may have been active since.
+        """
         self._unsaved, self._under_way = {}, []
         names = list(entries)
         values = client.results.get_many([record_key(self._name, name) for name in names])
@@ -41,12 +43,14 @@ class Records:
         }
 
     def save(self, client: Client, entry: str, record: Record) -> None:
-        """Begin to write a record; `settle` waits for it. If this raises an error of the client,
-        the record is kept and written later."""
+        """Start writing a record. Call `settle` to wait for the write.
+
+        If this raises a client error, the record is kept and written later.
+        """
         waits = entry in self._unsaved
         self._unsaved[entry] = record
         if waits:
-            self.settle(client)  # two writes of one record could arrive in the wrong order
+            self.settle(client)  # concurrent writes of one record could be reordered
             return
         data = msgspec.json.encode(record)
         asked = client.results.put_nowait(
@@ -55,8 +59,7 @@ class Records:
         self._under_way.append((entry, record, asked))
 
     def settle(self, client: Client) -> None:
-        """Return when all records are written. If this raises an error of the client, the other
-        records are kept."""
+        """Wait until all records are written. After a client error, unwritten records are kept."""
         under_way, self._under_way = self._under_way, []
         for entry, record, asked in under_way:
             asked.wait()

@@ -1,19 +1,20 @@
-"""A scheduler for `celery beat` that can run on several machines: `celery -A app beat -S raftmq`.
+"""A `celery beat` scheduler that can run on several machines: `celery -A app beat -S raftmq`.
 
-    elected --> reads what was sent last --> waits for the next due time --> sends --> saves it
-       ^                                             ^                                   |
-       |                                             +-----------------------------------+
-       +-- on standby <-- lost its lock, or resigned
+    elected --> load last runs --> wait for the next due time --> publish --> save the run
+       ^                                      ^                                   |
+       |                                      +-----------------------------------+
+       +-- standby <-- lock lost, or resigned
 
-One scheduler is active, and the others are on standby. The active one publishes each due task once,
-with a confirm and a deduplication id. The id consists of the entry and its due time (`beat_due`)
-and is remembered for an hour. If the active scheduler dies or pauses, the next one continues after
-the last saved due time. If both send the same task, the broker drops the second message.
+One scheduler is active and the others are on standby. The active scheduler publishes each due task
+once, with a confirm and a deduplication id. The id combines the entry name and due time
+(`beat_due`), and the broker remembers it for an hour. If the active scheduler crashes or stalls,
+its successor resumes from the last saved due time. If both publish the same task, the broker drops
+the duplicate.
 
-If the application overrides `is_due`, due times cannot be computed. Such an entry is polled as
-Celery's scheduler polls it, and its deduplication id contains the time of the previous run.
+Due times cannot be computed for an entry that overrides `is_due`. Such an entry is polled, as in
+Celery's own scheduler, and its deduplication id contains the time of the previous run instead.
 
-The active scheduler also describes its entries in the cluster, for `raftmq schedule list`.
+The active scheduler also stores a description of its entries for `raftmq schedule list`.
 """
 
 from __future__ import annotations
@@ -47,20 +48,20 @@ logger = get_logger(__name__)
 
 WINDOW_MS = 3_600_000
 STANDBY_S = 10.0
-"""Longest time for one attempt to be elected, and for one sleep."""
+"""Maximum duration of one election attempt or one sleep, in seconds."""
 PAUSE_S = 1.0
-"""Pause after an error. While the lock is in jeopardy, the pause is half as long."""
+"""Seconds to wait after an error. The wait is halved while the lock is in jeopardy."""
 RENEWED_S = 86_400.0
-"""Records are written again after this time, before they expire."""
+"""Interval in seconds at which records are rewritten so that they do not expire."""
 DEDUPLICATION_ID_MAX = 250
 POLL_MIN_S = 0.01
-"""Shortest pause between two calls of an entry's `is_due`, so that an answer of 0 cannot spin."""
+"""Minimum delay between calls to an entry's `is_due`, so that a delay of 0 cannot busy-loop."""
 POLL_MAX_S = 100 * 365 * 86_400.0
-"""Longest pause after a run, so that an infinite answer of `is_due` cannot overflow a date."""
+"""Maximum delay after a run, so that an infinite delay from `is_due` cannot overflow a date."""
 
 
 class Firing(NamedTuple):
-    """What became of a due time: the last three fields of a `Record`."""
+    """The outcome of one due time. These are the last three fields of a `Record`."""
 
     task_id: str = ""
     sent_us: int = 0
@@ -68,20 +69,22 @@ class Firing(NamedTuple):
 
 
 class RaftMQScheduler(Scheduler):
-    """The scheduler. See docs/tasks.md, and `kombu_transport.beat.options` for the setting
-    `raftmq_beat`."""
+    """A beat scheduler with leader election and failover.
+
+    See docs/tasks.md for usage, and `kombu_transport.beat.options` for the `raftmq_beat` setting.
+    """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
-        """Raise `ConfigError` if an option is wrong. This does not connect."""
+        """Create the scheduler without connecting. Raises `ConfigError` for an invalid option."""
         self.options = beat_options(app)
         self.duties = BeatElection(app, self.options)
         self.records = Records(self.options.name)
         self._queue = DueQueue(self._wakeup_time)
-        self._outcome: Any = None  #: the result or error of the last `apply_async`
-        self._declined: set[str] = set()  #: entries whose `is_due` skipped their estimated time
-        self._firings: dict[str, Firing] = {}  #: the last one of each entry
-        self._described: set[str] = set()  #: the entries that the cluster knows
-        self._knows = False  #: whether the records were read since the last election
+        self._outcome: Any = None  #: result or exception of the last `apply_async`
+        self._declined: set[str] = set()  #: entries whose `is_due` declined the estimated time
+        self._firings: dict[str, Firing] = {}  #: latest outcome of each entry
+        self._described: set[str] = set()  #: entries in the stored description
+        self._knows = False  #: whether the records have been loaded since the last election
         self._renewed: Any = None
         super().__init__(app, *args, **kwargs)
 
@@ -95,7 +98,7 @@ class RaftMQScheduler(Scheduler):
             logger.warning("beat: this scheduler %s", DATABASE_IGNORED)
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
-        """Send the task of an entry, and keep the outcome, which `apply_entry` only logs."""
+        """Send an entry's task and record the outcome, which `apply_entry` would only log."""
         try:
             self._outcome = super().apply_async(*args, **kwargs)
         except SchedulingError as error:
@@ -104,9 +107,9 @@ class RaftMQScheduler(Scheduler):
         return self._outcome
 
     def tick(self, *_: Any, **__: Any) -> float:
-        """Send one due task. Return the seconds until the next call.
+        """Send at most one due task, and return the number of seconds until the next tick.
 
-        A scheduler on standby returns within `STANDBY_S`.
+        On standby, the call returns within `STANDBY_S` seconds.
         """
         try:
             state = self.duties.state(min(STANDBY_S, self.max_interval))
@@ -120,14 +123,14 @@ class RaftMQScheduler(Scheduler):
                 self._take_over()
             return self._turn()
         except AccessRefused:
-            raise  # a later try would get the same answer, so the process ends with it
+            raise  # retrying cannot succeed, so let the process exit
         except (Unavailable, Refused, OperationalError, OSError) as error:
             logger.error("beat: cannot send due tasks, trying again in %g s: %s", PAUSE_S, error)
             self._disconnect()
             return PAUSE_S
 
     def close(self) -> None:
-        """Save what is not saved yet, and let another scheduler take over."""
+        """Write any unsaved records and resign, so that another scheduler can take over."""
         if self.duties.is_active():
             try:
                 self.records.settle(self.duties.client)
@@ -146,10 +149,10 @@ class RaftMQScheduler(Scheduler):
         connection.transport_options = {**connection.transport_options, "confirm_publish": True}
         return connection
 
-    # --- turns ----------------------------------------------------------------------------
+    # --- scheduling loop ------------------------------------------------------------------
 
     def _take_over(self) -> None:
-        """Continue where the last active scheduler stopped. New entries begin now."""
+        """Resume where the previous active scheduler stopped. New entries start from now."""
         self._queue, self._declined = DueQueue(self._wakeup_time), set()
         known = self.records.load(self.duties.client, self.schedule)
         self._firings = {name: Firing(r.task_id, r.sent_us, r.fault) for name, r in known.items()}
@@ -163,7 +166,7 @@ class RaftMQScheduler(Scheduler):
         self._knows = True
 
     def _note_all(self) -> None:
-        """Write the records of all entries, also those that exist already."""
+        """Write the records of all entries, which also refreshes the existing ones."""
         self._renewed = self._now()
         for entry in list(self.schedule.values()):
             self._note(entry)
@@ -171,7 +174,7 @@ class RaftMQScheduler(Scheduler):
         self._describe()
 
     def _describe(self) -> None:
-        """Tell the cluster the entries. Tasks are sent even if it refuses that."""
+        """Store the schedule's description in the cluster. A rejection does not stop scheduling."""
         entries = dict(self.schedule)
         polled = {entry.name for entry in entries.values() if overrides_is_due(self, entry)}
         description = replace(
@@ -197,8 +200,8 @@ class RaftMQScheduler(Scheduler):
             if wakeup is None or wakeup > now:
                 self.records.settle(self.duties.client)
                 wait = self.max_interval if wakeup is None else (wakeup - now).total_seconds()
-                # Do not sleep longer, because the scheduler may lose its lock meanwhile and must be
-                # a candidate again.
+                # Limit the sleep, because the scheduler may lose its lock and need to campaign
+                # again.
                 return float(min(wait, self.max_interval, STANDBY_S))
         entry = self._queue.pop(self.schedule)
         if entry is None:
@@ -219,16 +222,17 @@ class RaftMQScheduler(Scheduler):
         try:
             return due_after(entry.schedule, entry.last_run_at, now, catch_up)
         except Exception:
-            # One faulty schedule must not stop the others.
+            # One broken schedule must not block the others.
             logger.exception("beat: cannot compute when %r is due; check its schedule", entry.name)
             return now + timedelta(seconds=self.max_interval)
 
     def _poll(self, entry: Any, now: datetime) -> None:
-        """Call the application's `is_due`, and publish the task if it returns true."""
+        """Call the custom `is_due` method, and publish the task if it is due."""
         try:
             is_due, delay = self.is_due(entry)
-            # After a run, only the delay may prevent the next one. A crontab checks the last run
-            # itself, and before Celery 5.7 its delay ignores daylight saving changes.
+            # After a run, the delay may be all that prevents an immediate rerun. Crontabs are
+            # exempt: they check the last run themselves, and before Celery 5.7 their delay ignores
+            # daylight saving transitions.
             is_binding = is_due and not isinstance(entry.schedule, crontab)
             longest = POLL_MAX_S if is_binding else self.max_interval
             delay = self.max_interval if delay is None else min(longest, float(delay))
@@ -236,18 +240,18 @@ class RaftMQScheduler(Scheduler):
             logger.exception("beat: cannot compute when %r is due; check its schedule", entry.name)
             is_due, delay = False, self.max_interval
         if is_due:
-            now = self._now()  # `is_due` has read a later clock, and must not see this run as early
+            now = self._now()  # `is_due` read the clock later and must not see this run as early
             firing = self._publish(entry, now, f"after:{to_us(to_utc(entry.last_run_at))}")
             if firing is None:
                 return
             entry = self._record_run(entry, now, firing)
         elif entry.name not in self._declined and self._next_us(entry) <= to_us(now):
             self._declined.add(entry.name)
-            self._note(entry)  # otherwise `schedule list` would show it as overdue
+            self._note(entry)  # otherwise `schedule list` would show the entry as overdue
         self._queue.defer(entry, now + timedelta(seconds=max(POLL_MIN_S, delay)))
 
     def _fire(self, entry: Any, due: datetime, now: datetime) -> None:
-        """Publish the task, unless its deadline is over. In both cases this due time is done."""
+        """Publish the task unless its starting deadline has passed, then record the due time."""
         deadline = self.app.conf.get("beat_cron_starting_deadline")
         late = (now - due).total_seconds()
         if deadline is not None and isinstance(entry.schedule, crontab) and late > deadline:
@@ -264,7 +268,7 @@ class RaftMQScheduler(Scheduler):
             self._record_run(entry, due, firing)
 
     def _record_run(self, entry: Any, at: datetime, firing: Firing) -> Any:
-        """Advance an entry past a run and save its record. Return the new entry."""
+        """Advance an entry past a run, save its record, and return the updated entry."""
         self._firings[entry.name] = firing
         self._declined.discard(entry.name)
         entry = self._advance(entry, at, entry.total_run_count + 1)
@@ -272,12 +276,12 @@ class RaftMQScheduler(Scheduler):
         return entry
 
     def _publish(self, entry: Any, due: datetime, run_id: str) -> Firing | None:
-        """Publish the task. Return None if this scheduler is not active any more. Raise an error
-        if the broker cannot be reached.
+        """Publish an entry's task. Return None if this scheduler is no longer active.
 
-        run_id: identifies this run of the entry, and is the same in every scheduler.
+        `run_id` identifies this run of the entry and is identical on all schedulers. Raises an
+        exception if the broker is unreachable.
         """
-        producer = self.producer  # connects
+        producer = self.producer  # opens the connection
         if not self.duties.is_active():
             return None
         id = f"beat:{self.options.name}:{entry.name}:"
@@ -287,12 +291,12 @@ class RaftMQScheduler(Scheduler):
             BEAT_DUE: due.astimezone(self.app.timezone).isoformat(),
             **(entry.options.get("headers") or {}),
         }
-        # No retries, because a retry connects again after a pause of any length.
+        # Disable retries: a retry reconnects after an arbitrarily long delay.
         options = {**entry.options, "headers": headers, "retry": False}
         sent = type(entry)(**dict(entry, options=options))
         sent_us, self._outcome = to_us(self._now()), None
         try:
-            # Monitors such as Sentry wrap this method, and expect the producer as a keyword.
+            # Monitoring tools such as Sentry wrap this method and expect `producer` as a keyword.
             self.apply_entry(sent, producer=producer)
         except Exception as error:
             logger.exception("beat: apply_entry failed for %s", entry.name)
@@ -316,14 +320,14 @@ class RaftMQScheduler(Scheduler):
         )
 
     def _advance(self, entry: Any, last: datetime, count: int) -> Any:
-        """Replace the entry by one that was sent last at this time, and return it."""
+        """Replace an entry with a copy whose last run is `last`, and return the copy."""
         last = to_schedule_time(entry.schedule, last)
         new = type(entry)(**dict(entry, last_run_at=last, total_run_count=count))
         self.schedule[entry.name] = new
         return new
 
     def _next_us(self, entry: Any) -> int:
-        """Return the next due time for `schedule list`, or 0 if it is unknown."""
+        """Return the entry's next due time in Unix microseconds, or 0 if it is unknown."""
         if entry.name in self._declined:
             return 0
         try:
@@ -338,7 +342,7 @@ class RaftMQScheduler(Scheduler):
         self.records.save(self.duties.client, entry.name, record)
 
     def _disconnect(self) -> None:
-        """Drop the connection, so that the next publish opens another one."""
+        """Discard the connection so that the next publish reconnects."""
         self.__dict__.pop("producer", None)
         connection = self.__dict__.pop("connection", None)
         if connection is not None:

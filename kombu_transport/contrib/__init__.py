@@ -1,1 +1,1 @@
-"""Support for other libraries: Django, Flower and OpenTelemetry."""
+"""Integrations with Django, Flower and OpenTelemetry."""

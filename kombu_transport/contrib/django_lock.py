@@ -1,14 +1,14 @@
-"""The lock that `cache.lock()` of `kombu_transport.django_cache` returns.
+"""The lock returned by `cache.lock()` in `kombu_transport.django_cache`.
 
-It has the methods of the locks of django-redis, so that programs need not change:
+It has the same methods as a django-redis lock, so existing code keeps working:
 
     free --acquire--> held --release--> free
                        |---timeout--> free; `check` and `release` raise `LockLost`
-                       `---its process died--> free some seconds later, even before the timeout
+                       `---holder crashes--> free within seconds, regardless of the timeout
 
-In the cluster the lock has no time limit. The client renews it, and releases it after the timeout.
-`check` returns a fencing token, with which other services can refuse a holder that has lost the
-lock and still works.
+The cluster does not enforce the timeout. The client renews the lease and releases the lock when the
+timeout expires. `check` returns a fencing token, which lets other services reject writes from a
+holder that has lost the lock but is still running.
 """
 
 from __future__ import annotations
@@ -23,42 +23,42 @@ from broker.client import Client, Lock
 from broker.errors import LockLost, LockTimeout
 
 OWNERS: Final = 1 << 31
-"""A client accepts owner numbers of locks below this."""
+"""Exclusive upper bound for lock owner numbers."""
 
 _owners: Iterator[int] = itertools.count()
 
 
 class Limit:
-    """The time limit of one hold of a lock. It never releases a later hold of the same lock."""
+    """The timeout of one lock acquisition. It never releases a later acquisition of the lock."""
 
     def __init__(self, hold: Lock, seconds: float) -> None:
-        """hold: a `Lock` object for this hold only."""
+        """Start the timer. `hold` must be a `Lock` object bound to this acquisition only."""
         self._hold, self._token = hold, hold.token
         self._ends = time.monotonic() + seconds
         self._timer = self._started()
 
     @property
     def is_over(self) -> bool:
-        """Whether the time is over. The lock may still have to be released."""
+        """Whether the timeout has expired. The lock may not have been released yet."""
         return time.monotonic() >= self._ends
 
     def move(self, seconds: float, *, from_now: bool) -> None:
-        """Set another end: `seconds` after the present end, or with `from_now` after now."""
+        """Move the deadline to `seconds` after the current one or, with `from_now`, after now."""
         self._timer.cancel()
         self._ends = seconds + (time.monotonic() if from_now else self._ends)
         self._timer = self._started()
 
     def drop(self) -> None:
-        """Forget the limit, because the owner releases the lock."""
+        """Cancel the timer, because the owner is releasing the lock."""
         self._timer.cancel()
 
     def end(self) -> None:
-        """Release the hold now, if it is not released."""
+        """Cancel the timer and release the lock if it is still held."""
         self._timer.cancel()
         self._hold.abandon()
 
     def lost(self) -> LockLost:
-        """Release the hold, and return the error for its owner."""
+        """Release the lock and return the `LockLost` error to raise to its owner."""
         self.end()
         name, domain = self._hold.name, self._hold.domain
         text = f"the lock {name!r} was released after its timeout: others may hold it now"
@@ -73,8 +73,10 @@ class Limit:
 
 
 class CacheLock:
-    """A lock for all processes that use a cache. Each object is an owner of its own. So if a thread
-    holds the lock with one object, it has to wait for it with another object."""
+    """A lock shared by all processes that use a cache.
+
+    Each instance is a separate owner, so two instances exclude each other even in one thread.
+    """
 
     def __init__(
         self,
@@ -86,8 +88,14 @@ class CacheLock:
         blocking_timeout: float | None = None,
         timeout: float | None = None,
     ) -> None:
-        """blocking, blocking_timeout: defaults for `acquire`. timeout: seconds after which the lock
-        is released; None or 0: no limit."""
+        """Create the lock without acquiring it.
+
+        Args:
+            blocking: Default for `acquire`.
+            blocking_timeout: Default for `acquire`.
+            timeout: Seconds after which the lock is released automatically. None or 0 means
+                no timeout.
+        """
         self.name = name
         self._client, self._domain = client, domain
         self._blocking, self._blocking_timeout = blocking, blocking_timeout
@@ -103,16 +111,19 @@ class CacheLock:
         blocking: bool | None = None,
         blocking_timeout: float | None = None,
     ) -> bool:
-        """Acquire the lock. Return False if it is taken.
+        """Acquire the lock and return whether that succeeded.
 
-        blocking_timeout: seconds to wait; None waits without a limit. sleep: has no effect, because
-        the cluster reports when the lock is free.
+        Args:
+            sleep: Ignored, because the cluster notifies waiters when the lock is free.
+            blocking: Whether to wait for a busy lock.
+            blocking_timeout: Seconds to wait. None uses the constructor's value, which by
+                default is unlimited.
         """
         if self.owned():
-            return False  # as with Redis, the same object cannot acquire it twice
+            return False  # like a Redis lock, this one is not reentrant
         blocking = self._blocking if blocking is None else blocking
         wait = self._blocking_timeout if blocking_timeout is None else blocking_timeout
-        if self._limit is not None:  # the last hold was not released, but lost
+        if self._limit is not None:  # the previous acquisition was lost rather than released
             self._limit.end()
             self._limit = None
         try:
@@ -125,52 +136,55 @@ class CacheLock:
         return True
 
     def release(self) -> None:
-        """Release the lock. Raise `LockLost` if it was lost before, and `NotHolder` if it was not
-        acquired."""
+        """Release the lock. Raises `LockLost` if it was lost, or `NotHolder` if never acquired."""
         if (lost := self._over()) is not None:
             raise lost
         self._lock.release()
 
     def check(self) -> int:
-        """Return the lock's fencing token. Raise `LockLost` if another process may have the lock.
+        """Return the fencing token, or raise `LockLost` if the lock may no longer be held.
 
-        This sends no request, so call it before each change outside of this process."""
+        The check makes no network call. Call it before each external side effect.
+        """
         if self._limit is not None and self._limit.is_over:
             raise self._limit.lost()
         return self._lock.check()
 
     def extend(self, additional_time: float | None = None, replace_ttl: bool = False) -> bool:
-        """Extend the timeout by `additional_time` seconds. With `replace_ttl`, let it end that many
-        seconds from now. Return True, or raise as `check`."""
+        """Add `additional_time` seconds to the timeout and return True.
+
+        With `replace_ttl`, the lock instead expires `additional_time` seconds from now. Raises the
+        same errors as `check`.
+        """
         self.check()
         if self._limit is not None and additional_time is not None:
             self._limit.move(additional_time, from_now=replace_ttl)
         return True
 
     def owned(self) -> bool:
-        """Whether this object holds the lock."""
+        """Return whether this instance holds the lock."""
         return self._lock.held and not (self._limit is not None and self._limit.is_over)
 
     def locked(self) -> bool:
-        """Whether anybody holds the lock."""
+        """Return whether any process holds the lock."""
         seen = self._client.locks.show(self.name, self._domain)
         return seen is not None and seen.held > 0
 
     def __enter__(self) -> CacheLock:
-        """Acquire the lock. Raise `LockTimeout` if it is taken."""
+        """Acquire the lock, or raise `LockTimeout` if it is busy."""
         if not self.acquire():
             raise LockTimeout(f"the lock {self.name!r} is taken")
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Release the lock. Raise `LockLost` if it was lost before."""
+        """Release the lock, or raise `LockLost` if it was lost while held."""
         if (lost := self._over()) is None:
             self._lock.__exit__(*error)  # type: ignore[arg-type]
         elif error[1] is None:
             raise lost
 
     def _over(self) -> LockLost | None:
-        """Remove the time limit. If the time was over, release the lock and return the error."""
+        """Cancel the timeout. If it had expired, release the lock and return the error to raise."""
         limit, self._limit = self._limit, None
         if limit is None:
             return None

@@ -1,6 +1,7 @@
-"""Stores what `django.tasks` reports of a task and Celery does not: arguments, times and attempts.
+"""Storage for the `django.tasks` data that Celery omits: arguments, timestamps and attempts.
 
-A record stays in the result store while its task waits and runs, then expires with the result.
+A record stays in the result store while its task is queued or running, and then expires with the
+result.
 """
 
 from __future__ import annotations
@@ -19,19 +20,20 @@ from broker.errors import RaftMQError
 logger = logging.getLogger(__name__)
 
 KEY: Final = "django-task-"
-"""The record of a task has this key, followed by the task's id."""
+"""Key prefix of a task record. The task id follows it."""
 UNFINISHED_S: Final = 86_400.0
-"""An unfinished task's record is kept at least this long after the task became due or started. It
-must expire eventually, because a task that is purged or revoked never runs."""
+"""Minimum lifetime in seconds of an unfinished task's record, counted from its due or start time.
+The record must expire eventually, because a purged or revoked task never runs.
+"""
 SHORT_RUN_S: Final = 60.0
-"""A record may expire this much earlier than its result, which saves short tasks a request."""
+"""Seconds by which a record may expire before its result. This saves short tasks one request."""
 
 
 class TaskRecord(msgspec.Struct, kw_only=True):
-    """What is stored of a task, and sent to the worker."""
+    """The description of a Django task that is stored and also sent to the worker."""
 
-    task: str  #: the path of the Django task, as in `shop.tasks.pay`
-    backend: str  #: the alias in `TASKS`
+    task: str  #: import path of the Django task, such as `shop.tasks.pay`
+    backend: str  #: backend alias in the `TASKS` setting
     queue_name: str
     priority: int
     run_after: datetime | None = None
@@ -41,15 +43,15 @@ class TaskRecord(msgspec.Struct, kw_only=True):
     started_at: datetime | None = None
     last_attempted_at: datetime | None = None
     worker_ids: list[str] = []
-    #: The class of the exception that the last attempt raised. Celery stores a wrapper or a base
-    #: class instead if the exception cannot be pickled.
+    #: Class of the exception raised by the last attempt. If an exception cannot be pickled,
+    #: Celery's result contains only a wrapper or a base class.
     error_class: str = ""
 
 
 def _encode(record: TaskRecord) -> bytes:
     try:
         return msgspec.json.encode(record)
-    except UnicodeEncodeError:  # a lone surrogate, as in a file name that is not UTF-8
+    except UnicodeEncodeError:  # a lone surrogate, for example from a non-UTF-8 file name
         return json.dumps(msgspec.to_builtins(record)).encode()
 
 
@@ -58,7 +60,7 @@ def decode_record(data: bytes) -> TaskRecord:
 
 
 def store(app: Any, id: str, record: TaskRecord) -> None:
-    """Store the record of an unfinished task, for long enough that the task can wait and run."""
+    """Store an unfinished task's record with a TTL that covers its wait and its run."""
     data, ttl = _encode(record), _unfinished_ttl(app)
     if ttl and (run_after := to_aware(record.run_after)) is not None:
         ttl += max(0.0, run_after.timestamp() - time.time())
@@ -66,14 +68,14 @@ def store(app: Any, id: str, record: TaskRecord) -> None:
 
 
 def _unfinished_ttl(app: Any) -> float:
-    """Return the seconds to keep the record of a task that is due; 0 if results never expire."""
+    """Return the TTL in seconds for the record of a due task, or 0 if results never expire."""
     return max(float(app.backend.expires), UNFINISHED_S) if app.backend.expires else 0.0
 
 
 def store_finished(app: Any, id: str, record: TaskRecord, ran_s: float) -> None:
-    """Let the record of a finished task expire with its result, and store the class of its error.
+    """Give a finished task's record the same TTL as its result, and store its exception class.
 
-    The task has run, so a failure here is only logged: it must not fail or repeat the task.
+    Errors are only logged, because the task has already run and must not fail or be repeated.
     """
     backend = app.backend
     ttl = float((backend.failure_expires if record.error_class else backend.expires) or 0)

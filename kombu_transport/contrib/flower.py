@@ -1,7 +1,7 @@
-"""Shows the queues on Flower's page "Broker".
+"""Queue statistics for Flower's "Broker" page.
 
-Flower chooses a class by the scheme of the broker's URL, and has no hook for other schemes. So this
-module wraps that choice, and handles only the schemes of RaftMQ.
+Flower selects a broker class by URL scheme and has no hook for additional schemes. This module
+wraps the selection and intercepts only RaftMQ's schemes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kombu_transport.app.masked_urls import SCHEMES
 
 
 class FlowerBroker:
-    """The class for RaftMQ, with the interface that Flower expects."""
+    """RaftMQ's implementation of Flower's broker interface."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class FlowerBroker:
         self._options = dict(broker_options or {})
 
     async def queues(self, names: Iterable[str]) -> list[dict[str, Any]]:
-        """Return the existing queues with these names, with the field names of RabbitMQ."""
+        """Return statistics for the named queues that exist, using RabbitMQ's field names."""
         return await asyncio.to_thread(self._queues, set(names))
 
     def _queues(self, names: set[str]) -> list[dict[str, Any]]:

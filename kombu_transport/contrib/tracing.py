@@ -1,14 +1,15 @@
-"""Creates OpenTelemetry spans for publishes and deliveries.
+"""OpenTelemetry spans for publishing and processing messages.
 
-    the program's span -> publish, until the confirm --header traceparent--> process: the callback
+    application span -> publish (until confirmed) --traceparent header--> process (callback)
 
 A message that already has a trace context keeps it, and the publish span links to that context.
 
-This happens only in programs that have imported OpenTelemetry's API. Libraries such as redis-py do
-that too, so until a tracer provider is set, a message is traced only to pass on its context.
+Tracing is enabled only if the application has imported the OpenTelemetry API. Libraries such as
+redis-py import it too, so until a tracer provider is set, messages are traced only to propagate an
+existing context.
 
-Events and remote control of Celery's workers have no spans, because there would be too many: each
-worker sends a heartbeat every two seconds, and all other workers receive it.
+Celery events and remote control messages are not traced because of their volume: each worker sends
+a heartbeat every two seconds, and every other worker receives it.
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ from kombu_transport.message import Message
 API: Final = "opentelemetry.trace"
 
 _TYPES: Final = {"publish": "send", "process": "process"}
-"""Name of an operation in spans -> its type."""
+"""Operation type for each operation name used in spans."""
 
 
 def is_of_workers(exchange: str) -> bool:
-    """Whether an exchange is for messages between Celery's workers: `celeryev`, or a `pidbox`."""
+    """Return whether an exchange carries Celery events (`celeryev`) or remote control messages."""
     return exchange == "celeryev" or exchange.endswith(".pidbox")
 
 
 def channel_class() -> type[Channel]:
-    """Return the class of channels for this program."""
+    """Return the channel class to use: a traced one if OpenTelemetry has been imported."""
     return _traced() if API in sys.modules else Channel
 
 
@@ -52,7 +53,7 @@ def _server_attributes(node: str) -> dict[str, str | int]:
 
 
 def _message_attributes(message: object) -> dict[str, str]:
-    """Return the id of a message: its property `message_id`, or else the id of its Celery task."""
+    """Return the message id attribute, from the `message_id` property or the Celery task id."""
     if not isinstance(message, Content | Message):
         return {}
     task_id = message.headers.get("id") if "task" in message.headers else None
@@ -67,7 +68,7 @@ def _error_type(error: Exception) -> str:
 
 @cache
 def _traced() -> type[Channel]:
-    # Imported by name, because the package is not a dependency.
+    # Imported dynamically because OpenTelemetry is not a dependency.
     names = (API, "opentelemetry.propagate", "opentelemetry.context")
     trace, propagate, contexts = map(importlib.import_module, names)
     tracer = trace.get_tracer("raftmq")
@@ -100,7 +101,7 @@ def _traced() -> type[Channel]:
                 raise
 
     def context_in(headers: dict[str, Any]) -> Any:
-        # Propagators raise an error for a value that is not a string.
+        # Propagators raise an exception on non-string values.
         strings = {name: value for name, value in headers.items() if isinstance(value, str)}
         return propagate.extract(strings)
 
@@ -120,7 +121,8 @@ def _traced() -> type[Channel]:
                 return
             given = message.headers if isinstance(message, Content) else {}
             creator = trace.get_current_span(context_in(given)).get_span_context()
-            # By OpenTelemetry's conventions, only the span in the message is the producer.
+            # By OpenTelemetry convention, only the span whose context is in the message is the
+            # producer.
             kind = trace.SpanKind.CLIENT if creator.is_valid else trace.SpanKind.PRODUCER
             links = [trace.Link(creator)] if creator.is_valid else []
             place = plain(exchange or routing_key)

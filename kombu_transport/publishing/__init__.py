@@ -1,1 +1,1 @@
-"""Publishing: batches, retries, and the headers of a task's message."""
+"""Publishing support: batches, retries and task message headers."""

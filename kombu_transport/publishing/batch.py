@@ -1,7 +1,7 @@
-"""A batch of messages that are confirmed together: `kombu.Producer.batch` publishes through it.
+"""The implementation of `kombu.Producer.batch`, which confirms many messages together.
 
-The batch collects encoded messages until it has `max_size` of them or `flush` is called. Then it
-sends all of them and waits for all confirms, so that the cluster commits them together.
+A batch buffers encoded messages until it has `max_size` of them or `flush` is called. It then sends
+them all before waiting for any confirm, so that the cluster can commit them together.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from kombu_transport.message import encode_message
 from kombu_transport.publishing.missing_queues import needs_queue
 
 BATCH_BYTES_MAX = 16 << 20
-"""A batch with more payload than this is sent at once, whatever its number of messages."""
+"""Buffered payload size in bytes at which a batch is flushed, regardless of its message count."""
 
 
 class OpenChannel(Protocol):
-    """The part of a channel that a batch uses."""
+    """The subset of `Channel` that a batch depends on."""
 
-    connection: Any  #: None when the channel is closed
+    connection: Any  #: None once the channel is closed
 
 
 class PublishBatch:
-    """A batch of one channel, for use in one thread."""
+    """A publish batch on one channel. Not thread-safe."""
 
     def __init__(self, channel: OpenChannel, max_size: int) -> None:
         self.channel = channel
         self._max_size = max_size
         self._waiting: list[tuple[bytes, str, str, bool, int, dict[str, Any] | None]] = []
         self._waiting_bytes = 0
-        self._sent: deque[Pending] = deque()  #: sent, but not known to be confirmed
+        self._sent: deque[Pending] = deque()  #: sent, but not yet known to be confirmed
 
     def publish(
         self,
@@ -46,7 +46,7 @@ class PublishBatch:
         timeout: float | None = None,
         confirm_timeout: float | None = None,
     ) -> None:
-        """Add a message. If the batch is full, send it and raise as `flush`."""
+        """Add a message, and flush the batch if it is full. See `flush` for errors."""
         connection = self.channel.connection
         if connection is None:
             raise BrokerUnavailable("publish: the channel is closed")
@@ -58,10 +58,10 @@ class PublishBatch:
             self.flush()
 
     def flush(self) -> None:
-        """Send all collected messages, and return when all of them are confirmed.
+        """Send all buffered messages and wait for their confirms.
 
-        Raise a recoverable connection error if a message has no confirm, and a channel error if the
-        broker refused one. In both cases the other messages may have been published.
+        Raises a recoverable connection error if a message was not confirmed, or a channel error if
+        the broker rejected one. In either case, the other messages may have been published.
         """
         failed = self._send()
         pendings, self._sent = self._sent, deque()
@@ -69,8 +69,8 @@ class PublishBatch:
             try:
                 pending.wait()
             except Unavailable as error:
-                # This error concerns all messages, so it replaces a refusal. Do not wait for the
-                # others, because each could take as long again.
+                # This error affects every message, so it takes precedence over a rejection. Stop
+                # waiting, because each remaining message could time out in turn.
                 failed = error
                 break
             except RaftMQError as error:
@@ -81,7 +81,7 @@ class PublishBatch:
             raise translated(failed) from failed
 
     def _send(self) -> RaftMQError | None:
-        """Send the collected messages. Return the error that stopped this, if any."""
+        """Send the buffered messages. Return the error that interrupted sending, or None."""
         connection = self.channel.connection
         if connection is None:
             raise BrokerUnavailable("flush: the channel is closed")
@@ -103,10 +103,10 @@ class PublishBatch:
         return None
 
     def discard(self) -> None:
-        """Drop the collected messages."""
+        """Discard the buffered messages."""
         self._waiting.clear()
         self._waiting_bytes = 0
 
     def close(self) -> None:
-        """Drop the collected messages. A closed batch sends nothing."""
+        """Close the batch, discarding any messages that have not been sent."""
         self.discard()

@@ -1,7 +1,7 @@
-"""Wrappers of the methods with which Celery sends groups and retries; `install` has the reasons.
+"""Wrappers for the Celery methods that send groups and retries. See `install` for the reasons.
 
-Applications on other brokers call them too, so they import the rest of RaftMQ only for its own
-connections and tasks.
+Applications on other brokers call these wrappers too, so the rest of RaftMQ is imported only for
+RaftMQ connections and tasks.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def keeping_arguments_hidden(
     def signature_with_reprs(self: Any, request: Any = None, *args: Any, **options: Any) -> Any:
         signature = signature_from_request(self, request, *args, **options)
         request = self.request if request is None else request
-        if "fencing_token" in vars(request):  # only RaftMQ delivers tasks with this header
+        if "fencing_token" in vars(request):  # only RaftMQ adds this header
             from kombu_transport.publishing.hidden_arguments import keep_hidden
 
             keep_hidden(self.app, request, signature)

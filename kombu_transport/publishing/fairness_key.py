@@ -1,10 +1,8 @@
-"""Gives a message that is about to be published its key, if its publisher has not named one.
+"""Default fairness keys for outgoing messages. The broker reads the key from `x-key`.
 
-    the header `x-key`                 stays as it is; None or "" means no key
-    the property `MessageGroupId`      becomes the header, because `retry()` loses properties
-    a task that a running task sends   gets the key of that task
-
-The broker reads the key from the header.
+`x-key` header                  used as is; None or "" means no key
+`MessageGroupId` property       copied to the header, because `retry()` drops properties
+task sent by a running task     inherits the running task's key
 """
 
 from __future__ import annotations
@@ -15,11 +13,11 @@ from typing import Any, Final
 from broker.wire.keys import KEY
 
 GROUP_ID: Final = "MessageGroupId"
-"""What programs for Amazon SQS call a key."""
+"""The property that Amazon SQS applications use for the fairness key."""
 
 
 def with_key(properties: dict[str, Any], headers: dict[str, Any]) -> dict[str, Any]:
-    """Return the headers with the key that the message is to have. The arguments do not change."""
+    """Return the headers with the message's fairness key added. The arguments are not modified."""
     if KEY in headers:
         return headers
     key = properties.get(GROUP_ID)
@@ -29,6 +27,6 @@ def with_key(properties: dict[str, Any], headers: dict[str, Any]) -> dict[str, A
 
 
 def _key_of_running_task() -> Any:
-    state = sys.modules.get("celery._state")  # a program with Kombu alone does not have it
+    state = sys.modules.get("celery._state")  # not loaded in Kombu-only applications
     task = None if state is None else state.get_current_worker_task()
     return None if task is None else (task.request.headers or {}).get(KEY)

@@ -1,12 +1,12 @@
-"""Publishes the tasks of a Celery group, or of a chord's header, in one batch.
+"""Batched publishing for Celery groups and chord headers.
 
-Celery publishes the tasks one after the other and waits for each confirm. For a thousand tasks that
-takes a thousand commits. Here the tasks are sent without waiting, and the call returns when all are
-confirmed. Tasks without a confirm, for example because the session ended, are published again one
-by one, with the retries of Celery's settings.
+Celery publishes a group's tasks one at a time and waits for each confirm, so a thousand tasks take
+a thousand commits. This module pipelines the tasks and returns when all are confirmed. Tasks left
+unconfirmed, for example because the session ended, are republished individually under Celery's
+retry settings.
 
-Celery has no hook for that. So `install` wraps one of its methods.
-Other transports, and `batch_groups = False`, keep Celery's own way.
+Celery has no hook for this, so `install` wraps one of its methods. Other transports, and
+connections with `batch_groups = False`, keep Celery's behavior.
 """
 
 from __future__ import annotations
@@ -22,19 +22,22 @@ from kombu_transport.publishing.retries import publish_with_retries
 from kombu_transport.publishing.stream import Sent, Stream
 
 WINDOW = 256
-"""Most unconfirmed tasks of a group at a time."""
+"""Maximum number of unconfirmed tasks while a group is being published."""
 
 
 def publish_in_batch(
     results: Iterator[Any], producer: Any, app: Any, options: dict[str, Any]
 ) -> Iterator[Any]:
-    """Yield from Celery's generator, which publishes one task for each result, and then wait for
-    all confirms. options: those of the group's `apply_async`."""
+    """Yield from `results` with pipelined publishing, then wait for all confirms.
+
+    `results` is Celery's generator, which publishes one task per item. `options` are the arguments
+    of the group's `apply_async`.
+    """
     if not parse(producer.connection.transport_options).batch_groups:
         yield from results
         return
     try:
-        publish_with_retries(app, producer, lambda: producer.channel)  # connects
+        publish_with_retries(app, producer, lambda: producer.channel)  # opens the connection
         with _streaming(producer) as stream:
             yield from results
         if lost := stream.finish():
@@ -42,14 +45,16 @@ def publish_in_batch(
         for sent in lost:
             publish_again(producer, sent, app, options)
     except recoverable(producer) as error:
-        # A single publish raises the same error.
+        # Raise the same error as an unbatched publish.
         raise OperationalError(str(error)) from error
 
 
 @contextmanager
 def _streaming(producer: Any) -> Iterator[Stream]:
-    """Do not wait for confirms of messages published through the producer's channel. If the channel
-    is lost, publishing on the next one waits again."""
+    """Pipeline the messages that are published on the producer's current channel.
+
+    If the channel is lost, publishes on its replacement wait for their confirms as usual.
+    """
     channel, stream = producer.channel, Stream(WINDOW)
     channel.stream = stream
     try:
@@ -59,8 +64,7 @@ def _streaming(producer: Any) -> Iterator[Stream]:
 
 
 def publish_again(producer: Any, sent: Sent, app: Any, options: dict[str, Any]) -> None:
-    """Publish one message and wait for it. Repeat it if the connection is lost, unless
-    `task_publish_retry` is off."""
+    """Republish a message and wait for its confirm, retrying if `task_publish_retry` is on."""
 
     queue = None if sent.exchange else app.amqp.queues.get(sent.routing_key)
 

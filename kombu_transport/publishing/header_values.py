@@ -1,10 +1,10 @@
-r"""Converts header values that Kombu's JSON accepts, and so Redis does, but MessagePack does not.
+r"""Conversion of header values that Kombu's JSON (and thus Redis) accepts but MessagePack doesn't.
 
-    a lazy string of Django, an object with `__json__`   the value that JSON would contain
-    a string with a lone surrogate                       escaped as `\udxxx`
+    Django lazy string, or object with `__json__`   replaced by its JSON value
+    string with a lone surrogate                    escaped as `\udxxx`
 
-The property `ESCAPED` lists the escaped headers, and the receiver restores them. Nodes and older
-workers see the escaped strings.
+The `ESCAPED` property lists the escaped headers so that the receiver can restore them. Nodes and
+older workers see the escaped strings.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from broker.wire.plain_values import escape_surrogates, map_strings
 ESCAPED: Final = "escaped_headers"
 
 _FOR_DISPLAY: Final = ("argsrepr", "kwargsrepr", "shadow", "origin")
-"""Celery only logs these headers, so they stay escaped."""
+"""Headers that Celery only logs, so they are left escaped."""
 _IDENTIFIERS: Final = ("id", "task")
-"""The broker must see the same value as the worker, so these headers are never escaped."""
+"""Headers that are never escaped, because the broker and the worker must see the same value."""
 _ESCAPE: Final = re.compile(r"\\(\\|ud[89a-f][0-9a-f]{2})")
 
 
 def encodable_headers(headers: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return the converted headers, and the names of those that the receiver must restore."""
+    """Return the converted headers and the names of those that the receiver must unescape."""
     converted, escaped = {}, []
     for name, given in headers.items():
         converted[name] = given
-        with suppress(RecursionError):  # the encoder reports a value that is nested too deeply
+        with suppress(RecursionError):  # the encoder reports excessive nesting later
             converted[name] = value = _reduced(given)
             if "task" in headers and name in _IDENTIFIERS:
                 continue
@@ -46,7 +46,7 @@ def encodable_headers(headers: dict[str, Any]) -> tuple[dict[str, Any], list[str
 
 
 def restore_headers(headers: dict[str, Any], escaped: object) -> None:
-    """Restore the escaped headers in place. escaped: the unchecked value of the property."""
+    """Unescape headers in place. `escaped` is the unvalidated value of the `ESCAPED` property."""
     for name in escaped if isinstance(escaped, list) else ():
         if isinstance(name, str) and name in headers and name not in _FOR_DISPLAY:
             with suppress(RecursionError):

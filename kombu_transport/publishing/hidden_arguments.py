@@ -1,7 +1,7 @@
-"""Keeps arguments hidden with `argsrepr` and `kwargsrepr` out of messages that Celery creates.
+"""Protection for arguments that the sender hid with `argsrepr` and `kwargsrepr`.
 
-Celery computes both headers from the real arguments whenever it sends a task without them, as it
-does for a retry. The history, its search and the queue listings display these headers.
+When Celery sends a task without these headers, as it does for a retry, it recomputes them from the
+real arguments. The task history, its search and queue listings would then expose the arguments.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ REPR_HEADERS: Final = ("argsrepr", "kwargsrepr")
 CHORD_UNLOCK: Final = "celery.chord_unlock"
 
 _PUNCTUATION: Final = str.maketrans("", "", "()[],'\"\\ ")
-"""Ignored when comparing, because serialization turns tuples into lists."""
+"""Characters ignored in comparisons, because serialization turns tuples into lists."""
 
 
 def keep_hidden(app: Any, request: Any, retry: Any) -> None:
-    """Give the signature of a retry the `argsrepr` and `kwargsrepr` of the running request.
+    """Copy `argsrepr` and `kwargsrepr` from the running request to its retry signature.
 
-    A retry with new arguments displays them, unless the request hid any of its own. Both headers
-    are then kept, because a secret may have moved from `args` to `kwargs`. Options that were passed
-    to `retry()` take precedence.
+    The headers are copied only if the request hid any arguments. Both are copied in that case,
+    because a secret may have moved from `args` to `kwargs`. Options passed to `retry()` take
+    precedence.
     """
     if _hides_arguments(app, request):
         for name in REPR_HEADERS:
@@ -31,7 +31,7 @@ def keep_hidden(app: Any, request: Any, retry: Any) -> None:
 
 
 def _hides_arguments(app: Any, request: Any) -> bool:
-    """Whether a header differs from Celery's default. A false positive only repeats the header."""
+    """Return whether `argsrepr` or `kwargsrepr` was customized. False positives are harmless."""
     default = app.amqp.as_task_v2(request.id, "", request.args, request.kwargs).headers
     return any(
         (shown := request.get(name)) is not None
@@ -45,9 +45,10 @@ def _comparable(shown: object) -> str:
 
 
 def without_chord_arguments(headers: dict[str, Any]) -> dict[str, Any]:
-    """Return the headers of `celery.chord_unlock` with only the group id as its arguments.
+    """Return `celery.chord_unlock` headers whose `argsrepr` shows only the group id.
 
-    Its second argument is the signature of the chord's body, including hidden arguments.
+    The task's second argument is the signature of the chord body, which can contain hidden
+    arguments.
     """
     group_id, _, _ = str(headers.get("argsrepr")).lstrip("([").partition(",")
     return {**headers, "argsrepr": f"({group_id}, ...)"}

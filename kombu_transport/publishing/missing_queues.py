@@ -1,11 +1,11 @@
-"""Handles tasks whose queue is gone, for example deleted by an operator or expired by a policy.
+"""Recovery when a task's queue has been deleted, for example by an operator or a policy.
 
-    Celery publishes a task to a queue by name --no queue takes it--> `QueueMissing`
-      --Kombu's retry--> the queue is declared again, the task published again
+    task is published to a queue by name --unroutable--> `QueueMissing`
+      --Kombu retries--> the queue is redeclared and the task is republished
 
-Kombu declares a queue once for each connection, so it must first forget which queues it has
-declared. If no queue takes the task at the second attempt either, the program does not declare that
-queue, and the error is final.
+Kombu declares each queue only once per connection, so its declaration cache is cleared first. If
+the second attempt is also unroutable, the application evidently does not declare that queue, and
+the error is permanent.
 """
 
 from __future__ import annotations
@@ -18,33 +18,32 @@ from broker.errors import Code, NoRoute
 from kombu_transport.errors import translated
 
 KEPT_MAX = 1000
-"""Most tasks that are remembered as having no queue. Most are published again at once."""
+"""Maximum number of unroutable tasks to remember. Most are republished immediately."""
 
 
 class QueueMissing(amqp.RecoverableChannelError):
-    """The queue of a task is gone. Declare it, and publish the task again."""
+    """A task's queue does not exist. The caller should redeclare it and republish the task."""
 
     code = Code.NO_ROUTE
 
 
 def needs_queue(exchange: str, options: dict[str, Any] | None) -> bool:
-    """Whether a message is a task for a queue by name. It would be lost if no queue takes it."""
+    """Return whether a message is a task sent directly to a queue, and so must be routable."""
     return not exchange and options is not None and "key" in options
 
 
 class MissingQueues:
-    """Remembers the tasks of one channel that no queue took."""
+    """The tasks on one channel whose last publish was unroutable."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self._tasks: set[int] = set()  #: keys, see `broker.protocol.task_key`
+        self._tasks: set[int] = set()  #: task keys; see `broker.protocol.task_key`
 
     def __bool__(self) -> bool:
         return bool(self._tasks)
 
     def error(self, refusal: NoRoute, task: int) -> Exception:
-        """Return the error for a task that no queue took: `QueueMissing` the first time, a final
-        one the second time."""
+        """Return the error for an unroutable task: `QueueMissing` first, then a permanent error."""
         self._connection.forget_declared()
         if task in self._tasks:
             self._tasks.remove(task)
@@ -55,5 +54,5 @@ class MissingQueues:
         return QueueMissing(refusal.text, reply_code=refusal.code)
 
     def found(self, task: int) -> None:
-        """Forget the task, because a queue took it."""
+        """Forget a task that has now been routed successfully."""
         self._tasks.discard(task)

@@ -1,13 +1,12 @@
-"""Turns off Celery's own delays for RabbitMQ's quorum queues, because this broker delays messages
-itself.
+"""A patch that disables Celery's delayed delivery for RabbitMQ quorum queues.
 
-    a queue with `x-queue-type: quorum` and a broker of the driver type "amqp"
-        --Celery--> ETAs through exchanges and queues of its own, and a fixed prefetch
+    a queue with `x-queue-type: quorum` on a broker with driver type "amqp"
+        --Celery--> ETAs routed through Celery's own exchanges and queues, and a fixed prefetch
 
-An application that used RabbitMQ before may have such queues. RaftMQ holds a task with an ETA in
-any queue. If Celery delayed it too, it would run after about twice its delay. Celery calls one
-function to find out whether there are quorum queues, and passes it the driver type of the
-transport. For RaftMQ this module makes the function answer no.
+An application that migrated from RabbitMQ may still declare quorum queues. RaftMQ delays ETA tasks
+natively in every queue, so if Celery delayed them too, they would run after about twice their
+delay. Celery detects quorum queues with a single function, which receives the transport's driver
+type. This module makes that function report none for RaftMQ.
 """
 
 from __future__ import annotations
@@ -18,8 +17,7 @@ from typing import Any
 
 
 class DriverType(str):
-    """A string that equals "amqp" for Celery and Kombu. Its type shows that it belongs to
-    RaftMQ."""
+    """A string that compares equal to "amqp" but whose type identifies the RaftMQ transport."""
 
 
 def without_quorum_queues(detect: Callable[..., Any], _: object) -> Callable[..., Any]:

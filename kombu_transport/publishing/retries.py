@@ -1,10 +1,10 @@
-"""Repeats the publish of follow-up messages while the broker cannot accept them.
+"""Publish retries for follow-up messages that the broker temporarily cannot accept.
 
-    the broker cannot be reached     repeat for as long as a task waits for its result to be stored
-    a node is critically full        repeat for `SPACE_WAIT_S`
+    the broker is unreachable     retry for as long as a task would retry storing its result
+    a node is critically full     retry for `SPACE_WAIT_S`
 
-`worker.follow_ups` defines follow-up messages. This module repeats single messages. So if
-the first tasks of a group are confirmed, they are not sent again.
+See `worker.follow_ups` for the definition of follow-up messages. Each message is retried
+individually, so the tasks of a group that were already confirmed are not resent.
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ from kombu_transport.errors import ResultsUnavailable, StorageFull
 from kombu_transport.results.retry_policy import SpaceWait, pause_s
 
 IS_FOLLOW_UP: ContextVar[bool] = ContextVar("raftmq_follows", default=False)
-"""Whether the caller sends follow-up messages of a task."""
+"""Whether the current context is sending a task's follow-up messages."""
 
 T = TypeVar("T")
 
 
 def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
-    """Return `send()`, which publishes one message through the producer, or only connects it. For
-    follow-up messages, repeat the call until it succeeds or the retry policy ends."""
+    """Return `send()`, retrying under the retry policy if it sends a follow-up message.
+
+    `send` publishes one message through `producer`, or only connects the producer.
+    """
     if not IS_FOLLOW_UP.get():
         return send()
     connection, lost = producer.connection, 0
@@ -47,8 +49,8 @@ def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
 
 
 def temporary_errors(app: Any) -> tuple[type[Exception], ...]:
-    """Return the errors after which the same publish may succeed later."""
-    with app.connection_for_write() as connection:  # this does not connect
+    """Return the exception types that indicate a transient publish failure."""
+    with app.connection_for_write() as connection:  # does not connect
         return (
             OperationalError,
             *connection.recoverable_connection_errors,
@@ -57,7 +59,7 @@ def temporary_errors(app: Any) -> tuple[type[Exception], ...]:
 
 
 def _pause_s(app: Any, error: Exception, lost: int) -> float:
-    """Return the seconds until the next attempt. Raise the error if the policy allows no more."""
+    """Return the retry delay in seconds, or raise `error` if the retries are exhausted."""
     try:
         backend = app.backend
         endless = not getattr(backend, "has_own_limit", True)

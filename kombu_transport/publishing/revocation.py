@@ -1,12 +1,12 @@
-"""Finds the tasks that a control message revokes.
+"""Recognition of Celery's revoke commands in outgoing control messages.
 
-Celery sends the revocation to its workers, and each remembers it until it stops. RaftMQ also
-removes the waiting messages of the task, so that no worker that starts later runs it. For this the
-transport recognizes the control message when a program sends it. The message itself is sent as
-usual.
+Celery broadcasts a revocation to the running workers, which remember it only until they stop.
+RaftMQ also removes the task's queued messages, so that a worker started later cannot run it. To do
+so, the transport inspects each control message that an application publishes. The control message
+itself is sent unchanged.
 
-A worker gets the message once more, with a mark, and reports the task as revoked. So `get()`
-returns and a chord gets its result, even if no worker has heard the control message.
+The task is then delivered one last time, marked as revoked, and a worker stores that state. As a
+result, `get()` returns and chords complete even if no worker received the broadcast.
 """
 
 from __future__ import annotations
@@ -26,29 +26,28 @@ _REPLIES = "reply."
 
 
 def tell_worker(task_id: str) -> None:
-    """If this process is a worker, tell it that a task is revoked before it handles the task's
-    message."""
+    """Add a task to Celery's revoked set, if this process is a worker, before it is handled."""
     state = sys.modules.get("celery.worker.state")
     if state is not None:
         state.revoked.add(task_id)
 
 
 def is_control(exchange: str) -> bool:
-    """Whether an exchange is for control messages. `kombu.pidbox` chooses the name."""
+    """Return whether an exchange carries control commands, based on `kombu.pidbox` naming."""
     return exchange.endswith(".pidbox") and not exchange.startswith(_REPLIES)
 
 
 def revoked_tasks(message: Content) -> list[str]:
-    """Return the ids of the tasks that a message to all workers revokes; usually there are none.
+    """Return the task ids that a broadcast control message revokes, if any.
 
-    A message to certain workers only (`destination`, `pattern`) concerns the tasks at these
-    workers. Waiting tasks may go to others, so this returns none. Only workers revoke by stamped
-    headers.
+    A command addressed to specific workers (`destination` or `pattern`) yields no ids, because
+    queued tasks may be delivered to other workers. Revocation by stamped headers is left to the
+    workers.
     """
     properties = message.properties
     kind, encoding = properties.get("content_type"), properties.get("content_encoding")
     try:
-        # Any type is accepted, because this program itself has just created the message.
+        # Any content type is safe to accept, because this process just created the message.
         control = loads(message.body, kind, encoding, accept={kind})
     except (KombuError, ValueError, TypeError) as error:
         logger.warning(

@@ -1,9 +1,9 @@
-"""Publishes the tasks of a group without waiting for each confirm.
+"""Pipelined publishing, which sends messages without waiting for each confirm.
 
     publish --> sent --confirmed--> done
-                   \\--no answer, no queue, no room--> lost: the caller publishes it again
+                   \\--no response, unroutable or limit reached--> lost: the caller republishes
 
-If the tasks of a group are created slowly, the first ones run meanwhile.
+If a group's tasks are generated slowly, the first ones can run in the meantime.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Sent(NamedTuple):
-    """A message with its exchange and routing key."""
+    """A published message, kept with its exchange and routing key for republishing."""
 
     message: Content | str | bytes
     exchange: str
@@ -33,10 +33,10 @@ class Sent(NamedTuple):
 
 
 class Stream:
-    """The messages that one thread publishes through one channel."""
+    """A pipeline of messages that one thread publishes on one channel."""
 
     def __init__(self, window: int) -> None:
-        """window: most unconfirmed messages at a time."""
+        """Create a pipeline that allows at most `window` unconfirmed messages."""
         self._window = window
         self._thread = get_ident()
         self._under_way: deque[tuple[Pending, Sent, float]] = deque()
@@ -45,17 +45,16 @@ class Stream:
 
     @property
     def is_mine(self) -> bool:
-        """Whether the calling thread publishes the group. Another thread with the same producer
-        waits for its own messages."""
+        """Whether the calling thread owns this pipeline. Other threads publish synchronously."""
         return get_ident() == self._thread
 
     def publish(
         self, client: Client, sent: Sent, priority: int, options: dict[str, Any] | None, data: bytes
     ) -> None:
-        """Send a message. If the window is full, first wait for the oldest one.
+        """Send a message, first waiting for the oldest confirm if the window is full.
 
-        Raise only errors of this message. After an error of another message, the caller would
-        repeat this one.
+        Only this message's errors are raised, because any error makes the caller retry this
+        message.
         """
         while len(self._under_way) >= self._window:
             self._wait()
@@ -70,10 +69,10 @@ class Stream:
         self._under_way.append((pending, sent, time.monotonic() + client.timeout))
 
     def finish(self) -> list[Sent]:
-        """Wait for all messages. Return those without a confirm that can be published again.
+        """Wait for all confirms, and return the unconfirmed messages that can be republished.
 
-        Raise a channel error if the broker refused one permanently. The others may have been
-        published.
+        Raises a channel error if the broker rejected a message permanently. The other messages may
+        have been published.
         """
         while self._under_way:
             self._wait()
@@ -93,15 +92,15 @@ class Stream:
 
 
 class Block(Stream):
-    """The messages that are published within `publish_together`, through any channels."""
+    """The pipeline of a `publish_together` block, which can span several channels."""
 
     is_open = True
 
     @property
     def is_mine(self) -> bool:
-        """Whether a message may wait for the end of the block: see `BLOCK`."""
+        """Whether the block still accepts messages. `BLOCK` determines which callers can use it."""
         return self.is_open
 
 
 BLOCK: ContextVar[Block | None] = ContextVar("raftmq_block", default=None)
-"""The innermost block in which the caller publishes."""
+"""The innermost `publish_together` block of the current context."""

@@ -1,6 +1,6 @@
-"""The Celery result backend `raftmq://`.
+"""The `raftmq://` result backend for Celery.
 
-The backend is imported on first use, because the transport uses this package without Celery.
+The backend class is imported lazily, because the transport also uses this package without Celery.
 """
 
 from __future__ import annotations

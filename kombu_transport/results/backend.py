@@ -1,12 +1,11 @@
-"""The Celery result backend `raftmq://`. The cluster stores results and sends them to waiting
-clients.
+"""The `raftmq://` result backend. The cluster stores results and pushes them to waiting clients.
 
-    celery-task-meta-<id>      the result and state of a task; SUCCESS is never overwritten
+    celery-task-meta-<id>      a task's state and result; SUCCESS is never overwritten
     celery-taskset-meta-<id>   a saved group, or the header of a complex chord
-    chord-unlock-<id>          a chord: its size, its finished parts, and who sends its body
+    chord-unlock-<id>          a chord's size, finished parts and claim on sending the body
 
-All threads of a process can use one backend, and all backends of a process share one session
-(`kombu_transport.results.link`). Storing a result takes one round trip.
+A backend is thread-safe, and all backends in a process share one session (see
+`kombu_transport.results.link`). Storing a result takes one round trip.
 """
 
 from __future__ import annotations
@@ -55,18 +54,20 @@ from kombu_transport.results.unconfirmed import Unconfirmed, may_go_ahead
 logger = logging.getLogger(__name__)
 
 GLANCE_MAX = 2000
-"""Most states of group members that are read in one request."""
+"""Maximum number of group member states that are prefetched in one request."""
 
 GLANCE_S = 1.0
-"""The states of a group's members are read again after this time, unless a thread waits for them.
-"""
+"""Seconds for which prefetched member states are reused. Waiting threads get updates sooner."""
 
 T = TypeVar("T")
 
 
 class Begun(threading.local):
-    """Stores the results of one thread. Each put waits for its confirm, but inside `with` only
-    `settle` waits."""
+    """A per-thread result writer.
+
+    Each write normally waits for its confirm. Inside a `with` block, writes are pipelined until
+    `settle` is called or the block exits.
+    """
 
     def __init__(self, backend: RaftMQBackend) -> None:
         self._backend = backend
@@ -109,7 +110,7 @@ class Begun(threading.local):
 
 
 class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
-    """The result backend. docs/celery.md has its options and guarantees."""
+    """A Celery result backend on RaftMQ. See docs/celery.md for its options and guarantees."""
 
     ResultConsumer = ResultConsumer
 
@@ -121,16 +122,16 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     implements_incr = True
     persistent = True
     retry_policy: dict[str, Any]
-    has_own_limit: bool  #: whether the user has set the number of attempts
+    has_own_limit: bool  #: whether the application set `max_retries` explicitly
     link: Link
     _pending_results: Any
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
-        """Raise `ConfigError` if the URL or an option is wrong. This does not connect."""
+        """Create the backend without connecting. Raises `ConfigError` for a bad URL or option."""
         super().__init__(app, expires_type=int, url=url, **kwargs)
-        install_for_apps()  # must happen before the first chord's header is published
-        # Otherwise Celery creates a backend for each thread, and one thread cannot wait for a group
-        # that another has sent.
+        install_for_apps()  # must run before the first chord header is published
+        # Otherwise Celery creates one backend per thread, and a thread cannot wait for a group that
+        # another thread sent.
         self.thread_safe = True
         options = app.conf.get("result_backend_transport_options") or {}
         address = encrypted(address_of(url), options.get("ssl") or ssl_of_broker(app.conf))
@@ -157,25 +158,24 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         )
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return one URL with all nodes. The password is masked unless `include_password` is
-        set."""
+        """Return a URL that lists all nodes, masking the password unless `include_password`."""
         address = self.link.address
         return urls.render(address) if include_password else masked(address)
 
     @property
     def client(self) -> Client:
-        """Return the client with the session that all backends of this process share."""
+        """The client whose session is shared by all backends in this process."""
         return self.link.client()
 
-    # --- when the cluster is away ---------------------------------------------------------
+    # --- retries during outages -----------------------------------------------------------
 
     def asked(self, act: Callable[[Any], T]) -> T:
-        """Return `act(client.results)`, for reading and deleting. The caller can try again after an
-        error.
+        """Run a read or delete as `act(client.results)`, leaving most retries to the caller.
 
-        Raise `ResultsUnavailable` if no node can be reached, or after `request_timeout`. This
-        repeats the call only if the session has ended, because the next one may open at once.
-        Inside a worker's task it repeats as `ensured` does, because no caller would try again.
+        The call is retried once if the session has ended, because a new session may open
+        immediately. Inside a worker task, where no caller would retry, this behaves like `ensured`.
+
+        Raises `ResultsUnavailable` if no node is reachable or `request_timeout` expires.
         """
         if get_current_worker_task() is not None:
             return self.ensured(act)
@@ -192,14 +192,18 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 raise refused(error) from error
 
     def ensured(self, act: Callable[[Any], T], *, may_wait: bool | None = None) -> T:
-        """Return `act(client.results)`. If the cluster cannot be reached, repeat the call as the
-        retry policy says.
+        """Return `act(client.results)`, retrying under the retry policy during an outage.
 
-        `act` must be safe to repeat. Raise `ResultsUnavailable` after the last attempt, and
-        Celery's `BackendStoreError` if the broker refuses the operation. In a task with late
-        acknowledgement raise `Reject` instead: the task returns to its queue, and does not fail.
+        Args:
+            act: The operation, which must be idempotent.
+            may_wait: Whether to wait for free space if the cluster is full. By default, only
+                worker tasks wait.
 
-        may_wait: for free space; by default only in a worker's task.
+        Raises:
+            ResultsUnavailable: The retries are exhausted.
+            Reject: Raised instead in a task with late acknowledgment, so that the task is
+                requeued rather than failed.
+            BackendStoreError: The broker rejected the operation.
         """
         lost, wait = 0, None
         while True:
@@ -214,7 +218,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             except Unavailable as error:
                 lost += 1
                 if lost == 1 and isinstance(error, SessionExpired):
-                    continue  # the next session may open at once
+                    continue  # a new session may open immediately
                 time.sleep(self._pause_in_task(error, lost))
             except Refused as error:
                 raise refused(error) from error
@@ -231,8 +235,10 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             raise
 
     def pause_s(self, error: Exception, lost: int) -> float:
-        """Return the seconds until the next attempt, after `lost` failed ones. Raise
-        `ResultsUnavailable` if the policy allows no more."""
+        """Return the retry delay in seconds after `lost` failed attempts.
+
+        Raises `ResultsUnavailable` if the retries are exhausted.
+        """
         return pause_s(self.retry_policy, error, lost, "the result backend")
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
@@ -241,47 +247,44 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     # --- keys and values ------------------------------------------------------------------
 
     def get(self, key: str) -> bytes | None:
-        """Return the value of a key."""
+        """Return the value of a key, or None if it does not exist."""
         self.unconfirmed.settle_keys((key,))
         value: bytes | None = self.asked(lambda results: results.get(key))
         return value
 
     def mget(self, keys: Iterable[str]) -> list[bytes | None]:
-        """Return the values of many keys, in the same order, in one round trip."""
+        """Return the values of several keys, in order, using one round trip."""
         wanted = list(keys)
         self.unconfirmed.settle_keys(wanted)
         values: list[bytes | None] = self.asked(lambda results: results.get_many(wanted))
         return values
 
     def set(self, key: str, value: str | bytes) -> None:
-        """Store a value for `result_expires` seconds. This replaces any earlier value."""
+        """Store a value for `result_expires` seconds, replacing any existing value."""
         data: bytes = str_to_bytes(value)
         ttl = float(self.expires or 0)
         self.ensured(lambda results: results.put(key, data, ttl=ttl, unless_final=False))
 
     def delete(self, key: str) -> bool:
-        """Delete a key. Return False if there was no value."""
+        """Delete a key and return whether it existed."""
         self.unconfirmed.settle_keys((key,))
         return bool(self.asked(lambda results: results.delete(key)))
 
     def incr(self, key: str) -> int:
-        """Add 1 and return the new number. (If a call is repeated because it had no answer, it may
-        count twice.)"""
+        """Increment a counter and return its value. A retry after a timeout may count twice."""
         return int(self.ensured(lambda results: results.increment(key)))
 
     def expire(self, key: str, value: float) -> bool:
-        """Let a key expire after `value` seconds; 0 means never. Return False if there is no such
-        key."""
+        """Set a key's TTL to `value` seconds (0 for none) and return whether the key exists."""
         return bool(self.ensured(lambda results: results.expire(key, float(value or 0))))
 
     def _expires_of(self, state: str) -> float | None:
         return self.failure_expires if state == states.FAILURE else self.expires
 
     def get_key_for_task(self, task_id: Any, key: str = "") -> str:
-        """Return the key of a task's result. Raise `InvalidArgument` if the id cannot be part of a
-        key."""
+        """Return the key for a task's result. Raises `InvalidArgument` if the id is unusable."""
         if isinstance(task_id, UUID):
-            task_id = str(task_id)  # the worker gets it as a string
+            task_id = str(task_id)  # the worker receives the id as a string
         elif task_id and not isinstance(task_id, str | bytes):
             kind = type(task_id).__name__
             raise InvalidArgument(f"task_id is of type {kind}; it must be a str")
@@ -293,7 +296,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 raise InvalidArgument(f"{text} {KEY_BYTES_MAX}")
         return name
 
-    # --- results of tasks -----------------------------------------------------------------
+    # --- task results ---------------------------------------------------------------------
 
     def _store_result(
         self,
@@ -304,13 +307,12 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         request: Any = None,
         **kwargs: Any,
     ) -> Any:
-        """Store a result with one conditional put. A stored SUCCESS stays, whatever arrives
-        later."""
+        """Store a result with one conditional write, which never overwrites a stored SUCCESS."""
         try:
             name = self.get_key_for_task(task_id)
         except (InvalidArgument, ValueError, TypeError) as error:
-            # No client can wait for such an id. If this raised an error, Celery would never
-            # acknowledge the message, and a worker would end. Celery itself refuses an empty id.
+            # No client can wait for such an id, so log the error. Raising it would leave the
+            # message unacknowledged and stop the worker. Celery itself rejects an empty id.
             logger.error("cannot store the result of a task: %s", error)
             return result
         meta = self._get_result_meta(
@@ -318,14 +320,15 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         )
         meta["task_id"] = bytes_to_str(task_id)
         run = (getattr(request, "properties", None) or {}).get(RUN_PROPERTY)
-        if run and request.id == task_id:  # `update_state` can store the state of another task
+        if run and request.id == task_id:  # `update_state` can target another task
             meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
-        if hasattr(request, "subtask_type"):  # made from a signature instead of a message
+        # the request was built from a signature, not a message
+        if hasattr(request, "subtask_type"):
             meta[UNSENT_FIELD] = True
-        if "queue" in meta:  # with result_extended; this is the routing key, not a queue
+        if "queue" in meta:  # set by `result_extended`; it actually holds the routing key
             info = getattr(request, "delivery_info", None) or {}
             meta.update(exchange=info.get("exchange"), priority=info.get("priority"))
-            # A rerun from this result must hide the arguments that the sender hid.
+            # A retry built from this result must hide the same arguments as the original call.
             meta.update({name: getattr(request, name, None) for name in REPR_HEADERS})
         data: bytes = str_to_bytes(self.encode(meta))
         how = {"ttl": float(self._expires_of(state) or 0), "final": state == states.SUCCESS}
@@ -333,14 +336,14 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             if self.goes_ahead(request, state):
                 self._send(name, data, how, request)
             else:
-                self.unconfirmed.settle_keys((name,))  # an earlier state must not come later
+                self.unconfirmed.settle_keys((name,))  # an earlier state must not arrive later
                 self._begun.put(name, data, how)
         except BackendStoreError as error:
             raise BackendStoreError(str(error), state=state, task_id=task_id) from error
         return result
 
     def goes_ahead(self, request: Any, state: str) -> bool:
-        """Whether the worker may go on before the cluster has confirmed this state of its task."""
+        """Return whether the worker may continue before this task state is confirmed."""
         return not self.link.options.confirm_results and may_go_ahead(request, state)
 
     def _send(self, key: str, data: bytes, how: dict[str, Any], request: Any) -> None:
@@ -364,11 +367,11 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         store_result: bool = True,
         state: str = states.SUCCESS,
     ) -> None:
-        """Store a result. If the task is part of a chord, its result and the part are sent
-        together, in one round trip.
+        """Store a successful result. A chord part is reported in the same round trip.
 
-        A worker's task does not wait for the cluster's answer. It only waits until everything is
-        sent."""
+        If `goes_ahead` allows it, a worker waits only until the data has been sent, not until the
+        cluster confirms it.
+        """
         if self.goes_ahead(request, state):
             super().mark_as_done(task_id, result, request, store_result, state)
             self.unconfirmed.wait_until_sent()
@@ -380,7 +383,7 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         self.repair_if_retried(request, result)
 
     def settle(self) -> None:
-        """Wait until all results that this thread has sent are stored."""
+        """Wait until all results that this thread has sent are confirmed."""
         self._begun.settle()
 
     def _get_task_meta_for(self, task_id: Any) -> Any:
@@ -390,18 +393,17 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         return super()._get_task_meta_for(task_id)
 
     def _member_state(self, task_id: Any) -> Any:
-        """Return the state of a group's member. The states of the other members are read in the
-        same request.
+        """Return a group member's state, prefetching the other members' states with it.
 
-        Celery asks for the header tasks of a chord one by one, before it waits for the body and
-        every second during the wait.
+        Celery polls the tasks of a chord header one by one, before it waits for the body and once
+        per second while it waits.
         """
         now = time.monotonic()
-        # After a failure read all states again, because an earlier task may have caused it.
+        # Reload all states after a failure, because an earlier task may have caused it.
         since = max(now - GLANCE_S, self.result_consumer.failed_at)
         read_at, meta = self._member_states.pop(task_id, (0.0, None))
         if meta is None or read_at < since:
-            # Use a copy, because other threads change the dict too.
+            # Iterate over a copy, because other threads modify the dictionary.
             fresh = {id: one for id, one in list(self._member_states.items()) if one[0] >= since}
             others = (id for id in list(self._pending_results.weak) if id not in fresh)
             ids = list(dict.fromkeys((task_id, *islice(others, GLANCE_MAX))))
@@ -415,16 +417,15 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
             self._member_states[task_id] = (
                 read_at,
                 meta,
-            )  # the AsyncResult keeps a final state itself
+            )  # AsyncResult caches final states
         return meta
 
     def look_again(self) -> None:
-        """Read the states of groups' members again at the next request. This is not necessary after
-        a failure, which has the same effect."""
+        """Discard the prefetched member states. A task failure does this implicitly."""
         self._member_states = {}
 
     def forget(self, task_id: Any) -> None:
-        """Delete a result. Threads of this process stop watching it."""
+        """Delete a result and stop watching it in this process."""
         super().forget(task_id)
         self._member_states.pop(task_id, None)
         self.result_consumer.cancel_for(task_id)
@@ -432,8 +433,11 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     # --- waiting --------------------------------------------------------------------------
 
     def on_task_call(self, producer: Any, task_id: Any) -> None:
-        """Raise `InvalidArgument` if no result can have this id. This does not watch the result
-        yet, because most results are never read, and a later watch misses nothing."""
+        """Validate the id of a task that is being sent, raising `InvalidArgument` if unusable.
+
+        The result is not watched yet, because most results are never read and a later watch misses
+        nothing.
+        """
         self.get_key_for_task(task_id)
 
     def add_pending_result(
@@ -448,26 +452,24 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def _add_pending_result(self, task_id: Any, result: Any, weak: bool = False) -> None:
         consumer = self.result_consumer
         if isinstance(task_id, UUID):
-            task_id = result.id = str(task_id)  # results arrive with ids that are strings
-        self.get_key_for_task(task_id)  # raises an error if no result can have this id
+            task_id = result.id = str(task_id)  # results arrive with string ids
+        self.get_key_for_task(task_id)  # validates the id
         added = consumer.waiting.add(result, weak=weak)
         consumer.watch_callbacks(result, weak=weak)
-        # A thread that waits watches all results of its group in one request. But a greenlet reads
-        # all the time and may have callbacks to run, so it watches the result now.
+        # A waiting thread watches its whole group in one request. A greenlet reads continuously and
+        # may have callbacks to run, so it must start watching now.
         if added and not consumer.is_threaded:
             consumer.consume_from(task_id)
 
     def remove_pending_result(self, result: Any) -> Any:
-        """Stop waiting for a result. The garbage collector may call this in any thread, so it never
-        blocks."""
+        """Stop waiting for a result. Never blocks, because the garbage collector may call it."""
         self.result_consumer.waiting.remove(result)
         return result
 
     def iter_native(self, result: Any, no_ack: bool = True, **kwargs: Any) -> Iterator[Any]:
-        """Yield (id, meta) of each task of a set when it is ready, and (id, results) of each set
-        inside it.
+        """Yield `(id, meta)` as each task of a set finishes, and `(id, results)` for nested sets.
 
-        Celery's own method lets only one thread wait for a set.
+        Unlike Celery's implementation, this lets several threads wait for the same set.
         """
         self._ensure_not_eager()
         tasks = {each.id: each for each in result.results if hasattr(each, "_cache")}
@@ -496,18 +498,18 @@ class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
         max_iterations: int | None = None,
         READY_STATES: frozenset[str] = states.READY_STATES,
     ) -> Iterator[tuple[str, Any]]:
-        """Yield (id, meta) of each task when it is ready. This waits for messages of the cluster
-        and never polls.
+        """Yield `(id, meta)` for each task as it finishes. Results are pushed, not polled.
 
-        timeout: seconds, after which Celery's TimeoutError is raised. max_iterations: with any
-        number, yield only the tasks that are ready now.
+        Args:
+            timeout: Seconds after which Celery's `TimeoutError` is raised.
+            max_iterations: If set to any number, yield only the tasks that are already ready.
         """
         results = {bytes_to_str(id): self.app.AsyncResult(id, backend=self) for id in task_ids}
         ids = list(results)
         keys = [self.get_key_for_task(id) for id in ids]
         read = (
             self.asked if max_iterations is not None else self.ensured
-        )  # a caller that waits has time for retries
+        )  # waiting callers can retry
         values = read(lambda results: results.get_many(keys)) if ids else []
         for id, value in zip(ids, values, strict=True):
             meta = self.decode_result(value) if value else None

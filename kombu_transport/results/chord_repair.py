@@ -1,11 +1,11 @@
-"""Lets a failed chord complete after all, when an operator retries its failed parts.
+"""Chord repair, which completes a failed chord once an operator has retried its failed parts.
 
-    a retry succeeds --> it offers its result --the chord has a gap for it--> it fills the gap
-    the chord fails  --> it takes the offers  --parts are still missing----> a repair chord gets
-                                                the other parts, and each missing one gets a gap
+    a retry succeeds --> offers its result --the chord has a gap for it--> fills the gap
+    the chord fails  --> uses any offers   --parts are still missing----> starts a repair chord
+                                             with the other parts and a gap for each missing one
 
 The repair chord is an ordinary chord in the cluster, so only one worker sends the body. Both sides
-write before they read, so one of them always sees the other.
+write before they read, so at least one of them sees the other's write.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from kombu.utils.encoding import str_to_bytes
 from broker.errors import PreconditionFailed
 
 KEEP_S: Final = 86_400.0
-"""How long a failed chord can be repaired if results never expire. Otherwise, as long as they."""
+"""Seconds for which a chord stays repairable if results never expire. Otherwise their TTL
+applies.
+"""
 
 
 class ChordRepair:
-    """Reads and writes what the repair of one chord needs."""
+    """Access to the stored repair state of one chord."""
 
     def __init__(self, backend: Any, group_id: str) -> None:
         self._backend = backend
@@ -33,20 +35,21 @@ class ChordRepair:
     def prepare(
         self, body: Any, parts: Sequence[bytes], ttl: float
     ) -> tuple[list[bytes], list[str]]:
-        """Replace the failed parts that have an offer, and start the repair chord if others remain.
+        """Substitute offered results for failed parts, and start a repair chord for the rest.
 
-        parts: encoded, in order. Return them with the replacements, and the ids of the others.
+        `parts` are the encoded parts in header order. Returns the updated parts and the task ids of
+        those that are still missing.
         """
         gaps: dict[str, list[int]] = {}
         for position, part in enumerate(parts):
             _, task_id, state, _ = self._backend.decode(part)
             if state in states.PROPAGATE_STATES:
-                gaps.setdefault(task_id, []).append(position)  # an id can be in a header twice
+                gaps.setdefault(task_id, []).append(position)  # a header can repeat an id
         repaired, offers = list(parts), self.offers(list(gaps))
         for task_id, part in offers.items():
             for position in gaps.pop(task_id):
                 repaired[position] = part
-        # Since 5.6, Celery revokes the members of a group when it fails one as a body.
+        # Since 5.6, Celery revokes the members of a failed group body, so it cannot be repaired.
         if gaps and body.get("subtask_type") != "group":
             self._start(body, repaired, gaps, ttl or KEEP_S)
         self.withdraw(list(offers))
@@ -73,10 +76,10 @@ class ChordRepair:
         self._backend.ensured(store)
 
     def cancel(self) -> None:
-        """End the repair, because the chord is sent again."""
+        """Cancel the repair, because the chord is being sent again."""
 
         def end(results: Any) -> None:
-            with suppress(PreconditionFailed):  # a worker is sending the body just now
+            with suppress(PreconditionFailed):  # a worker is sending the body right now
                 results.chord_end(self.key)
 
         self._backend.ensured(end)
@@ -95,11 +98,11 @@ class ChordRepair:
             self._backend.ensured(lambda results, key=key: results.delete(key))
 
     def gap_of(self, part_id: str) -> list[int]:
-        """Return the positions at which a part is missing."""
+        """Return the header positions at which the given part is missing."""
         return self._read(f"{self.key}-gap-{part_id}") or []
 
     def body(self) -> Any:
-        """Return the signature of the chord's body; None if the chord cannot be repaired."""
+        """Return the signature of the chord body, or None if the chord cannot be repaired."""
         return self._read(f"{self.key}-body")
 
     def _offer_key(self, part_id: str) -> str:

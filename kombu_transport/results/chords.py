@@ -1,15 +1,15 @@
-"""Sends the body of a chord when all tasks of its header are done.
+"""Chord support: counting finished header tasks and sending the body.
 
-    header task done --chord_part--> counted, once per part
-                                       | all are there: one session gets the claim
+    header task done --chord_part--> counted once per part
+                                       | all parts counted: one session gets the claim
                                        v
-                        read the parts --> send the body --> chord_end: the chord is deleted
-                                       \\-> a part failed: errbacks run --> chord_end
+                        read the parts --> send the body --> chord_end deletes the chord
+                                       \\-> a part failed: call errbacks --> chord_end
 
-The cluster counts a part and gives out the claim in one command. So a header task that is delivered
-twice counts once, and only one worker sends the body. If this worker dies before `chord_end`, the
-claim is free when its session has ended. The task is then delivered again, and its new worker gets
-the claim.
+The cluster counts a part and grants the claim in a single command, so a redelivered header task
+counts once and only one worker sends the body. If that worker crashes before `chord_end`, the claim
+is released when its session expires. The task is then redelivered, and the next worker gets the
+claim.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from kombu_transport.worker.workflows import tasks_in
 logger = logging.getLogger(__name__)
 
 CLAIM_AGAIN_S = 0.5
-"""Seconds between two attempts to get the claim of a dead worker."""
+"""Seconds between attempts to take over a crashed worker's claim."""
 
 CLAIM_BEYOND_S = BEYOND_GRACE_S
-"""The claim of a dead worker may last this much longer than its grace."""
+"""Seconds by which a crashed worker's claim can outlive its grace period."""
 
 T = TypeVar("T")
 
 
 class Chords:
-    """The methods of the backend for chords."""
+    """Mixin that implements the result backend's chord methods."""
 
-    counts_parts_once = True  #: however often a part is reported
+    counts_parts_once = True  #: reporting a part is idempotent
 
     if TYPE_CHECKING:
         app: Any
@@ -71,35 +71,34 @@ class Chords:
 
         def ensured(self, act: Callable[[Any], T]) -> T: ...
 
-    # --- how many parts there will be -----------------------------------------------------
+    # --- chord size -----------------------------------------------------------------------
 
     def set_chord_size(self, group_id: Any, chord_size: int) -> None:
-        """Store the number of header tasks. Celery knows it only when it has created the last
-        one."""
+        """Store the number of header tasks, which Celery knows only after creating the last."""
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
         self.ensured(lambda results: results.chord_start(key, chord_size, ttl))
 
     def add_to_chord(self, chord_id: Any, result: Any) -> None:
-        """Add a part to the chord. A running header task calls this."""
+        """Add a part to a running chord. Called from one of the chord's header tasks."""
         key, part = self.get_key_for_chord(chord_id), str(result.id)
         self.ensured(lambda results: results.chord_grow(key, part))
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
-        """Prepare a chord before its header is sent."""
+        """Prepare the stored state of a chord before its header is sent."""
         group_id, parts = header_result_args
         self._restart_if_ended(group_id)
-        # Save a header that contains groups, because the body must get lists of lists. Skip a
-        # header that is a generator, because reading it would create all its tasks now.
+        # Save a header that contains groups, because the body must receive nested lists. Skip
+        # generator headers, because iterating over one would create all of its tasks now.
         if type(parts) in (list, tuple) and any(isinstance(part, GroupResult) for part in parts):
             self._save_group(group_id, self.app.GroupResult(group_id, parts))
 
-    _apply_chord_incr = apply_chord  # Celery calls this method if `implements_incr` is set
+    _apply_chord_incr = apply_chord  # the name Celery calls if `implements_incr` is set
 
     def _restart_if_ended(self, group_id: Any) -> None:
-        """Restart a finished chord that is sent again with the same id.
+        """Reset a finished chord that is being sent again with the same id.
 
-        Until then its parts are ignored as duplicates. `set_chord_size` restarts it too, but
-        Celery calls that only before the last part, when the others may have finished already.
+        Otherwise its parts would be ignored as duplicates. `set_chord_size` also resets the chord,
+        but Celery calls it only before the last part, when others may already have finished.
         """
         key = self.get_key_for_chord(group_id)
         progress = self.ensured(lambda results: results.chord_progress(key))
@@ -107,17 +106,16 @@ class Chords:
             ChordRepair(self, group_id).cancel()
             self.ensured(lambda results: results.chord_start(key, None, self._chord_ttl()))
 
-    # --- a part is there ------------------------------------------------------------------
+    # --- finished parts -------------------------------------------------------------------
 
     def on_chord_part_return(
         self, request: Any, state: str, result: Any, propagate: Any = None, **kwargs: Any
     ) -> None:
-        """Count a header task that has ended, whatever its state. Send the body if it was the last
-        one."""
+        """Count a finished header task in any state, and send the body if it was the last."""
         task_id, group_id, index = request.id, request.group, request.group_index
         if not task_id or not group_id:
             return
-        part = f"{task_id}:{index}"  # the same task id can be in a header twice
+        part = f"{task_id}:{index}"  # a header can contain the same task id twice
         value = self.encode([1, task_id, state, self.encode_result(result, state)])
         data: bytes = str_to_bytes(value)
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
@@ -150,12 +148,12 @@ class Chords:
         )
 
     def repair_if_retried(self, request: Any, result: Any) -> None:
-        """Replace a failed part of a chord, if this task's success is an operator's retry of it."""
+        """Repair a failed chord if this successful task is an operator's retry of a failed part."""
         match getattr(request, REPAIRS_PART, None):
             case [str(group_id), str(part_id)]:
                 pass
             case _ if getattr(request, "chord", None) and getattr(request, DEATHS, None):
-                group_id, part_id = request.group, request.id  # a dead letter was sent back
+                group_id, part_id = request.group, request.id  # a redriven dead letter
             case _:
                 return
         state = states.SUCCESS
@@ -164,13 +162,13 @@ class Chords:
         self._fill_gaps(group_id, [part_id])
 
     def _fill_gaps(self, group_id: Any, part_ids: list[str]) -> None:
-        """Add the offered parts to the repair chord. Send the body if no other part is missing."""
+        """Add offered parts to the repair chord, and send the body once it is complete."""
         repair = ChordRepair(self, group_id)
         for part_id, part in repair.offers(part_ids).items():
             positions, body = repair.gap_of(part_id), repair.body()
             if not positions or body is None:
-                continue  # the chord has not failed yet, and will use the offer when it does
-            for task in tasks_in(body):  # an enclosing chord has failed with this one
+                continue  # the chord has not failed yet and will use the offer when it does
+            for task in tasks_in(body):  # any enclosing chord has failed too
                 if (options := task["options"]).get("chord"):
                     ids = [options.get("group_id"), options["task_id"]]
                     options["headers"] = {**(options.get("headers") or {}), REPAIRS_PART: ids}
@@ -185,11 +183,11 @@ class Chords:
     def _end_chord(
         self, progress: Any, bring: Callable[[Any], Any], group_id: Any, key: str, body: Any
     ) -> None:
-        """Send the body, if this session must do it."""
+        """Send the chord body if this session has, or can take over, the claim."""
         ends = time.monotonic() + self.link.options.session_grace + CLAIM_BEYOND_S
         while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:
-            # All parts were counted before. The worker with the claim may be sending the body now.
-            # Or it has died, and its task was delivered to this worker.
+            # All parts had already been counted. Either the claim holder is sending the body now,
+            # or it crashed and its task was redelivered to this worker.
             time.sleep(CLAIM_AGAIN_S)
             progress = self.ensured(bring)
         if progress.claimed:
@@ -211,15 +209,15 @@ class Chords:
             except Exception as error:
                 logger.exception("chord %r: cannot send its body", group_id)
                 self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
-        # This does not run if the process is killed. Then the claim ends with the session.
+        # If the process is killed before this point, the claim expires with its session.
         self.ensured(lambda results: results.chord_end(key))
         if gaps:
             self._fill_gaps(group_id, gaps)  # a retry may have finished before its gap was stored
 
     def _header_values(self, group_id: Any, key: str, body: Any, gaps: list[str]) -> list[Any]:
-        """Return the results of the header tasks, in order. Raise ChordError if one failed.
+        """Return the results of the header tasks in order, or raise `ChordError` if one failed.
 
-        gaps: gets the ids of the failed parts, if retrying them can repair the chord.
+        If the chord is repairable, the ids of its failed parts are appended to `gaps`.
         """
         group_key = self.get_key_for_group(group_id)
         saved = self.ensured(lambda results: results.get(group_key))
@@ -240,11 +238,11 @@ class Chords:
     def _prepare_repair(
         self, group_id: Any, body: Any, parts: list[bytes], gaps: list[str]
     ) -> list[bytes]:
-        """Return the parts, with the successful retries of failed ones in their place."""
+        """Return the parts, with each failed part replaced by its successful retry, if any."""
         try:
             parts, missing = ChordRepair(self, group_id).prepare(body, parts, self._chord_ttl())
             gaps += missing
-        except Exception:  # such as a full store; the chord must still fail with its own error
+        except Exception:  # for example a full store; the chord must still fail with its own error
             logger.exception("chord %r: retrying its failed parts will not complete it", group_id)
         return parts
 
@@ -260,7 +258,7 @@ class Chords:
         return value
 
     def _chord_ttl(self) -> float:
-        # Celery's backends read this setting since 5.7.
+        # Celery's built-in backends honor this setting since 5.7.
         expires = self.app.conf.get("result_chord_expires")
         if expires is not None:
             expires = self.prepare_expires(expires, type=int)
@@ -268,8 +266,10 @@ class Chords:
 
 
 def in_task(task: Any, request: Any) -> Callable[..., None]:
-    """Return a function that calls another one as if this task called it, in any thread. The tasks
-    that it sends then have the right parent and root."""
+    """Return a helper that calls a function in the context of `task`, from any thread.
+
+    Tasks that the function sends then get the correct parent and root ids.
+    """
 
     def call(function: Callable[..., None], *args: Any) -> None:
         _task_stack.push(task)
@@ -284,5 +284,5 @@ def in_task(task: Any, request: Any) -> Callable[..., None]:
 
 
 def _is_stuck(progress: Any) -> bool:
-    """Whether all parts are there, but this session has no claim and the chord has not ended."""
+    """Return whether all parts have been counted but the chord has not been completed."""
     return bool(not progress.ended and progress.size and progress.count >= progress.size)

@@ -1,14 +1,14 @@
-"""Receives results from the cluster and passes them to the threads that wait for them.
+"""The result consumer, which receives results from the cluster and wakes the waiting threads.
 
-    consume_from --> watched --> (key, value) now and at every change --> `_tell`
+    consume_from --> watched --> (key, value) now and on each change --> `_tell`
     cancel_for ----> not watched                                           |
-                                          AsyncResults of that task <------+
+                                         the task's AsyncResults <---------+
 
-One of the waiting threads reads for all of them. Under gevent and eventlet, Celery's own greenlet
-does.
+One of the waiting threads reads on behalf of all. Under gevent and eventlet, Celery's drainer
+greenlet does the reading.
 
-This module remembers the watched keys. If the session is lost, it watches them again with another
-client. The cluster then sends their current values, so no result is missed.
+The consumer tracks the watched keys and watches them again on a new client if the session is lost.
+The cluster then sends their current values, so no result is missed.
 """
 
 from __future__ import annotations
@@ -39,37 +39,42 @@ from kombu_transport.results.link import DAY_S, Link, ends_with_program, is_over
 from kombu_transport.results.removed_tasks import RemovedTaskCheck
 from kombu_transport.results.states import Listener, StoredState, refused
 
-# --- The results that the threads of a process wait for, by task id ---
+# --- Pending results by task id ---
 #
-#     AsyncResult --add--> waiting, by task id --state is ready--> told, and removed from here
-#                              \--remove: fulfilled, forgotten, or garbage-collected
+#     AsyncResult --add--> pending --ready state arrives--> notified and removed
+#                               \--remove: fulfilled, forgotten or garbage-collected
 #
-# This keeps a result alive only if it has callbacks. A thread that waits for a result has a
-# reference to it anyway. `release_callbacks` says that a result has no callbacks.
+# The registry holds a strong reference only to results with callbacks, because a waiting thread has
+# its own reference. `release_callbacks` marks a result as having no callbacks.
 #
-# `remove` may run anywhere: in the middle of an `add` of the same thread, if the garbage collector
-# runs an AsyncResult's `__del__`, or in a thread that must not wait. So it never waits for a lock.
-# If the lock is taken, the thread that has it also does the removal.
+# `remove` can run anywhere: in a thread that must not block, or in the middle of an `add` in the
+# same thread if the garbage collector calls an AsyncResult's `__del__`. It therefore never waits
+# for the lock. If the lock is busy, its holder performs the removal.
 
 
 class Waiting:
-    """Results by task id, in two maps: `concrete` keeps its results alive, `weak` does not.
+    """A registry of pending results by task id, with strong (`concrete`) and `weak` references.
 
-    In each map a task id has a dict of its results by their `id()`. Celery's backends have similar
-    maps (`_pending_results`), but their format differs between Celery's versions.
+    Both maps store a dictionary of results, keyed by `id()`, for each task id. Celery's backends
+    have similar maps (`_pending_results`), but their format varies between Celery versions.
     """
 
     def __init__(
         self, concrete: dict[Any, Any], weak: dict[Any, Any], on_idle: Callable[[Any], None]
     ) -> None:
-        """on_idle: called with a task id when its last result is removed. It must not block."""
+        """Create the registry. `on_idle` must not block.
+
+        `on_idle` is called with a task id when the last result for that task is removed.
+        """
         self.concrete, self.weak, self._on_idle = concrete, weak, on_idle
         self._leaving: deque[tuple[Any, int]] = deque()
         self._lock = native_lock()
 
     def add(self, result: Any, *, weak: bool) -> bool:
-        """Add a result. Return False if it is here already; it is then kept alive if `weak` is
-        false."""
+        """Register a result and return whether it was new.
+
+        If `weak` is false, an existing weak reference is upgraded to a strong one.
+        """
         with self._lock:
             self._remove_leaving()
             added = not any(one is result for one in self.of(result.id))
@@ -82,25 +87,25 @@ class Waiting:
         return added
 
     def release_callbacks(self, result: Any) -> None:
-        """Stop keeping a result alive. It is still told of its state."""
+        """Downgrade a result to a weak reference. It still receives state updates."""
         if result.id not in self.concrete:
             return
         with self._lock:
             self._remove_leaving()
             if id(result) in self.concrete.get(result.id, ()):
-                # Add it before removing it, so that other threads always find it.
+                # Add before removing, so that other threads can always find the result.
                 self.weak.setdefault(result.id, WeakValueDictionary())[id(result)] = result
                 self._drop(self.concrete, result)
         self._settle()
 
     def remove(self, result: Any) -> None:
-        """Remove a result, if it is here. This never blocks."""
+        """Remove a result if it is registered. Never blocks."""
         if result.id in self.concrete or result.id in self.weak:
             self._leaving.append((result.id, id(result)))
             self._settle()
 
     def of(self, task_id: Any) -> list[Any]:
-        """Return the results that wait for this task."""
+        """Return the results that are waiting for a task."""
         found = list(self.concrete.get(task_id, {}).values())
         weak = self.weak.get(task_id)
         if weak is not None:
@@ -108,7 +113,7 @@ class Waiting:
         return found
 
     def forked(self) -> None:
-        """Replace the lock in a forked child, because a thread of the parent may have held it."""
+        """Replace the lock after a fork, because a thread in the parent may have held it."""
         self._lock = native_lock()
 
     @staticmethod
@@ -120,7 +125,7 @@ class Waiting:
                 del results[result.id]
 
     def _settle(self) -> None:
-        # Check again after each release, because another thread may have found the lock taken.
+        # Recheck after each release, because another thread may have failed to get the lock.
         while self._leaving and self._lock.acquire(blocking=False):
             try:
                 self._remove_leaving()
@@ -145,19 +150,18 @@ class Waiting:
                 self._on_idle(task_id)
 
 
-# --- The thread that reads ---
+# --- Sharing the reader role ---
 #
-# One of the threads that wait for results reads for all of them. The others sleep until their
-# result has arrived, or until the reading thread is done and another one must read. No thread
-# polls.
+# One waiting thread reads for all. The others sleep until their result arrives or until the reader
+# leaves and one of them must take over. No thread polls.
 
 
 INTERVAL_S = 1.0
-"""Seconds between two calls of `on_interval`."""
+"""Seconds between calls to `on_interval`."""
 
 
 class _Sleeper:
-    """A thread that waits for its result while another one reads."""
+    """A thread that sleeps until its result arrives while another thread reads."""
 
     __slots__ = ("promise", "wake")
 
@@ -167,16 +171,16 @@ class _Sleeper:
 
 
 class Reader(Protocol):
-    """The part of a `ResultConsumer` that a drainer uses."""
+    """The subset of `ResultConsumer` that a drainer depends on."""
 
     backend: Any
 
     def drain_events(self, timeout: float | None = None, patience: float | None = None) -> None:
-        """Read the next results. patience: seconds for opening a session."""
+        """Read the next results. `patience` is the timeout in seconds for opening a session."""
 
 
 class ThreadDrainer(Drainer):
-    """Lets one of the waiting threads read for all of them."""
+    """A drainer in which one waiting thread reads results on behalf of all."""
 
     def __init__(self, result_consumer: Reader) -> None:
         super().__init__(result_consumer)
@@ -191,13 +195,15 @@ class ThreadDrainer(Drainer):
         on_interval: Callable[..., Any] | None = None,
         wait: Any = None,
     ) -> Iterator[None]:
-        """Wait until the promise is fulfilled. Raise TimeoutError after `timeout` seconds, and
-        `ResultsUnavailable` if the cluster cannot be reached for longer than the retry policy
-        allows."""
+        """Wait until the promise `p` is fulfilled.
+
+        Raises `TimeoutError` after `timeout` seconds, or `ResultsUnavailable` if the cluster stays
+        unreachable until the retries are exhausted.
+        """
         try:
             yield from self._until(p, timeout, interval, on_interval)
         finally:
-            # This thread may have been woken to read but leaves, so wake another one.
+            # This thread may have been woken to become the reader, so hand that role on.
             if self._sleepers and not self._reading.locked():
                 self._wake()
 
@@ -215,7 +221,7 @@ class ThreadDrainer(Drainer):
         while not p.ready:
             now = time.monotonic()
             if ends_with_program():
-                # The program is ending: do not open another session, and do not report the error.
+                # The process is exiting, so do not open a new session or report the error.
                 time.sleep(DAY_S if ends is None else max(0.0, ends - now))
                 raise TimeoutError("the program is ending")
             if ends is not None and now >= ends:
@@ -242,10 +248,12 @@ class ThreadDrainer(Drainer):
                     on_interval()
 
     def _step(self, promise: Any, timeout: float, patience: float | None) -> None:
-        """Read, or wait for the thread that reads, for at most `timeout` seconds. If there is no
-        session yet, opening one may take `patience` seconds."""
-        # Join the sleepers before trying the lock. The thread that releases the lock later then
-        # sees this one.
+        """Read results, or wait for the current reader, for up to `timeout` seconds.
+
+        Opening a session, if one is needed, may take up to `patience` seconds.
+        """
+        # Register as a sleeper before trying the lock, so that the thread that releases the lock is
+        # sure to see this one.
         sleeper = _Sleeper(promise)
         self._sleepers[id(sleeper)] = sleeper
         try:
@@ -263,7 +271,7 @@ class ThreadDrainer(Drainer):
             self._sleepers.pop(id(sleeper), None)
 
     def _wake(self) -> None:
-        """Wake the threads whose result has arrived, and one more that reads next."""
+        """Wake the threads whose results have arrived, and one more to become the next reader."""
         reader: _Sleeper | None = None
         for sleeper in list(self._sleepers.values()):
             if sleeper.promise.ready:
@@ -277,21 +285,22 @@ class ThreadDrainer(Drainer):
 logger = logging.getLogger(__name__)
 
 EVENTS_PER_READ = 256
-"""Most values that are read at a time, before the waiting threads check their results."""
+"""Maximum number of values read before the waiting threads check their results."""
 
 STALE_MAX = 100
-"""The cluster is told to stop watching results after this many are no longer needed."""
+"""Number of obsolete watches that are collected before they are cancelled in one request."""
 
 AGAIN_S = 1.0
-"""Seconds until a greenlet tries again to receive results."""
+"""Seconds that the drainer greenlet waits before it retries after an error."""
 
 OPEN_S = 1.0
-"""Opening a session may take this long, even if the caller has less time. Otherwise a caller with
-very short timeouts would never get a session."""
+"""Minimum timeout in seconds for opening a session. Without it, a caller that uses very short
+timeouts would never connect.
+"""
 
 
 class ReadingBackend(Protocol):
-    """The part of a `RaftMQBackend` that a consumer uses."""
+    """The subset of `RaftMQBackend` that a result consumer depends on."""
 
     link: Link
     app: Any
@@ -303,13 +312,13 @@ class ReadingBackend(Protocol):
     _pending_messages: Any
 
     def get_key_for_task(self, task_id: Any, key: Any = "") -> Any:
-        """The key of a task's result."""
+        """Return the key for a task's result."""
 
     def _strip_prefix(self, key: Any) -> Any: ...
 
 
 class ResultConsumer(BaseResultConsumer):
-    """Reads results for all backends of a process that use the same keys; see `consumer_of`."""
+    """A result reader shared by all compatible backends in a process. See `consumer_of`."""
 
     backend: ReadingBackend
     drainer: Drainer
@@ -318,12 +327,12 @@ class ResultConsumer(BaseResultConsumer):
         super().__init__(backend, *args)
         self.waiting = Waiting({}, {}, on_idle=self.cancel_for)
         self.failed_at = 0.0
-        """When the last failure arrived, by the monotonic clock."""
+        """Monotonic time at which the most recent task failure arrived."""
         self._arrivals: dict[int, tuple[Container[Any], deque[Any]]] = {}
         self._listeners: list[Listener] = []
         self._unregistered: dict[int, dict[str, list[Any]]] = {}  #: see `_unregistered_among`
-        self._watched: dict[str, bool] = {}  #: True: a value has arrived since the last request
-        self._stale: dict[str, None] = {}  #: still watched, but no longer needed
+        self._watched: dict[str, bool] = {}  #: True if a value arrived since the last request
+        self._stale: dict[str, None] = {}  #: still watched but no longer needed
         self._wishes: deque[tuple[bool, list[Any]]] = deque()
         self._lock = native_lock()  #: protects `_watched`, `_stale` and `_wishes`
         self._watcher: Any = None
@@ -335,25 +344,24 @@ class ResultConsumer(BaseResultConsumer):
 
     @property
     def is_threaded(self) -> bool:
-        """Whether the waiting threads read. Otherwise a greenlet reads for all."""
+        """Whether the waiting threads do the reading, rather than a drainer greenlet."""
         return isinstance(self.drainer, ThreadDrainer)
 
-    # --- what is watched ------------------------------------------------------------------
+    # --- watches --------------------------------------------------------------------------
 
     def start(self, initial_task_id: Any, **kwargs: Any) -> None:
         self.consume_from(initial_task_id)
 
     def consume_from(self, task_id: Any) -> None:
-        """Watch the result of a task. This never blocks, because the waiting thread opens the
-        session."""
+        """Watch a task's result. Never blocks, because the waiting thread opens the session."""
         self.consume_from_all([task_id])
 
     def watch_callbacks(self, result: Any, *, weak: bool) -> None:
-        """Replace the result's `then`, which Celery calls next, to learn which callback waits.
+        """Intercept the result's next `then` call to find out which kind of callback is added.
 
-        A callback must be called even if the program drops the result. The barrier of a result set
-        does not need that: Celery creates some in each process that sends chords, and never waits
-        for them.
+        An application callback must run even if the application drops its reference to the result.
+        The barrier of a result set needs no such guarantee: Celery creates barriers in every
+        process that sends chords, and never waits for them.
         """
         forms: dict[str, Any] = result.on_ready.__dict__
         if weak:
@@ -373,23 +381,25 @@ class ResultConsumer(BaseResultConsumer):
         forms["then"] = then
 
     def consume_from_all(self, task_ids: list[Any]) -> None:
-        """Watch the results of many tasks."""
+        """Watch the results of several tasks."""
         if task_ids:
-            # Compute the keys here, so that an error reaches the caller and not the thread that
-            # does the work.
+            # Compute the keys here so that errors reach the caller, not whichever thread processes
+            # the request.
             keys = [self.backend.get_key_for_task(task_id) for task_id in task_ids]
             self._wishes.append((True, keys))
             self._settle()
 
     def cancel_for(self, task_id: Any) -> None:
-        """Stop watching a result, unless another thread waits for it. The garbage collector may
-        call this in any thread, so it never blocks."""
+        """Stop watching a result, unless another thread is waiting for it.
+
+        Never blocks, because the garbage collector may call this method in any thread.
+        """
         if self._wishes or self.backend.get_key_for_task(task_id) in self._watched:
             self._wishes.append((False, [task_id]))
             self._settle()
 
     def _settle(self) -> None:
-        # The thread that has the lock processes all requests in order, as in `Waiting`.
+        # As in `Waiting`, the thread that holds the lock processes all requests in order.
         while self._wishes and self._lock.acquire(blocking=False):
             try:
                 while self._wishes:
@@ -400,28 +410,25 @@ class ResultConsumer(BaseResultConsumer):
 
     def _watch(self, wanted: list[str]) -> None:
         watched, stale = self._watched, self._stale
-        # Also ask again for a watched key if a value has arrived. Only earlier callers got that
-        # value, and a final result is not sent again without a request.
+        # Request a watched key again if a value has already arrived. Only earlier callers saw that
+        # value, and the cluster does not resend a final result on its own.
         keys = [key for key in dict.fromkeys(wanted) if watched.get(key, True)]
         watched.update(dict.fromkeys(keys, False))
         for key in keys:
             stale.pop(key, None)
         watcher = self._watcher
         if watcher is not None and keys:
-            with suppress(
-                RaftMQError
-            ):  # the session is lost, and the reading thread will open another one
+            with suppress(RaftMQError):  # the reader will open a new session
                 watcher.add(keys)
 
     def _unwatch(self, task_ids: list[Any]) -> None:
         for task_id in task_ids:
             key = self.backend.get_key_for_task(task_id)
-            # Another thread may have begun to wait meanwhile.
+            # Another thread may have started waiting in the meantime.
             if key in self._watched and not self._waiting_for(task_id):
                 del self._watched[key]
                 self._stale[key] = None
-        # Tell the cluster about many at once. There is no hurry, because a final result does not
-        # change.
+        # Cancel watches in batches. A stale watch is cheap, because final results do not change.
         if len(self._stale) >= STALE_MAX and self._watcher is not None:
             self._watcher.discard(list(self._stale))
             self._stale.clear()
@@ -429,12 +436,16 @@ class ResultConsumer(BaseResultConsumer):
     # --- reading --------------------------------------------------------------------------
 
     def drain_events(self, timeout: float | None = None, patience: float | None = None) -> None:
-        """Wait for a value. Pass it, and others that have arrived, to the waiting threads.
+        """Wait for a value, then dispatch it and any other received values to their waiters.
 
-        patience: seconds for opening a session, if there is none; None means `connect_timeout`.
-        Raise TimeoutError if no value arrived within `timeout` seconds. In a thread, raise
-        `ResultsUnavailable`, an OSError, if the cluster cannot be reached, and `BackendStoreError`
-        if it refuses this program's login.
+        Args:
+            timeout: Seconds to wait for a value.
+            patience: Timeout in seconds for opening a session. None uses `connect_timeout`.
+
+        Raises:
+            TimeoutError: No value arrived in time.
+            ResultsUnavailable: The cluster is unreachable (threads only). This is an `OSError`.
+            BackendStoreError: The cluster rejected the credentials (threads only).
         """
         try:
             watcher = self._live_watcher(patience)
@@ -442,8 +453,7 @@ class ResultConsumer(BaseResultConsumer):
             if event is None:
                 raise TimeoutError("no result")
             self._received(*event)
-            # Pass on each value before taking the next one, because a final value does not come
-            # again.
+            # Dispatch each value before taking the next, because a final value is not resent.
             for _ in range(EVENTS_PER_READ - 1):
                 event = watcher.next(0)
                 if event is None:
@@ -451,33 +461,31 @@ class ResultConsumer(BaseResultConsumer):
                 self._received(*event)
         except RaftMQError as error:
             if isinstance(error, Refused):
-                self._watcher = (
-                    None  # a refused request watches nothing, so the next watcher asks for all keys
-                )
+                self._watcher = None  # the next watcher requests all keys again
             if self.is_threaded and isinstance(error, AccessRefused):
-                raise refused(error) from error  # a later try would get the same answer
+                raise refused(error) from error  # retrying cannot succeed
             if self.is_threaded:
                 raise ResultsUnavailable(f"cannot receive results: {error}") from error
-            # Celery's greenlet reads for all. Before Celery 5.7, an error would end it.
+            # This is Celery's shared drainer greenlet. Before Celery 5.7, an error would kill it.
             if not is_over():
                 logger.error("cannot receive results: %s; trying again in %g s", error, AGAIN_S)
             time.sleep(AGAIN_S)
             raise TimeoutError("no result") from error
 
     def _live_watcher(self, patience: float | None) -> Any:
-        """Return a watcher with a live session, which watches all keys."""
+        """Return a watcher that has a live session and is subscribed to all watched keys."""
         client = self.backend.link.client()
         if self._watcher is not None and self._watcher_of is client:
             return self._watcher
-        # Open the session before taking the lock, because that may take seconds and switches
+        # Open the session before taking the lock, because opening can take seconds and switch
         # greenlets.
         client.open(None if patience is None else max(OPEN_S, patience))
         with self._beginning:
             if self._watcher is None or self._watcher_of is not client:
                 watcher = client.results.watcher()
                 self._watcher, self._watcher_of = watcher, client
-                # Read the keys only now. Other threads can see the new watcher already, and add
-                # later keys to it themselves.
+                # Read the keys only after publishing the new watcher. From here on, other threads
+                # add their keys to it directly.
                 self._stale.clear()
                 keys = list(self._watched)
                 if keys:
@@ -489,17 +497,20 @@ class ResultConsumer(BaseResultConsumer):
             self._tell(StoredState(self.backend._strip_prefix(key), value))
 
     def _has_come(self, key: str) -> bool:
-        """Record that a value has arrived, before looking up who waits. A thread that begins to
-        wait later then asks for it again. Return False if the key is not watched."""
+        """Record that a value has arrived, and return whether its key is watched.
+
+        This must happen before the waiters are looked up, so that a thread that starts waiting
+        later requests the value again.
+        """
         with self._lock:
             watched = key in self._watched
             if watched:
                 self._watched[key] = True
-        self._settle()  # process requests that came while the lock was taken
+        self._settle()  # process requests that were queued while the lock was held
         return watched
 
     def _tell(self, stored: StoredState) -> None:
-        """Pass a state to all results that wait for this task."""
+        """Dispatch a task's state to its listeners and to all results that are waiting for it."""
         task_id, ready = stored.task_id, False
         for listener in list(self._listeners):
             listener.receive(stored)
@@ -512,9 +523,9 @@ class ResultConsumer(BaseResultConsumer):
             if meta["status"] in states.PROPAGATE_STATES:
                 self.failed_at = time.monotonic()
             try:
-                if result._cache is None:  # otherwise another thread has done this
+                if result._cache is None:  # otherwise another thread has already set it
                     result._maybe_set_cache(meta)
-            except Exception as error:  # noqa: BLE001 - from a callback; tell the others first
+            except Exception as error:  # noqa: BLE001 - from a callback; notify the rest first
                 failed = failed or error
         self.cancel_for(task_id)
         if ready:
@@ -525,7 +536,7 @@ class ResultConsumer(BaseResultConsumer):
             raise failed
 
     def _waiting_for(self, task_id: Any) -> list[Any]:
-        """Return all results that wait for this task."""
+        """Return all registered and unregistered results that are waiting for a task."""
         found = self.waiting.of(task_id)
         for unregistered in list(self._unregistered.values()):
             found += unregistered.get(task_id, ())
@@ -541,14 +552,14 @@ class ResultConsumer(BaseResultConsumer):
         on_message: Callable[[Any], None] | None = None,
         **kwargs: Any,
     ) -> Iterator[None]:
-        """Wait until the result is ready, and yield now and then. Raise Celery's TimeoutError."""
+        """Wait until the result is ready, yielding periodically. Raises Celery's `TimeoutError`."""
         members = list(leaves(result))
         if on_interval is not None:
             on_interval = _ignore_unavailable(on_interval)
         missing = [member for member in members if member._cache is None]
         unregistered = self._unregistered_among(missing)
         listener = None if on_message is None else Listener(members, on_message)
-        # Register the results before asking for their values, so that none is missed.
+        # Register the results before requesting their values, so that no value is missed.
         if unregistered:
             self._unregistered[id(unregistered)] = unregistered
         if listener is not None:
@@ -564,7 +575,7 @@ class ResultConsumer(BaseResultConsumer):
             if listener is not None:
                 listener.look()
             if on_interval is not None and has_failed(result):
-                on_interval()  # this checks the parents, because the first failure must be raised
+                on_interval()  # checks the parents, so that the earliest failure is raised
         except TimeoutError as error:
             raise CeleryTimeoutError("The operation timed out.") from error
         finally:
@@ -576,13 +587,14 @@ class ResultConsumer(BaseResultConsumer):
                     self.cancel_for(task_id)
             for member in members:
                 if member._cache is None and not has_callbacks(member):
-                    self.waiting.release_callbacks(
-                        member
-                    )  # if the program drops it, no one needs to be told
+                    self.waiting.release_callbacks(member)  # may be garbage-collected
 
     def _unregistered_among(self, missing: list[Any]) -> dict[str, list[Any]]:
-        """Return, by task id, the results that are not registered here. Their backend uses other
-        keys or another session, or they were added to a set later."""
+        """Return the results that are not registered with this consumer, by task id.
+
+        Such results belong to a backend with other keys or another session, or were added to their
+        set later.
+        """
         unregistered: dict[str, list[Any]] = {}
         for member in missing:
             if not any(one is member for one in self.waiting.of(member.id)):
@@ -591,7 +603,7 @@ class ResultConsumer(BaseResultConsumer):
 
     @contextmanager
     def arrivals(self, wanted: Container[Any]) -> Iterator[deque[Any]]:
-        """Within the `with`, collect the ids of those of the wanted tasks whose results arrive."""
+        """Collect the ids of the `wanted` tasks whose results arrive during the `with` block."""
         entry = (wanted, deque[Any]())
         self._arrivals[id(entry)] = entry
         try:
@@ -600,7 +612,7 @@ class ResultConsumer(BaseResultConsumer):
             del self._arrivals[id(entry)]
 
     def on_after_fork(self) -> None:
-        """Reset this consumer in a forked child. It must not touch the parent's session."""
+        """Reset the consumer in a forked child without touching the parent's session."""
         self._beginning = native_lock()
         self.waiting.forked()
         if self._watcher is not None:
@@ -617,10 +629,10 @@ class ResultConsumer(BaseResultConsumer):
 
 
 def consumer_of(backend: ReadingBackend) -> ResultConsumer:
-    """Return the consumer that all backends with the same session, keys and retry policy share.
+    """Return the consumer shared by all backends with the same session, keys and retry policy.
 
-    Celery creates a backend for each thread if several need the first one at the same time. A
-    thread that reads through one backend also receives results for the others.
+    If several threads need their first backend simultaneously, Celery creates one for each. Sharing
+    the consumer lets a thread that reads through one backend receive results for the others.
     """
     kind = (
         *(backend.ResultConsumer, backend.link, backend.task_keyprefix),
@@ -640,7 +652,7 @@ def consumer_of(backend: ReadingBackend) -> ResultConsumer:
 _shared: weakref.WeakValueDictionary[Any, ResultConsumer] = weakref.WeakValueDictionary()
 _sharing = native_lock()
 _consumers: weakref.WeakSet[ResultConsumer] = weakref.WeakSet()
-_parents: list[Any] = []  # in a forked child; never used and never freed
+_parents: list[Any] = []  # the parent's watchers after a fork; never used or freed
 
 
 def _after_fork() -> None:
@@ -655,7 +667,7 @@ if sys.platform != "win32":
 
 
 def leaves(result: Any) -> Iterator[Any]:
-    """Yield the results of single tasks in a result, which may be a set of sets."""
+    """Yield the individual task results in a result or an arbitrarily nested result set."""
     if hasattr(result, "_cache"):
         yield result
     else:
@@ -664,15 +676,17 @@ def leaves(result: Any) -> Iterator[Any]:
 
 
 def has_callbacks(result: Any) -> bool:
-    """Whether a callback must be called when the result is ready. Barriers of result sets do not
-    count."""
+    """Return whether a result has a callback other than the barrier of a result set."""
     listeners = result.on_ready.listeners
     return any(one is not None and not isinstance(one, barrier) for one in listeners)
 
 
 class _Ready:
-    """Ready when all of these tasks are. Celery's own promise does not work for a group that was
-    restored from the store, or if a program fulfilled it by hand."""
+    """A promise-like object that is ready once all of the given tasks are.
+
+    Celery's own promise does not work for a restored group, or if the application has fulfilled it
+    manually.
+    """
 
     __slots__ = ("_at", "_members")
 
@@ -681,18 +695,19 @@ class _Ready:
 
     @property
     def ready(self) -> bool:
-        """Whether all tasks are ready. The waiting thread and the reading thread may ask at the
-        same time."""
+        """Whether all tasks are ready. The waiter and the reader may check concurrently."""
         members, at = self._members, self._at
         while at < len(members) and members[at]._cache is not None:
             at += 1
-        self._at = at  # another thread may write a lower number, which only costs time
+        self._at = at  # a race can lower the index, which only costs time
         return at == len(members)
 
 
 def _ignore_unavailable(on_interval: Callable[[], Any]) -> Callable[[], None]:
-    """Ignore `ResultsUnavailable` in a callback. Celery checks in it whether a parent has failed.
-    If the cluster cannot be reached, the wait simply continues."""
+    """Wrap an `on_interval` callback so that it ignores `ResultsUnavailable`.
+
+    Celery uses the callback to check for failed parents. An outage should not end the wait.
+    """
 
     def call() -> None:
         with suppress(ResultsUnavailable):
@@ -702,6 +717,6 @@ def _ignore_unavailable(on_interval: Callable[[], Any]) -> Callable[[], None]:
 
 
 def has_failed(result: Any) -> bool:
-    """Whether this is the result of a task that has failed, as far as this process knows."""
+    """Return whether the result's locally cached state is a failure."""
     meta = getattr(result, "_cache", None)
     return meta is not None and meta["status"] in states.PROPAGATE_STATES

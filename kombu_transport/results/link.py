@@ -1,11 +1,11 @@
-"""The client that all result backends of a process share for one cluster.
+"""The per-cluster client that all result backends in a process share.
 
-    (url, options) --first use--> a client, shared by all threads
-                   --it failed, or this is a forked child--> another one
+    (url, options) --first use--> one client, shared by all threads
+                   --the client failed, or the process forked--> a new client
 
-A backend is created before a worker forks, and often once for each application or thread. A session
-and an I/O thread for each backend would cost too much. A child process never uses the client of its
-parent, and does not even close it.
+Backends are created before a worker forks, and often once per application or thread, so a session
+and an I/O thread for each would be too expensive. A child process never uses or closes its parent's
+client.
 """
 
 from __future__ import annotations
@@ -27,36 +27,37 @@ DAY_S = 86_400.0
 
 BARE = "raftmq://"
 BARE_TLS = "raftmqs://"
-"""URLs without a node mean `urls.LOCAL`."""
+"""URLs without a host, which default to `urls.LOCAL`."""
 
 
 class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of the connection in `result_backend_transport_options`. Durations are in
-    seconds."""
+    """Connection options in `result_backend_transport_options`. Durations are in seconds."""
 
     connect_timeout: float = CONNECT_TIMEOUT_S
-    """Longest time to find a node at the first call."""
+    """Timeout for connecting to a node on first use."""
 
     request_timeout: float = 10.0
-    """Longest time for storing or reading a result, before the next attempt."""
+    """Timeout for one attempt to store or read a result."""
 
     session_grace: float = 5.0
-    """How long the broker keeps the session after the connection broke. Then another worker can
-    finish a chord that a dead worker had claimed."""
+    """Time for which the broker keeps a disconnected session. After that, another worker can
+    complete a chord that the session had claimed.
+    """
 
     reconnect_timeout: float = 15.0
-    """After a lost connection, the client looks for another node for this long. Then it opens a new
-    session."""
+    """Time for which the client tries other nodes after a disconnect before it opens a new
+    session.
+    """
 
     confirm_results: bool = False
-    """Wait until each result is confirmed before the worker takes its next task."""
+    """Whether a worker waits for each result to be confirmed before it takes the next task."""
 
     connection_name: str = "results"
-    """Shown by the broker's tools."""
+    """Name that identifies the connection in the management tools."""
 
 
 class Link:
-    """Holds the shared client of one cluster; see `link_to`."""
+    """The owner of the shared client for one cluster. See `link_to`."""
 
     def __init__(self, address: Address, options: LinkOptions) -> None:
         self.address = address
@@ -65,7 +66,7 @@ class Link:
         self._renewing = threading.Lock()
 
     def client(self) -> Client:
-        """Return a client that has not failed. Its first call opens the session."""
+        """Return the shared client, replacing it if it has failed. It connects on first use."""
         client = self._client
         if client is not None and client.error is None:
             return client
@@ -82,33 +83,31 @@ class Link:
                 reconnect=options.reconnect_timeout,
                 name=options.connection_name,
             )
-            # A worker's task ends when its result has left the process, so that it is not lost if
-            # the process is killed.
+            # A task counts as finished once its result has left the process, so send immediately in
+            # case the process is killed.
             client.leaves_at_once = True
             self._client = client
             return client
 
     def forget(self) -> None:
-        """Drop the client in a forked child, because it belongs to the parent. Replace the lock,
-        because a thread of the parent may have held it."""
+        """Drop the parent's client after a fork, and replace the lock, which may have been held."""
         self._renewing = threading.Lock()
         self._client = None
 
 
 _links: dict[tuple[Address, LinkOptions], Link] = {}
-_parents: list[Client] = []  # in a child: never used, never freed
+_parents: list[Client] = []  # the parent's clients after a fork; never used or freed
 
 
 def link_to(address: Address, options: LinkOptions) -> Link:
-    """Return the link for these arguments; equal arguments return the same object."""
+    """Return the shared link for an address and options. Equal arguments share one link."""
     return _links.setdefault((address, options), Link(address, options))
 
 
 def address_of(url: str | None) -> Address:
-    """Return the address in the URL of a result backend. Nodes are separated by `,` or by Kombu's
-    `;`.
+    """Parse a result backend URL whose nodes are separated by `,` or by Kombu's `;`.
 
-    Raise `ConfigError` if the URL is not valid.
+    Raises `ConfigError` if the URL is invalid.
     """
     said = [part for part in (url or "").split(";") if part.strip()]
     parts = [part for part in said if part.strip() not in (BARE, BARE_TLS)]
@@ -117,8 +116,10 @@ def address_of(url: str | None) -> Address:
 
 
 def ssl_of_broker(conf: Any) -> object:
-    """Return `broker_use_ssl` of a Celery application if its broker is RaftMQ too. The setting for
-    another broker does not apply to this cluster."""
+    """Return the application's `broker_use_ssl` if its broker is also RaftMQ, otherwise None.
+
+    TLS settings for a different broker do not apply to this cluster.
+    """
     broker = conf.get("broker_write_url") or conf.get("broker_url") or ""
     first = broker if isinstance(broker, str) else next(iter(broker), "")
     is_ours = str(first).lower().startswith((f"{urls.SCHEME}://", f"{TLS_SCHEME}://"))
@@ -126,20 +127,22 @@ def ssl_of_broker(conf: Any) -> object:
 
 
 def masked(address: Address, mask: str = "**") -> str:
-    """Return one URL with all nodes and a masked password."""
+    """Return a URL that lists all nodes, with the password masked."""
     if not address.password:
         return urls.render(address)
     return urls.render(msgspec.structs.replace(address, password=mask), safe=mask)
 
 
 def is_over() -> bool:
-    """Whether this program is ending and closes its sessions. Threads in the background must then
-    stop waiting and not log errors."""
+    """Return whether the process is exiting and closing its sessions.
+
+    Background threads should then stop waiting and not log errors.
+    """
     return _over
 
 
 def ends_with_program() -> bool:
-    """Whether this is a background thread of a program that is ending."""
+    """Return whether the caller is a background thread of a process that is exiting."""
     return _over and threading.current_thread() is not threading.main_thread()
 
 
@@ -149,9 +152,7 @@ def _at_exit() -> None:
 
 
 _over = False
-at_exit(
-    _at_exit
-)  # registered after the client's exit function, so it runs before the sessions close
+at_exit(_at_exit)  # registered after the client's exit function, so it runs first
 
 
 def _after_fork() -> None:

@@ -1,7 +1,7 @@
-"""Lets `get()` raise for a task that expired or was removed, even if its queue has no worker.
+"""Detection of expired and removed tasks, so that `get()` raises even if no worker is running.
 
-A waiting caller asks the broker about its tasks every few seconds, and stores `REVOKED` itself.
-Errbacks, signals and chords still wait for a worker.
+A waiting caller looks up its tasks in the broker every few seconds and stores `REVOKED` itself.
+Errbacks, signals and chords still require a worker.
 """
 
 from __future__ import annotations
@@ -28,20 +28,24 @@ logger = logging.getLogger(__name__)
 
 CHECK_S: Final = 3.0
 CHECKED_MAX: Final = 256
-"""Tasks in one check. The tasks of a larger group take turns."""
+"""Maximum number of tasks per check. Larger groups are checked round-robin."""
 TIMEOUT_S: Final = 1.0
 
 
 class RemovedTaskCheck:
-    """Called about once a second while a caller waits for a result. The result keeps this object,
-    so that many short waits count as one long one."""
+    """A periodic check for removed tasks, called about once per second while a caller waits.
+
+    The instance is stored on the result, so that many short waits count as one long wait.
+    """
 
     def __init__(self) -> None:
         self._due = time.monotonic() + CHECK_S
         self._unchecked: deque[str] = deque()
         self._suspects: dict[str, str] = {}
-        """Tasks that the last check found removed. They are stored only if the next one agrees,
-        because a message may be on its way to another queue, and a worker may finalize it first."""
+        """Tasks that appeared removed in the last check. Their state is stored only if the next
+        check agrees, because a message may be moving between queues, and a worker may finalize it
+        first.
+        """
 
     def __call__(self, backend: Any, result: Any) -> None:
         if time.monotonic() < self._due:
@@ -63,7 +67,7 @@ class RemovedTaskCheck:
 
 
 def _unfinished_ids(result: Any) -> Iterator[str]:
-    """Yield the ids of a result's tasks and of their parents, whose errors `get()` raises too."""
+    """Yield the ids of a result's unfinished tasks, including parents, which `get()` checks."""
     left, seen = [result], set()
     while left:
         each = left.pop()
@@ -78,7 +82,7 @@ def _unfinished_ids(result: Any) -> Iterator[str]:
 
 
 def removed_among(client: Client, task_ids: list[str]) -> dict[str, str]:
-    """Return the tasks that will never run, each with the reason."""
+    """Return the ids of the given tasks that will never run, mapped to the reason."""
     traced = client.trace_tasks(task_ids, timeout=TIMEOUT_S)
     waiting: dict[str, list[int]] = {}
     for place in (place for places in traced.values() for place in places):
@@ -86,7 +90,7 @@ def removed_among(client: Client, task_ids: list[str]) -> dict[str, str]:
             waiting.setdefault(place.queue, []).append(place.id)
     evidence: dict[str, list[Evidence]] = {id: [] for id in traced}
     reasons: dict[str, str] = {}
-    shown: set[tuple[str, int]] = set()  # a page of large messages ends early
+    shown: set[tuple[str, int]] = set()  # a page of large messages may be truncated
     for queue, ids in waiting.items():
         page = client.browse(queue, ids=ids, limit=len(ids), preview=0, timeout=TIMEOUT_S)
         for message in page.messages:

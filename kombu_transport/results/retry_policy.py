@@ -1,8 +1,9 @@
-"""Computes the pause between two attempts while the cluster cannot be reached, by a retry policy.
+"""Retry delays for operations that fail while the cluster is unreachable or full.
 
-a program, a worker's main process   as many attempts as the policy allows
-a worker's task, if the user has     no limit, because a task that has done its work would count as
-set no number of attempts            failed. After the worker was told to stop: `LAST_TRIES`
+Applications and a worker's main process retry as often as the retry policy allows. Unless
+`max_retries` is set explicitly, a worker task retries indefinitely, because a task that has done
+its work would otherwise be reported as failed. Once the worker is shutting down, such a task is
+limited to `LAST_TRIES` attempts.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ from kombu_transport.worker.shutdown import is_told
 logger = logging.getLogger(__name__)
 
 LAST_TRIES = 10
-"""Most further attempts of a task after its worker was told to stop. They take some 20 s."""
+"""Maximum number of retries for a task during worker shutdown. They take about 20 s."""
 
 LOGGED = 20
-"""This many attempts are logged. After that, each 60th attempt is."""
+"""Number of initial attempts that are all logged. After that, only every 60th attempt is logged."""
 
 SPACE_WAIT_S = 60.0
 SPACE_RETRY_S = 0.25
 
 
 class SpaceWait:
-    """Lets a worker wait while the cluster frees space.
+    """A bounded wait for the cluster to free up space.
 
-    The wait is limited: if every worker waited for ever, no message would leave the full cluster.
+    If all workers waited indefinitely, nothing would drain the full cluster.
     """
 
     def __init__(self, what: str) -> None:
@@ -38,7 +39,7 @@ class SpaceWait:
         self._deadline: float | None = None
 
     def pause(self, error: Exception) -> bool:
-        """Sleep until the next attempt. Return False if there is none."""
+        """Sleep until the next attempt and return True, or return False if the time is up."""
         if self._deadline is None:
             self._deadline = time.monotonic() + SPACE_WAIT_S
             logger.error("%s waits for free space: %s", self._what, error)
@@ -51,11 +52,17 @@ class SpaceWait:
 def pause_s(
     policy: Mapping[str, Any], error: Exception, lost: int, what: str, *, endless: bool = False
 ) -> float:
-    """Return the seconds until the next attempt, after `lost` failed ones, and log the error.
+    """Log a failed attempt and return the retry delay in seconds.
 
-    policy: `retry_policy` of a result backend. what: name of the service, for the log. endless: a
-    worker's task waits, and the user has set no number of attempts. Raise `ResultsUnavailable` if
-    the policy allows no other attempt.
+    Args:
+        policy: The result backend's `retry_policy`.
+        error: The error of the last attempt.
+        lost: The number of failed attempts so far.
+        what: The name of the service, for messages.
+        endless: Whether the caller is a worker task without an explicit `max_retries`.
+
+    Raises:
+        ResultsUnavailable: The retries are exhausted.
     """
     tries = policy["max_retries"]
     if endless:

@@ -1,7 +1,7 @@
-"""The state of a task as the cluster sends it, and as each backend reads it.
+"""Decoding and dispatch of the task states that the cluster sends.
 
-Results that wait for one task may belong to several backends, for example of two applications. Each
-backend reads the state with its own settings.
+The results that wait for one task may belong to several backends, for example in two applications,
+so each backend decodes the state with its own settings.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from broker.errors import Refused
 
 
 class StoredState:
-    """The value under a task's key."""
+    """The encoded state of a task, with its decoded form cached per backend."""
 
     __slots__ = ("_read", "task_id", "value")
 
@@ -25,8 +25,7 @@ class StoredState:
         self._read: dict[int, dict[str, Any]] = {}
 
     def read_by(self, backend: Any) -> dict[str, Any]:
-        """Return Celery's meta dict. If this backend cannot read the value, return a failure with
-        the error."""
+        """Decode the state into Celery's meta dict. A decoding error is returned as a failure."""
         meta = self._read.get(id(backend))
         if meta is None:
             try:
@@ -38,10 +37,10 @@ class StoredState:
 
 
 class Listener:
-    """Calls `on_message` with the states of some tasks while a thread waits for them.
+    """A listener that passes task states to `on_message` while a thread waits for the tasks.
 
-    The cluster repeats a state when another client begins to wait. This class passes on a repeated
-    state only once, and nothing after a final state.
+    The cluster resends a state when another caller starts waiting. The listener suppresses such
+    duplicates, and anything that follows a final state.
     """
 
     def __init__(self, members: Iterable[Any], on_message: Callable[[Any], None]) -> None:
@@ -51,7 +50,7 @@ class Listener:
         self._ended: dict[str, object] = {}
 
     def receive(self, stored: StoredState) -> None:
-        """Take a state that has arrived, of any task."""
+        """Handle a received state, ignoring tasks that this listener does not follow."""
         id = stored.task_id
         member = self._members.get(id)
         if member is None or id in self._ended:
@@ -64,18 +63,17 @@ class Listener:
             self._on_message(meta)
 
     def look(self) -> None:
-        """Pass on states that the results have already, because another thread may have read
-        them."""
+        """Report final states that are already cached, which another thread may have received."""
         for id, member in self._members.items():
             if member._cache is not None:
                 self._end(id, member._cache)
 
     def _end(self, id: str, meta: dict[str, Any]) -> None:
         mark = object()
-        if self._ended.setdefault(id, mark) is mark:  # two threads may run this at the same time
+        if self._ended.setdefault(id, mark) is mark:  # atomic, because two threads may race here
             self._on_message(meta)
 
 
 def refused(error: Refused) -> BackendStoreError:
-    """Return Celery's error for something that the broker refused."""
+    """Convert a broker rejection to Celery's `BackendStoreError`."""
     return BackendStoreError(f"the result backend refused the operation: {error}")

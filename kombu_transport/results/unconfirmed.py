@@ -1,12 +1,12 @@
-"""Results that a worker has sent and that the cluster has not confirmed yet.
+"""Tracking of result writes that a worker has sent but the cluster has not yet confirmed.
 
-    send --> under way --confirmed-----------------------------> done
-                |  \\--confirmed, and work remains: `go_on`-----> done
-                |  \\--refused: `on_refusal`--------------------> done
-                \\----the session ended, or no space: sent again-> done, or given up
+    send --> pending --confirmed-----------------------------------> done
+                |  \\--confirmed, with follow-up work: `go_on`------> done
+                |  \\--rejected: `on_refusal`-----------------------> done
+                \\----session ended, or no free space: resent-------> done, or given up
 
-The worker takes its next task meanwhile. The client's thread reports the answers, so no thread
-waits for them, except at the limits and when the worker ends.
+The worker runs its next task in the meantime. Responses are handled by the client's I/O thread, so
+other threads block only when a limit is reached or the worker shuts down.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from kombu_transport.worker.pending_results import mark, place_of
 logger = logging.getLogger(__name__)
 
 UNCONFIRMED_MAX = 200
-"""Most unconfirmed operations of a process. A further one waits for the oldest."""
+"""Maximum number of unconfirmed operations. At the limit, a new one waits for the oldest."""
 
 UNCONFIRMED_BYTES_MAX = 16 << 20
-"""Most bytes of their values. A larger value is sent alone."""
+"""Maximum total size of unconfirmed values in bytes. A larger value is sent on its own."""
 
 EXIT_S = 5.0
-"""Longest wait at the end of a program that is not a worker, or of a worker that stops at once."""
+"""Seconds to wait for confirms at exit, in a non-worker process or during a cold shutdown."""
 
 LEFT_CHECK_S = 1.0
-"""How often a waiting thread checks for work for which no thread could be started."""
+"""Interval in seconds at which a waiting thread picks up work that could not get its own thread."""
 
 Act = Callable[[Any], Any]
 OnRefusal = Callable[[BackendStoreError], None]
@@ -56,12 +56,12 @@ GoOn = Callable[[Any], "Callable[[], None] | None"]
 
 
 def may_go_ahead(request: Any, state: str) -> bool:
-    """Whether a worker may take its next task before this state of its task is confirmed.
+    """Return whether a worker may take its next task before this task state is confirmed.
 
-    request: that of the task. Only its own worker may go ahead, and only if the task's message is
-    acknowledged already: otherwise the message must stay until the result is safe. Failures are
-    never sent ahead, because errbacks follow them. Nor is a success if the application has code
-    that runs after it, and may tell others to read the result.
+    Only the worker that runs the task may continue, and only if the message is already
+    acknowledged, because a late acknowledgment must wait until the result is durable. Failures are
+    always stored synchronously, because errbacks follow them. So is a success if the application
+    has handlers that run after it, because they may prompt other processes to read the result.
     """
     if request is None or state not in _AHEAD:
         return False
@@ -79,7 +79,7 @@ def _has_handler(kind: Any) -> bool:
 
 
 class Sent(Call):
-    """An operation that was sent. It is done when its caller has nothing more to do for it."""
+    """A pending write. It is done once its response and any follow-up work have been handled."""
 
     __slots__ = ("_asked", "_owner", "act", "go_on", "key", "on_refusal", "place", "size")
 
@@ -97,21 +97,22 @@ class Sent(Call):
         self.on_refusal, self.go_on = on_refusal, go_on
         self._asked: Asked[Any] | None = None
         task = get_current_worker_task()
-        self.place = place_of(None if task is None else task.request.id)  #: of its task's mark
+        #: the task's slot in shared memory
+        self.place = place_of(None if task is None else task.request.id)
 
     def await_answer(self, asked: Asked[Any]) -> None:
-        """Let the client's thread call `set` when the answer is there."""
+        """Arrange for the client's I/O thread to call `set` when the response arrives."""
         self._asked = asked
         asked.waiters.append(self)
         if asked.is_done():
             try:
                 asked.waiters.remove(self)
             except ValueError:
-                return  # the client's thread calls `set`
+                return  # the I/O thread will call `set`
             self.set()
 
     def set(self) -> None:
-        """The answer is there. This runs in the client's thread, so it never blocks."""
+        """Handle the response. This runs in the client's I/O thread and must not block."""
         asked = self._asked
         assert asked is not None
         if asked.error is None:
@@ -123,30 +124,30 @@ class Sent(Call):
 
 
 class Unconfirmed:
-    """The unconfirmed operations of one backend in this process."""
+    """The unconfirmed writes of one result backend in this process."""
 
     def __init__(self, link: Link, ensured: Callable[..., Any]) -> None:
-        """ensured: does an operation and waits for it, as the retry policy says."""
+        """Create the tracker. `ensured` runs an operation synchronously under the retry policy."""
         self._link, self._ensured = link, ensured
         self._reset()
         _all.add(self)
 
     def _reset(self) -> None:
-        """Forget everything: in a forked child, it belongs to the parent."""
+        """Reset all state. After a fork, pending writes belong to the parent."""
         self._under_way: dict[Sent, None] = {}
         self._bytes = 0
         self._lost: deque[Sent] = deque()
         self._waits_for_space = True
         self._mending = native_lock()
         self._counting = native_lock()
-        self._left: deque[Callable[[], None]] = deque()  #: for a thread that waits
+        self._left: deque[Callable[[], None]] = deque()  #: work for the next waiting thread
         self._platform: Platform | None = None
         self._start: Callable[[Callable[[], None]], None] | None = None
 
     def __len__(self) -> int:
         return len(self._under_way)
 
-    # --- for the worker's threads ---------------------------------------------------------
+    # --- called by worker threads ---------------------------------------------------------
 
     def send(
         self,
@@ -158,17 +159,21 @@ class Unconfirmed:
         on_refusal: OnRefusal,
         go_on: GoOn | None = None,
     ) -> None:
-        """Begin an operation, and repeat it until it is confirmed or refused.
+        """Start an idempotent operation, and retry it until it is confirmed or rejected.
 
-        ask, act: begin it, and do it and wait. It must be safe to repeat.
-        on_refusal: called if the cluster refuses it, in another thread. What the client itself
-        refuses is raised here.
-        go_on: returns what is left to do after this answer, or None. It must not block.
+        Args:
+            key: The key that the operation writes, for `settle_keys`.
+            size: The size of the value in bytes.
+            ask: Starts the operation asynchronously.
+            act: Runs the operation synchronously. Used for retries.
+            on_refusal: Called in another thread if the cluster rejects the operation. A
+                client-side rejection is raised directly instead.
+            go_on: Takes the response and returns follow-up work, or None. Must not block.
         """
         if self._platform is None:
             platform = Platform()
             self._start = platform.caller("raftmq-results")
-            self._platform = platform  # last: other threads look at it
+            self._platform = platform  # assign last, because other threads check this attribute
         while self._is_full(size):
             self._wait_for(list(self._under_way)[:1])
         sent = Sent(self, key, size, act, on_refusal, go_on)
@@ -187,10 +192,10 @@ class Unconfirmed:
             sent.await_answer(asked)
 
     def wait_until_sent(self) -> None:
-        """Wait until everything has left this process. Then its sudden end loses nothing that its
-        node has received.
+        """Wait until all pending writes have left this process.
 
-        If there is no session, wait until everything is stored through another one.
+        After that, a crash cannot lose a write that the node has received. If there is no session,
+        wait until the writes have been stored through a new one.
         """
         if not self._under_way:
             return
@@ -202,11 +207,11 @@ class Unconfirmed:
             self.settle()
 
     def settle(self, timeout: float | None = None) -> None:
-        """Wait until all operations that are under way now are done."""
+        """Wait until all currently pending operations are done."""
         self._wait_for(list(self._under_way), timeout)
 
     def settle_keys(self, keys: Iterable[str]) -> None:
-        """Wait until the operations for these keys are done."""
+        """Wait until the pending operations on the given keys are done."""
         if self._under_way:
             wanted = set(keys)
             self._wait_for([sent for sent in list(self._under_way) if sent.key in wanted])
@@ -233,10 +238,10 @@ class Unconfirmed:
             bool(under_way) and self._bytes + size > UNCONFIRMED_BYTES_MAX
         )
 
-    # --- answers, in any thread -----------------------------------------------------------
+    # --- response handlers, called in any thread ------------------------------------------
 
     def answered(self, sent: Sent, value: Any) -> None:
-        """Handle the answer: the cluster has done the operation."""
+        """Handle a confirmed operation and start its follow-up work, if any."""
         rest = None if sent.go_on is None else sent.go_on(value)
         if rest is None:
             self._finish(sent)
@@ -244,18 +249,18 @@ class Unconfirmed:
             self._run(sent, rest)
 
     def refused(self, sent: Sent, error: Refused) -> None:
-        """Handle the refusal of an operation."""
+        """Handle a rejected operation by running its `on_refusal` callback."""
         why = refused(error)
         self._run(sent, lambda: sent.on_refusal(why))
 
     def lost(self, sent: Sent) -> None:
-        """Repeat an operation: its session has ended, or the cluster had no space for it."""
+        """Schedule a retry of an operation whose session ended or that found the cluster full."""
         self._lost.append(sent)
         if not self._mending.locked():
             self._begin(self._repeat_lost)
 
     def _run(self, sent: Sent, work: Callable[[], None]) -> None:
-        sent.key = ""  # the work may read this key
+        sent.key = ""  # the follow-up work may read this key
 
         def run() -> None:
             try:
@@ -268,16 +273,16 @@ class Unconfirmed:
         self._begin(run)
 
     def _begin(self, run: Callable[[], None]) -> None:
-        """Call `run` in a thread or greenlet of its own."""
+        """Call `run` in a new thread or greenlet."""
         assert self._start is not None
         try:
             self._start(run)
-        except RuntimeError:  # no thread can be started, for example because the program ends
+        except RuntimeError:  # cannot start a thread, for example at interpreter shutdown
             self._left.append(run)
 
     def _repeat_lost(self) -> None:
-        """Repeat lost operations one by one, in order."""
-        # Check again after each release, because another thread may have found the lock taken.
+        """Retry the lost operations one at a time, in order."""
+        # Recheck after each release, because another thread may have failed to get the lock.
         while self._lost and self._mending.acquire(blocking=False):
             try:
                 self._waits_for_space = True
@@ -289,15 +294,15 @@ class Unconfirmed:
     def _repeat(self, sent: Sent) -> None:
         try:
             value = self._ensured(sent.act, may_wait=self._waits_for_space)
-        except (ResultsUnavailable, RuntimeError) as error:  # or no thread for a new session
-            # The others have waited as long as this one.
+        except (ResultsUnavailable, RuntimeError) as error:  # RuntimeError: cannot start a thread
+            # The remaining operations have waited just as long, so give up on them too.
             while self._lost:
                 lost = self._lost.popleft()
                 logger.critical("a result is lost: %s: %s", lost.key, error)
                 self._finish(lost)
         except BackendStoreError as error:
             if isinstance(error.__cause__, StorageFull):
-                self._waits_for_space = False  # the others have waited as long as this one
+                self._waits_for_space = False  # the others have already waited just as long
             self._lost.popleft()
             self._run(sent, lambda error=error: sent.on_refusal(error))  # type: ignore[misc]
         else:
@@ -319,27 +324,27 @@ class Unconfirmed:
             mark(sent.place, by)
 
 
-# --- ends ---
+# --- shutdown and fork ---
 
 _marking = native_lock()
-"""The threads of a pool have a backend each, and share the marks."""
+"""Guards the pending-result marks, which are shared by the backends of all pool threads."""
 _all: weakref.WeakSet[Unconfirmed] = weakref.WeakSet()
 
 
 def settle_all(**_: Any) -> None:
-    """Wait until all results of this process are stored or given up."""
+    """Wait until every pending result in this process has been stored or abandoned."""
     for unconfirmed in list(_all):
         unconfirmed.settle()
 
 
-# A process of a pool ends without `atexit` functions.
+# Pool processes exit without running `atexit` functions.
 worker_process_shutdown.connect(settle_all, weak=False)
 worker_shutdown.connect(settle_all, weak=False)
 
 
 @at_exit
 def _at_exit() -> None:
-    """Wait for the results of a worker that stops at once, before the sessions close."""
+    """Wait briefly for unconfirmed results before the sessions close, as in a cold shutdown."""
     for unconfirmed in list(_all):
         unconfirmed.settle(EXIT_S)
         if len(unconfirmed):

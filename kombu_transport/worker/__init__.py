@@ -1,9 +1,9 @@
-"""Extends Celery's workers, so that every task reaches a final state and a row in the history.
+"""Celery worker extensions that give every task a final state and a task history entry.
 
-    startup     the bootstep that adds everything below to a worker
-    consumer    receives messages, and passes those that must not run to the finalizer
-    request     reports when a run starts and how it finishes
-    finalizer   stores the final state of a task that cannot store its own
+    startup     the bootstep that installs the modules below in a worker
+    consumer    receives messages, and sends those that must not run to the finalizer
+    request     reports the start and outcome of each run
+    finalizer   stores a final state for tasks that cannot store their own
 
-Workers of other brokers import `startup` too, so this file must not import anything.
+Workers on other brokers also import `startup`, so this file must not import anything.
 """

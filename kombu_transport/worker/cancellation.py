@@ -1,12 +1,12 @@
-"""Lets a running task see that it was revoked, with any pool.
+"""Cooperative cancellation, which lets a running task detect its revocation in any pool.
 
-    revoke --control message--> the worker's main thread ---shared memory--> `is_cancelled`
-           '--the broker------> the thread of its session --'
+    revoke --control message--> worker's main thread ---shared memory--> `is_cancelled`
+           '--broker----------> session's I/O thread --'
 
-A worker with the pool solo reads no control message while it runs a task, and `raftmq task revoke`
-sends none.
+The second path is needed because a solo worker reads no control messages while a task runs, and
+`raftmq task revoke` does not send any.
 
-Celery itself can only end the process of a task (`terminate=True`), and only with the pool prefork.
+Celery on its own can only kill a task's process (`terminate=True`), and only in the prefork pool.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from kombu_transport.name_collision import collision_message
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.shared_memory import REVOKED_BYTES
 
-_SIZE: Final = 8  #: bytes of a task's key
+_SIZE: Final = 8  #: size of a task key in bytes
 REMEMBERED: Final = REVOKED_BYTES // _SIZE
-"""Tasks revoked last of which a worker knows."""
+"""Number of recently revoked tasks that a worker remembers."""
 HELD_MAX: Final = REMEMBERED // 2
-"""So many tasks that the worker holds are not forgotten, however many others are revoked."""
+"""Maximum number of the worker's own tasks whose revocation is protected from being overwritten."""
 
 
 _places = itertools.count()
-"""The keys of the last revoked tasks are a ring in shared memory. This counts its writes."""
+"""Write counter for the ring buffer of revoked task keys in shared memory."""
 
 
 def noting_revocations(revoke: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap the worker's handler of the control command `revoke`."""
+    """Wrap the worker's `revoke` control command so that it also updates shared memory."""
 
     @functools.wraps(revoke)
     def note_and_revoke(state: Any, task_id: Any, *args: Any, **kwargs: Any) -> Any:
         ids = (task_id,) if isinstance(task_id, str) else task_id or ()
-        if collision_message() is None:  # otherwise this application does not use RaftMQ
+        if collision_message() is None:  # otherwise the application cannot be using RaftMQ
             note_keys(_key_of(each) for each in ids)
         return revoke(state, task_id, *args, **kwargs)
 
@@ -45,12 +45,12 @@ def noting_revocations(revoke: Callable[..., Any], _: object) -> Callable[..., A
 
 
 def note_revoked(task_id: str) -> None:
-    """Tell all processes of this worker that the task is revoked."""
+    """Mark a task as revoked for all processes of this worker."""
     note_keys((_key_of(task_id),))
 
 
 def note_keys(keys: Iterable[int]) -> None:
-    """Do the same for the tasks with these keys. Any thread may call this."""
+    """Mark the tasks with the given keys as revoked for all processes. Callable from any thread."""
     if shared_memory.current is None:
         return
     ring, held = shared_memory.current.revoked, _held()
@@ -63,13 +63,13 @@ def note_keys(keys: Iterable[int]) -> None:
 
 def _key_of(task_id: object) -> int:
     import kombu_transport.require_broker  # noqa: F401
-    from broker.wire.queues import task_key  # lazy, because every Celery command loads this module
+    from broker.wire.queues import task_key  # lazy: every Celery command loads this module
 
     return task_key(str(task_id))
 
 
 def _held() -> set[bytes]:
-    """Return the keys of the tasks that this worker holds; of many, those that run."""
+    """Return the keys of up to `HELD_MAX` tasks reserved by this worker, running tasks first."""
     from celery.worker.state import requests
 
     here = sorted(requests.copy().items(), key=lambda item: not getattr(item[1], "time_start", 0))
@@ -85,10 +85,11 @@ def _is_revoked(key: int) -> bool:
 
 
 def is_cancelled() -> bool:
-    """Return whether the task that runs here was revoked. Then it should clean up and end.
+    """Return whether the current task has been revoked, and so should clean up and stop.
 
-    This looks into memory alone, so a loop may ask each time. End with `raise TaskRevokedError()`
-    of `celery.exceptions` if `get()` shall raise that. Outside of a worker the answer is False.
+    The check is local and makes no network call, so it is cheap enough for every loop iteration. To
+    make `get()` raise, stop by raising `celery.exceptions.TaskRevokedError`. Outside of a worker,
+    the result is always False.
     """
     from celery._state import get_current_task
 
@@ -97,12 +98,12 @@ def is_cancelled() -> bool:
 
 
 def _has_revoked_request(task: Any) -> bool:
-    """Return whether this run of the task was revoked: see `kombu_transport.is_cancelled`."""
+    """Return whether the task's current run was revoked. See `kombu_transport.is_cancelled`."""
     return task.request.id is not None and _is_revoked(_key_of(task.request.id))
 
 
 def offer_to_tasks() -> None:
-    """Give all tasks the method `is_cancelled`, unless their own class has one."""
+    """Add an `is_cancelled` method to Celery's base task class. Subclasses can override it."""
     from celery.app.task import Task
 
     if not hasattr(Task, "is_cancelled"):

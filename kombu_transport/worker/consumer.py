@@ -1,7 +1,8 @@
-"""Receives a worker's tasks, and passes those that must not run to the finalizer.
+"""The worker's task consumer, which sends tasks that must not run to the finalizer.
 
-Only this consumer tells the broker that it can finalize tasks. It does so for each of its queues,
-including those that `add_consumer` adds. Other consumers in the process get no such messages.
+Only this consumer advertises that it can finalize tasks. It does so for each of its queues,
+including those added with `add_consumer`. Other consumers in the process never receive messages
+that only need finalization.
 """
 
 from __future__ import annotations
@@ -27,12 +28,13 @@ logger = logging.getLogger(__name__)
 
 
 def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Callable[[], None]:
-    """Wrap the method that Celery calls after it has connected, before it creates its consumer."""
+    """Wrap `update_strategies`, which Celery calls after connecting and before consuming."""
     lifecycle: Lifecycle = consumer.raftmq
 
     def prepare_and_update() -> None:
         extend_requests(consumer.app)
-        install(Moment.CONSUMER, app=consumer.app, consumer=consumer)  # a bootstep may replace some
+        # a bootstep may have replaced some targets
+        install(Moment.CONSUMER, app=consumer.app, consumer=consumer)
         if not lifecycle.has_connected:
             lifecycle.has_connected = True
             declare_for_worker(consumer)
@@ -42,18 +44,18 @@ def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Cal
 
 
 def with_task_consumer(base: type, _: object) -> type:
-    """Return the class for `app.amqp.Consumer`. base: Kombu's, or one of the application."""
+    """Return a subclass of `base` (Kombu's or the application's) to use as `app.amqp.Consumer`."""
     return type(base.__name__, (TaskConsumer, base), {})
 
 
 class TaskConsumer(Consumer):
-    """Behaves like Kombu's consumer, unless it is the one that receives a worker's tasks."""
+    """A Kombu consumer with extra behavior only when it is the worker's task consumer."""
 
     on_decode_error: Any
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        # Celery passes this callback to the consumer of tasks only.
+        # Celery passes this callback only to the task consumer.
         self._lifecycle: Lifecycle | None = getattr(self.on_decode_error, "lifecycle", None)
         if self._lifecycle is not None:
             report_running(self._lifecycle.consumer)
@@ -66,11 +68,11 @@ class TaskConsumer(Consumer):
         arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
         self.channel.connection.finalizes_tasks = True
         originals = [(queue, queue.consumer_arguments) for queue in self.queues]
-        for queue, original in originals:  # the queues are copies of the application's
+        for queue, original in originals:  # these are copies of the application's queues
             queue.consumer_arguments = {**(original or {}), **arguments}
         try:
             super().consume(no_ack)
-        finally:  # `celery inspect active_queues` shows them
+        finally:  # restore them, because `celery inspect active_queues` displays them
             for queue, original in originals:
                 queue.consumer_arguments = original
 
@@ -89,15 +91,17 @@ class TaskConsumer(Consumer):
             message.accept = self.accept
         try:
             request = request_to_finalize(message)
-        except Exception:  # of the application's request class; it would stop every worker in turn
+        except Exception:  # from a custom request class; it would crash each worker in turn
             logger.exception("Cannot finalize task %s, so it is discarded", message.headers["id"])
             return message.finish()
         return lifecycle.finalizer.finalize(request, reason)
 
 
 def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
-    """Wrap a method with which Celery discards a message. Its last arguments are the message and
-    the error."""
+    """Wrap a Celery method that discards a message so that the task is finalized first.
+
+    The method's last two arguments must be the message and the error.
+    """
 
     def finalize_and_discard(*args: Any) -> Any:
         message, cause = args[-2:]
@@ -105,7 +109,7 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
             return discard(*args)
         try:
             request = request_to_finalize(message)
-        except Exception:  # of the application's request class
+        except Exception:  # from a custom request class
             logger.exception("Cannot finalize task %s", message.headers["id"])
             return discard(*args)
         if (name := message.headers["task"]) in consumer.strategies:

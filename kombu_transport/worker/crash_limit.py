@@ -1,14 +1,15 @@
-"""Stops a poison task: one that crashes its process or worker each time that it runs.
+"""Detection of poison tasks, which crash their process or worker on every run.
 
-A crashed worker cannot report anything, so a run of a redelivered task is counted before it starts,
-and uncounted if it is requeued voluntarily. The count is in the cluster's result store. The
-broker's delivery count will not do, because it includes voluntary requeues, and the innocent tasks
-that a crashed worker had prefetched.
+A crashed worker cannot report anything, so each run of a redelivered task is counted as a crash
+before it starts, and uncounted if the task is requeued voluntarily. The counter is kept in the
+cluster's result store. The broker's delivery count is unsuitable because it also includes voluntary
+requeues and healthy tasks that a crashed worker had merely prefetched.
 
-The counter also has the number of runs whose worker has not reported an outcome. The next worker
-that gets the task adds those to the history as crashes.
+The counter also tracks runs whose outcome was never reported. The next worker that receives the
+task records them in the task history as crashes.
 
-A first delivery costs nothing, so a crash of the whole worker during that run is not counted.
+First deliveries are not counted, to keep them free of overhead, so a crash of the whole worker
+during the first run is missed.
 """
 
 from __future__ import annotations
@@ -27,22 +28,22 @@ logger = logging.getLogger(__name__)
 
 KEY_PREFIX: Final = "raftmq-crashes-"
 KEEP_S: Final = 7 * 86_400
-"""A count is kept for this long after the task's last run."""
+"""Seconds for which a crash counter is kept after the task's last run."""
 TIMEOUT_S: Final = 5.0
-WARN_EVERY: Final = 10  #: deliveries
+WARN_EVERY: Final = 10  #: number of deliveries between warnings
 UNREPORTED: Final = 1 << 32
-"""A counter is the number of crashes, plus this for each run without a reported outcome."""
+"""Amount added to a counter for each run with no reported outcome. The low bits count crashes."""
 
 
 class CrashCounter:
-    """If the cluster cannot count a run, the task still runs."""
+    """Per-message crash counting. Counting is best effort: a task still runs if it fails."""
 
     def __init__(self, limit: int) -> None:
-        """limit: 0 turns the counting off."""
+        """Create a counter. A `limit` of 0 disables counting."""
         self._limit = limit
 
     def is_at_limit(self, message: Message) -> bool:
-        """Whether a redelivered task must not run again."""
+        """Return whether a redelivered task has reached the crash limit and must not run."""
         deliveries, headers = message.delivery.count, message.headers
         if not message.is_task:
             return False
@@ -57,11 +58,11 @@ class CrashCounter:
             is_at_limit = counter % UNREPORTED >= self._limit and not _has_delivery_limit(message)
             if is_at_limit and counter >= UNREPORTED:
                 _record_lost_run(message)
-        message.is_counted_as_crash = is_at_limit  # so that the finalizer removes the count
+        message.is_counted_as_crash = is_at_limit  # so that the finalizer deletes the counter
         return is_at_limit
 
     def count_run(self, message: Message) -> None:
-        """Count a run as a crash, until it turns out otherwise."""
+        """Provisionally count a run as a crash before it starts."""
         if self._limit and not message.is_counted_as_crash:
             with _logging_errors(message):
                 counter = _add(message, 1 + UNREPORTED)
@@ -70,14 +71,14 @@ class CrashCounter:
                     _record_lost_run(message)
 
     def confirm_crash(self, message: Message) -> None:
-        """Keep a run's count, because its process has crashed and the task is requeued."""
+        """Confirm that a run crashed its process, before the task is requeued."""
         was_counted, message.is_counted_as_crash = message.is_counted_as_crash, False
         if self._limit:
             with _logging_errors(message):
                 _add(message, -UNREPORTED if was_counted else 1)
 
     def uncount_run(self, message: Message) -> None:
-        """Take back a run's count, because the task is requeued voluntarily."""
+        """Undo a run's provisional count, because the task is being requeued voluntarily."""
         if message.is_counted_as_crash:
             message.is_counted_as_crash = False
             with _logging_errors(message):
@@ -85,10 +86,10 @@ class CrashCounter:
                     message.client.results.delete(_key(message), timeout=TIMEOUT_S)
 
     def forget(self, message: Message) -> None:
-        """Remove the count of a message that will not be delivered again."""
+        """Delete the counter of a message that will not be redelivered."""
         if message.is_counted_as_crash:
             message.is_counted_as_crash = False
-            with _logging_errors(message):  # unlike a deletion, this does not wait for a commit
+            with _logging_errors(message):  # unlike a delete, this does not wait for a commit
                 message.client.results.put_nowait(_key(message), b"", ttl=0.001)
 
 
@@ -102,16 +103,16 @@ def _add(message: Message, amount: int) -> int:
 
 
 def _record_lost_run(message: Message) -> None:
-    """Add the message's previous run to the history. Its worker is unknown here."""
+    """Record the message's previous run in the task history as a crash of an unknown worker."""
     _add(message, -UNREPORTED)
     end = end_of(message.headers, EndState.RETRY, message.delivery.message.sent_ms)
     end.error, end.message = CRASH_ERROR, "The worker crashed or was disconnected during this run."
-    with suppress(PreconditionFailed):  # the cluster is being upgraded
+    with suppress(PreconditionFailed):  # a rolling upgrade is in progress
         message.client.tasks.record(message.delivery.queue, end, timeout=TIMEOUT_S)
 
 
 def _has_delivery_limit(message: Message) -> bool:
-    """Whether the queue has an explicit limit, which takes precedence; -1 means unlimited."""
+    """Return whether the queue sets a delivery limit (even -1), which overrides `crash_limit`."""
     client = message.client
     return any(
         "delivery-limit" in queue["settings"] or "x-delivery-limit" in queue["arguments"]

@@ -1,7 +1,7 @@
-"""Keeps the message of a permanently failed task in the queue `celery.failed`.
+"""Dead-lettering of permanently failed tasks to the `celery.failed` queue.
 
-This needs no dead-letter exchange, and also works for early-acknowledged tasks. The dead letter is
-published before the task is acknowledged, and a second one for the same run is deduplicated.
+This needs no dead-letter exchange and also works with early acknowledgment. The dead letter is
+published before the task is acknowledged, and duplicates for the same run are dropped.
 """
 
 from __future__ import annotations
@@ -25,23 +25,25 @@ from kombu_transport.message import FENCING_TOKEN
 logger = logging.getLogger(__name__)
 
 NOT_KEPT = frozenset({"compression", FENCING_TOKEN, DEDUPLICATION_WINDOW})
-"""Headers that concern only the message that the worker has received."""
+"""Headers that apply only to the received message and are not copied to the dead letter."""
 UNFINISHED = (Retry, Ignore, Reject, Terminated, MemoryError, SystemExit, KeyboardInterrupt)
-"""After these errors a task has not failed: Celery retries, revokes or returns it."""
+"""Exceptions that are not permanent failures, because Celery retries, revokes or requeues the
+task.
+"""
 
 
 def keeps_failed(app: Any) -> bool:
-    """Whether the application has called `safe_defaults` with `keep_failed`."""
+    """Return whether the application called `safe_defaults` with `keep_failed=True`."""
     return bool(getattr(app, "raftmq_keeps_failed", False))
 
 
 def retries_on_worker_lost(task: Any) -> bool:
-    """Celery ignores this option before 5.7, although a task can have the attribute."""
+    """Return whether `retry_on_worker_lost` is in effect. Celery ignores it before 5.7."""
     return hasattr(Task, "retry_on_worker_lost") and bool(task.retry_on_worker_lost)
 
 
 def has_failed_permanently(task: Any, message: Any, error: BaseException) -> bool:
-    """Return whether Celery will not run the task again after this error."""
+    """Return whether an error is final, meaning that Celery will not run the task again."""
     if not isinstance(error, WorkerLostError):
         return not isinstance(error, UNFINISHED)
     if retries_on_worker_lost(task):
@@ -51,7 +53,7 @@ def has_failed_permanently(task: Any, message: Any, error: BaseException) -> boo
 
 
 def keep(app: Any, message: Any) -> None:
-    """Publish the message of a failed task as a dead letter, or log why that is impossible."""
+    """Publish a failed task's message as a dead letter. Errors are logged, not raised."""
     try:
         publish_dead_letter(app, message)
     except (KombuError, AMQPError, OSError) as error:
@@ -78,7 +80,7 @@ def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED
 
 
 def letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[str, Any]:
-    """Return the headers of a dead letter. If it runs again, it has all its retries again."""
+    """Build the headers of a dead letter. The retry count is reset for a later redrive."""
     headers = {name: value for name, value in message.headers.items() if name not in NOT_KEPT}
     info, queue = message.delivery_info, _queue_of(message)
     earlier = [each for each in headers.get(DEATHS) or () if isinstance(each, dict)]
@@ -103,7 +105,7 @@ def letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[str, 
 
 
 def _queue_of(message: Any) -> str:
-    """Return the queue from which a message came."""
+    """Return the name of the queue that a message was consumed from."""
     info, channel = message.delivery_info, message.channel
     queue = channel.queue_of(info["consumer_tag"]) if isinstance(channel, Channel) else ""
     return queue or info.get("routing_key") or ""

@@ -1,4 +1,4 @@
-"""Calls functions after a delay, one at a time, in a thread that exists only while any are due."""
+"""A timer that runs delayed calls in sequence, in a thread that exits when none are pending."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 
 class DelayedCalls:
-    """Celery's timer will not do: with most pools it runs in the thread that receives tasks."""
+    """A background timer. With most pools, Celery's timer would block the task consumer thread."""
 
     def __init__(self, thread_name: str) -> None:
         self._thread_name = thread_name
@@ -23,7 +23,7 @@ class DelayedCalls:
         self._is_running = False
 
     def __bool__(self) -> bool:
-        """Whether a call waits or runs."""
+        """Return whether any call is pending or running."""
         return self._is_running
 
     def add(self, delay_s: float, call: Callable[[], object]) -> None:
@@ -38,7 +38,7 @@ class DelayedCalls:
         while (call := self._next()) is not None:
             try:
                 call()
-            except Exception:  # the other calls must still run
+            except Exception:  # the remaining calls must still run
                 logger.exception("A delayed call has failed")
 
     def _next(self) -> Callable[[], object] | None:

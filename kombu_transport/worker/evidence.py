@@ -1,6 +1,6 @@
-"""Determines the outcome of a run before the finalizer declares its task lost or revoked.
+"""Checks for a run's real outcome, made before the finalizer declares a task lost or revoked.
 
-A task id can be used again, so only evidence about the same message counts: see `RunId`.
+Task ids can be reused, so only evidence about the same message counts. See `RunId`.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ _SEE_RESULT: Final = "Its worker was lost before it reported the error: see the 
 
 
 def check_removed(job: Finalization) -> Action:
-    """A removed task keeps a success, and a dead letter that was sent back runs after all."""
+    """Decide how to finalize a removed task, preserving a success or a redriven dead letter."""
     request, message = job.request, job.request.message
-    if not message.ending:  # Celery has discarded it in this worker
+    if not message.ending:  # discarded by Celery in this worker, not by the broker
         return Action.STORE
     if stored_result(request, request.id)["status"] == states.SUCCESS and _is_alone(request):
         record_run(request, EndState.REVOKED, error=str(job.result))
@@ -44,22 +44,22 @@ def check_removed(job: Finalization) -> Action:
 
 
 def _is_alone(request: Any) -> bool:
-    """Whether nothing waits for this call of a task, or it is the call that has succeeded."""
+    """Return whether this call has no dependents, or produced the stored result itself."""
     context = request._context
     return not (context.chord or context.chain or context.errbacks) or bool(own_result(request))
 
 
 def check_own_result(job: Finalization) -> Action:
-    """A task is not lost if its run has stored a final state, or has sent a retry."""
+    """Decide how to finalize a task whose run may have stored a final state or sent a retry."""
     request, message = job.request, job.request.message
     meta = own_result(request)
     state = states.PENDING if meta is None else meta["status"]
     if state == states.RETRY or _retries_if_lost(request):
-        # A cold shutdown stores RETRY too, without sending anything.
+        # A cold shutdown also stores RETRY, but without sending a retry.
         if _has_other_message(request):
             record_run(request, EndState.RETRY, error=_SEE_RESULT)
             return Action.SETTLE
-        meta = own_result(request)  # the retry may have finished meanwhile
+        meta = own_result(request)  # the retry may have finished in the meantime
     if meta is not None and meta["status"] in states.READY_STATES:
         logger.info("Task %s[%s] had finished as %s", request.name, request.id, meta["status"])
         outcome = EndState[meta["status"]]
@@ -67,7 +67,7 @@ def check_own_result(job: Finalization) -> Action:
             record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
         count_in_chord(request, meta)
         return Action.SETTLE
-    if (later := _later_run(request)) is not None:  # its result must not be replaced
+    if (later := _later_run(request)) is not None:  # do not overwrite the later run's result
         is_retry = later[2] > (request._context.retries or 0)
         outcome = EndState.RETRY if is_retry else EndState.LOST
         record_run(request, outcome, error=_SEE_RESULT if is_retry else job.result)
@@ -76,7 +76,11 @@ def check_own_result(job: Finalization) -> Action:
 
 
 def check_unstored_failure(job: Finalization) -> Action:
-    """The result backend may have raised after Celery had sent a retry or the chain's next task."""
+    """Decide how to finalize a task whose failure could not be stored.
+
+    The result backend may have raised after Celery had already sent a retry or the next task of the
+    chain.
+    """
     request, context = job.request, job.request._context
     if _has_other_message(request):
         record_run(request, EndState.RETRY, error=job.result)
@@ -89,13 +93,17 @@ def check_unstored_failure(job: Finalization) -> Action:
 
 
 def check_tracer_error(job: Finalization) -> Action:
-    """After an error outside the task's body, Celery's tracer may still have stored a failure."""
+    """Decide how to finalize after an error in Celery's tracer, which may have stored a failure."""
     action = check_own_result(job)
     return check_unstored_failure(job) if action is Action.STORE else action
 
 
 def check_worker_lost(job: Finalization) -> Action:
-    """The worker may only have been disconnected. Since Celery 5.7, the task may also retry."""
+    """Decide how to finalize a task whose worker was lost.
+
+    The worker may only have been disconnected and still be running the task. Since Celery 5.7, the
+    task may also be configured to retry.
+    """
     request, message = job.request, job.request.message
     for running in tuple(worker_state.active_requests):
         if isinstance(running.message, Message) and running.message.came_again_as(message):
@@ -126,27 +134,27 @@ def _retries_if_lost(request: Any) -> bool:
     return task.max_retries is None or (request._context.retries or 0) < task.max_retries
 
 
-# --- the result backend -------------------------------------------------------------------
+# --- result backend lookups ---------------------------------------------------------------
 
 
 def stored_result(request: Any, task_id: str) -> dict[str, Any]:
-    """Return a task's entry in the result backend; PENDING if a worker cannot read any."""
+    """Return a task's result metadata, or a PENDING state if workers cannot read results."""
     backend = request.task.backend
-    if not isinstance(backend, RPCBackend):  # with `rpc://`, only the caller can read a result
+    if not isinstance(backend, RPCBackend):  # with `rpc://`, only the caller can read results
         try:
             return dict(backend.get_task_meta(task_id, cache=False))
-        except (NotImplementedError, AttributeError):  # there is no backend
+        except (NotImplementedError, AttributeError):  # no result backend is configured
             pass
     return {"status": states.PENDING}
 
 
 def can_read_result(request: Any) -> bool:
-    """Whether a failure of the task is stored where a worker can read it."""
+    """Return whether the task's failures are stored in a backend that workers can read."""
     return bool(request.store_errors) and is_readable(request.task.backend)
 
 
 def own_result(request: Any) -> dict[str, Any] | None:
-    """Return what a run of the request's message has stored; None if there is nothing."""
+    """Return the result stored by a run of this request's message, or None."""
     if not can_read_result(request):
         return None
     meta = stored_result(request, request.id)
@@ -156,22 +164,22 @@ def own_result(request: Any) -> dict[str, Any] | None:
 
 
 def is_result_of(meta: dict[str, Any], message: Message) -> bool:
-    """Whether a run of this message has stored a result.
+    """Return whether a stored result was produced by a run of this message.
 
-    RaftMQ's backend names the run. With other backends, a result belongs to the message unless it
-    is older.
+    RaftMQ's backend records the run id with the result. With other backends, a result is attributed
+    to the message unless it predates the message.
     """
     envelope = message.delivery.message
     if run := meta.get(RUN_FIELD):
         return bool(run[1] == envelope.id and abs(run[0] - envelope.sent_ms) < SLACK_MS)
     if (stored_ms := result_time_ms(meta)) is not None and envelope.sent_ms:
         return stored_ms + SLACK_MS >= envelope.sent_ms
-    # Without times, only a dead letter that was sent back is known to have an earlier failure.
+    # Without timestamps, only a redriven dead letter is known to have an earlier failure.
     return meta["status"] not in states.PROPAGATE_STATES or DEATHS not in message.headers
 
 
 def _later_run(request: Any) -> list[int] | None:
-    """Return the run of a later message of the task, if that has stored a final state."""
+    """Return the run id of a later message for this task that stored a final state, or None."""
     meta = stored_result(request, request.id) if request.store_errors else {}
     run: list[int] | None = meta.get(RUN_FIELD)
     is_later = run is not None and run[0] > request.message.delivery.message.sent_ms
@@ -179,9 +187,9 @@ def _later_run(request: Any) -> list[int] | None:
 
 
 def count_in_chord(request: Any, meta: dict[str, Any]) -> None:
-    """Count a finished task in its chord, because its process may have died just before it did.
+    """Count a finished task in its chord, in case its process crashed before doing so.
 
-    Only RaftMQ's backend counts a part once, however often it is reported.
+    This is safe only with RaftMQ's backend, where reporting a part is idempotent.
     """
     backend, context = request.task.backend, request._context
     if not counts_parts_once(backend):
@@ -192,7 +200,7 @@ def count_in_chord(request: Any, meta: dict[str, Any]) -> None:
         backend.repair_if_retried(context, meta["result"])
 
 
-# --- the broker ---------------------------------------------------------------------------
+# --- broker lookups -----------------------------------------------------------------------
 
 
 def _live_messages(client: Client, task_id: str) -> list[Any]:
@@ -200,7 +208,7 @@ def _live_messages(client: Client, task_id: str) -> list[Any]:
 
 
 def is_live(place: Any) -> bool:
-    """Whether a task's message at this place is not a dead letter."""
+    """Return whether a message location is a regular queue entry rather than a dead letter."""
     return bool(place.state != MessageState.PARKED and place.queue != FAILED_TASKS)
 
 

@@ -1,4 +1,4 @@
-"""One task on its way through the finalizer, and the context in which user code sees it."""
+"""The state of a task that is being finalized, and the context for its callbacks."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ logger = logging.getLogger(__name__)
 
 
 class Action(Enum):
-    """What the finalizer does with a task after it has checked the evidence."""
+    """The finalizer's next step for a task, chosen by the evidence check."""
 
-    STORE = auto()  #: store the final state, call the callbacks, and settle the message
-    SETTLE = auto()  #: the task has a state already, so only settle the message
-    REQUEUE = auto()  #: the broker delivers the message again after a delay of its own
-    PASS_ON = auto()  #: release the message after a while, so that another worker gets it
-    NOTHING = auto()  #: a run in this worker has taken over the message
+    STORE = auto()  #: store the final state, run callbacks and settle the message
+    SETTLE = auto()  #: only settle the message, because the task already has a state
+    REQUEUE = auto()  #: requeue the message, which the broker redelivers after a delay
+    PASS_ON = auto()  #: release the message after a delay, so that another worker gets it
+    NOTHING = auto()  #: do nothing, because a run in this worker has adopted the message
 
 
 class Signal(Enum):
-    """Which of Celery's signals and events announces the final state."""
+    """The Celery signal and event that announce a final state."""
 
     FAILURE = auto()
     REVOKED = auto()
@@ -36,20 +36,20 @@ class Signal(Enum):
 
 @dataclass(slots=True, eq=False)
 class Finalization:
-    """What is to be stored for a task. The check of the evidence may change it."""
+    """The final state to store for a task. The evidence check may modify it."""
 
     request: Any
     state: str
     result: Any  #: an exception, unless the state is SUCCESS
     calls_errbacks: bool
     signal: Signal
-    discard: Callable[[], object] | None = None  #: settles the message instead of an ack
+    discard: Callable[[], object] | None = None  #: called instead of acknowledging the message
     traceback: str | None = None
-    unsent: list[Callable[[], object]] | None = None  #: each sends a task that follows a success
+    unsent: list[Callable[[], object]] | None = None  #: senders of the remaining follow-up tasks
 
 
 def exception_info(error: BaseException) -> Any:
-    """Return Celery's `ExceptionInfo` for an error that was not raised."""
+    """Build a Celery `ExceptionInfo` for an exception that was never raised."""
     try:
         raise error
     except type(error):
@@ -58,7 +58,7 @@ def exception_info(error: BaseException) -> Any:
 
 @contextmanager
 def task_context(request: Any) -> Iterator[None]:
-    """Make a request's task the current task, as it is for the callbacks of a task that runs."""
+    """Make the request's task the current task, as Celery does for a running task's callbacks."""
     _task_stack.push(request.task)
     request.task.request_stack.push(request._context)
     _close_database_connections()
@@ -71,13 +71,15 @@ def task_context(request: Any) -> Iterator[None]:
 
 
 def _close_database_connections() -> None:
-    """Close Django's connections of this thread, as Celery does around each task. The main process
-    rarely uses them, so the database would close them first."""
+    """Close this thread's Django database connections, as Celery does around each task.
+
+    The main process rarely uses them, so the database server would otherwise time them out.
+    """
     if (database := sys.modules.get("django.db")) is None:
         return
     if not sys.modules["django.conf"].settings.configured:
         return
     try:
         database.connections.close_all()
-    except Exception as error:  # noqa: BLE001  of any driver; Django has dropped the connection
+    except Exception as error:  # noqa: BLE001  from any driver; Django drops it anyway
         logger.debug("cannot close a database connection: %s", error)

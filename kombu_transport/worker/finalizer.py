@@ -1,10 +1,10 @@
-"""Gives a final state to a task that cannot store its own: lost, removed, revoked or unknown.
+"""The finalizer, which stores a final state for lost, removed, revoked and unknown tasks.
 
     check the evidence --> store the state --> call errbacks and signals --> settle the message
            '------------------'                 (once; errors are logged)
-           repeated in the background while the result backend fails, without a prefetch slot
+           retried in the background, without a prefetch slot, while the result backend fails
 
-`Reason` has one row for each cause.
+`Reason` defines the rule for each cause.
 """
 
 from __future__ import annotations
@@ -40,15 +40,16 @@ from kombu_transport.worker.workflows import has_many_followers
 logger = logging.getLogger(__name__)
 
 RETRY_DELAYS_S: Final = (0.1, 1.0, 5.0)
-"""The delays after failed attempts. The last one repeats."""
+"""Retry delays in seconds. The last value is used for all further attempts."""
 GIVE_UP_S: Final = 600
-"""How long a removed task is retried. Workers have at most 100 of a queue's at a time, so some
-that can never be stored would block the others."""
+"""Seconds after which finalizing a removed task is abandoned. At most 100 removed tasks per queue
+are in flight, so tasks whose state can never be stored would block the rest.
+"""
 PASS_ON_S: Final = 5.0
 
 
 class DeadLetter(Enum):
-    """Whether the task's message is kept in `celery.failed`."""
+    """The condition under which a finalized task is kept in `celery.failed`."""
 
     NEVER = "never"
     WITH_KEEP_FAILED = "with keep_failed"
@@ -56,13 +57,13 @@ class DeadLetter(Enum):
 
 
 class Rule(NamedTuple):
-    text: str  #: of the exception; the broker has a more specific one for a removed task
-    state: str  #: in the result backend, also for the rest of the task's chain
-    error: type[Exception]  #: unless the caller of `finalize` passes an exception
-    outcome: EndState | None  #: in the history; None: the request has recorded the run
+    text: str  #: exception message; for a removed task, the broker's reason is used instead
+    state: str  #: state to store for the task and the rest of its chain
+    error: type[Exception]  #: exception class, unless the caller of `finalize` passes an error
+    outcome: EndState | None  #: task history outcome; None if the request has recorded the run
     signal: Signal
     calls_errbacks: bool = True
-    ending: Ending | None = None  #: with which the broker delivers such a task
+    ending: Ending | None = None  #: the broker's marker on the delivery of such a task
     check: Callable[[Finalization], Action] | None = None
     dead_letter: DeadLetter = DeadLetter.NEVER
 
@@ -83,7 +84,7 @@ _revoked = partial(
 
 
 class Reason(Enum):
-    """Why a task is finalized, and with which result."""
+    """The reasons for finalizing a task. Each value is the `Rule` to apply."""
 
     value: Rule
 
@@ -93,7 +94,7 @@ class Reason(Enum):
         check=evidence.check_worker_lost,
         dead_letter=DeadLetter.WITH_KEEP_FAILED,
     )
-    DELIVERY_LIMIT = _lost(  # the broker keeps the dead letter
+    DELIVERY_LIMIT = _lost(  # the broker does the dead-lettering
         "The task was requeued more often than the queue's delivery limit allows.",
         ending=Ending.UNDELIVERABLE,
         check=evidence.check_own_result,
@@ -107,11 +108,11 @@ class Reason(Enum):
         "The task has run, but its process died before the result was stored.",
         check=evidence.check_own_result,
     )
-    # Celery has tried to store a state: in the main process, or in its tracer.
+    # Celery already tried to store a state, in the main process or in its tracer.
     FAILURE_UNSTORED = _unstored("not stored", check=evidence.check_unstored_failure)
     TRACER_ERROR = _unstored("not stored", check=evidence.check_tracer_error)
     REJECTED = _failed("rejected", signal=Signal.FAILURE)
-    # For these two, Celery sends its own signals when it discards the message.
+    # Celery sends its own signals for these two when it discards the message.
     UNKNOWN = _failed("unknown", signal=Signal.NONE)
     UNREADABLE = _failed("unreadable", signal=Signal.NONE)
     EXPIRED = _revoked("expired", ending=Ending.EXPIRED)
@@ -120,7 +121,7 @@ class Reason(Enum):
     DELETED = _revoked("deleted", ending=Ending.DELETED)
     QUEUE_DELETED = _revoked("deleted with its queue", ending=Ending.QUEUE_DELETED)
     MERGED = _revoked("merged", ending=Ending.MERGED, check=merged_calls.check_first_call)
-    # As in Celery, a revocation calls no errbacks.
+    # As in Celery, revoking a task does not call its errbacks.
     REVOKED = _revoked("revoked", ending=Ending.REVOKED, calls_errbacks=False)
     REVOKED_IN_QUEUE = _revoked("revoked", ending=Ending.WITHDRAWN, calls_errbacks=False)
     TERMINATED = _revoked("terminated", calls_errbacks=False, check=None)
@@ -130,12 +131,12 @@ _BY_ENDING: Final = {reason.value.ending: reason for reason in Reason}
 
 
 def reason_for(ending: int) -> Reason:
-    """Return the reason for a message that the broker has marked. Newer nodes may have others."""
+    """Map the broker's `Ending` to a reason. Unknown values from newer nodes map to `DELETED`."""
     return _BY_ENDING.get(ending, Reason.DELETED)  # type: ignore[call-overload,no-any-return]
 
 
 class Finalizer:
-    """Finalizes the tasks of one worker. Any thread may call it."""
+    """The task finalizer of one worker. Thread-safe."""
 
     def __init__(self) -> None:
         self._retries = DelayedCalls("raftmq-finalizer")
@@ -148,20 +149,25 @@ class Finalizer:
         error: BaseException | None = None,
         discard: Callable[[], object] | None = None,
     ) -> None:
-        """Finalize a task and settle its message, now or in the background. This never raises.
+        """Finalize a task and settle its message, now or in the background. Never raises.
 
-        error: replaces the reason's exception. discard: settles the message instead of an ack.
+        Args:
+            request: The task's request.
+            reason: Why the task is being finalized.
+            error: The exception to store instead of the reason's default.
+            discard: Called to settle the message instead of acknowledging it.
         """
         rule, message = reason.value, request.message
         if error is None:
             is_removed, detail = message.ending >= REMOVED, message.delivery.message.detail
             error = rule.error(why_ended(message.ending, detail) if is_removed else rule.text)
-        elif not isinstance(error, Exception):  # Celery cannot store it before version 5.7
+        elif not isinstance(error, Exception):  # Celery cannot store a BaseException before 5.7
             error = WorkerLostError(repr(error))
         request.is_finalized = True
         job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
         deadline = time.monotonic() + GIVE_UP_S
-        # A backend that is down may block each call for many seconds.
+        # Defer the work if it could block: an unavailable backend can stall each call for many
+        # seconds.
         if self._retries or _is_slow_to_fail(request):
             self._defer(0, job, reason, 0, deadline)
         elif message.is_connected or not message.ending:
@@ -174,7 +180,7 @@ class Finalizer:
             if message.is_connected or (request.acknowledged and not message.has_begun):
                 self._attempt(job, *arguments)
 
-        message.begin()  # frees its prefetch slot, and the broker still keeps it
+        message.begin()  # frees the prefetch slot while the broker keeps the message
         self._retries.add(delay_s, attempt_unless_redelivered)
 
     def _attempt(self, job: Finalization, reason: Reason, failures: int, deadline: float) -> None:
@@ -184,7 +190,7 @@ class Finalizer:
                 action = Action.STORE if rule.check is None else rule.check(job)
                 if action is Action.STORE:
                     _store(job, rule)
-            except Exception:  # of any result backend; it would stop every worker in turn
+            except Exception:  # from any result backend; it would crash each worker in turn
                 if message.ending < REMOVED or time.monotonic() < deadline:
                     logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
@@ -209,7 +215,7 @@ class Finalizer:
             if job.discard is not None:
                 with _logging_errors(request):
                     job.discard()
-            if was_settled:  # Celery's ack or reject may still wait in its event loop
+            if was_settled:  # Celery's ack or reject may still be queued in its event loop
                 message.end()
             else:
                 message.finish()
@@ -218,12 +224,12 @@ class Finalizer:
 def _is_slow_to_fail(request: Any) -> bool:
     try:
         return has_many_followers(request._context)
-    except (TypeError, RecursionError):  # its sender has written invalid signatures
+    except (TypeError, RecursionError):  # the sender built invalid signatures
         return False
 
 
 def _store(job: Finalization, rule: Rule) -> None:
-    """Store the state of a task and of its chain, and count it in its chord. This is idempotent."""
+    """Store the state of a task and its chain, and count the task in its chord. Idempotent."""
     request = job.request
     backend, context = request.task.backend, request._context
     if rule.dead_letter is DeadLetter.ALWAYS:
@@ -245,17 +251,17 @@ def _store(job: Finalization, rule: Rule) -> None:
         state=job.state,
     )
     if context.group and not request.is_readable:
-        # It may be part of a chord, whose body only the other parts can send.
+        # The task may be part of a chord, whose body only the other parts can send.
         with suppress(Exception):
             backend.on_chord_part_return(context, job.state, job.result)
 
 
 def _announce(job: Finalization, reason: Reason) -> None:
-    """Record the run, and call the user's code. Each step runs once, even if another one raises."""
+    """Record the run and call errbacks and signals. Each step runs once, even if one fails."""
     request, rule = job.request, reason.value
     level = logging.ERROR if rule.outcome is EndState.LOST else logging.INFO
     logger.log(level, "Task %s[%s] is %s: %s", request.name, request.id, job.state, _why(job))
-    if rule.outcome is not None and request.message.ending < REMOVED:  # the broker records those
+    if rule.outcome is not None and request.message.ending < REMOVED:  # the broker records removals
         is_revoked = rule.outcome is EndState.REVOKED
         record_run(request, rule.outcome, error=rule.text if is_revoked else job.result)
     if rule.dead_letter is DeadLetter.WITH_KEEP_FAILED and keeps_failed(request.app):
@@ -264,7 +270,8 @@ def _announce(job: Finalization, reason: Reason) -> None:
         if job.state != states.SUCCESS and job.calls_errbacks and request._context.errbacks:
             request.task.backend._call_task_errbacks(request._context, job.result, job.traceback)
     if rule.outcome is EndState.LOST:
-        with _logging_errors(request):  # for the application's subclass, as after a lost process
+        # notify custom request classes, as after a pool process crash
+        with _logging_errors(request):
             request.on_failure(exception_info(job.result))
     with _logging_errors(request):
         if job.signal is Signal.FAILURE:

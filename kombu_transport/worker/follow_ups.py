@@ -1,12 +1,12 @@
-"""Sends the follow-up messages of a task, even if the broker cannot accept them for a while.
+"""Reliable publishing of follow-up messages during a temporary broker outage.
 
-These are the messages that a worker publishes because of a task that it has run:
+Follow-up messages are those that a worker publishes as a result of running a task:
 
-    a retry, a replacement of the task     --cannot be sent--> the task returns to its queue
-    the next task of a chain, a callback,  --cannot be sent--> the whole chain or chord fails
-    the body of a chord, an errback
+    a retry or a replacement task          --publish fails--> the task is requeued
+    the next task of a chain, a callback,  --publish fails--> the whole chain or chord fails
+    a chord body or an errback
 
-`publishing.retries` repeats each message.
+`publishing.retries` retries each message before it counts as failed.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ logger = logging.getLogger(__name__)
 
 
 def retrying_until_sent(_: object, app: Any) -> Callable[..., Any]:
-    """Return the replacement for Celery's `_retry_publish`."""
+    """Return RaftMQ's replacement for Celery's `_retry_publish`."""
     return partial(send_follow_up, app)
 
 
 def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap a result backend's method, so that each errback of a request is called exactly once."""
+    """Wrap `_call_task_errbacks` so that each errback of a request is called exactly once."""
 
     @wraps(call_errbacks)
     def call_each(self: Any, request: Any, *args: Any, **options: Any) -> None:
@@ -54,8 +54,7 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
 
 
 def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap a task's method that sends a retry or a replacement. If that fails, the task is
-    requeued."""
+    """Wrap `Task.retry` or `Task.on_replace` so that the task is requeued if the publish fails."""
 
     @wraps(method)
     def send(self: Any, *args: Any, **options: Any) -> Any:
@@ -65,7 +64,7 @@ def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., 
             return send_follow_up(self.app, method, self, *args, **options)
         except (Reject, OperationalError) as error:
             cause = error.reason if isinstance(error, Reject) else error
-            # A task that was acknowledged early cannot return to its queue, so it fails.
+            # A task that was acknowledged early cannot be requeued, so it fails instead.
             if self.acks_late and isinstance(cause, temporary_errors(self.app)):
                 raise Reject(cause, requeue=True) from error
             raise
@@ -74,11 +73,14 @@ def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., 
 
 
 def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: Any) -> T:
-    """Return `publish(*args, **options)`, which sends follow-up messages. Repeat each message that
-    the broker cannot accept now, and raise its error after the last attempt."""
+    """Return `publish(*args, **options)`, treating the messages that it sends as follow-ups.
+
+    Each message is retried after transient errors. The last error is raised when the retries are
+    exhausted.
+    """
     if not isinstance(app.amqp.send_task_message, _Sender):
         app.amqp.send_task_message = _Sender(app, app.amqp.send_task_message)
-    # Do not use a block of `publish_together`, because it would raise an error too late.
+    # Bypass any `publish_together` block, which would report errors too late.
     follows, block = IS_FOLLOW_UP.set(True), BLOCK.set(None)
     try:
         return publish(*args, **options)
@@ -88,7 +90,7 @@ def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: A
 
 
 class _Sender:
-    """Replaces Celery's function that sends a task and the event `task-sent`."""
+    """A wrapper for Celery's `send_task_message` that retries both the task and its event."""
 
     def __init__(self, app: Any, send: Callable[..., Any]) -> None:
         self._app, self._send = app, send
@@ -98,7 +100,7 @@ class _Sender:
 
 
 class _Producer:
-    """Wraps a producer, and repeats each single message."""
+    """A producer proxy that retries each follow-up message individually."""
 
     def __init__(self, app: Any, producer: Any) -> None:
         self._app, self._producer = app, producer
@@ -107,6 +109,6 @@ class _Producer:
         return getattr(self._producer, name)
 
     def publish(self, *args: Any, **options: Any) -> Any:
-        """Publish a message. Repeat it if necessary."""
+        """Publish a message, retrying after transient errors if it is a follow-up."""
         publish = partial(self._producer.publish, *args, **options)
         return publish_with_retries(self._app, self._producer, publish)

@@ -1,4 +1,4 @@
-"""`Hold`, with which a task requeues itself and pauses its fairness key."""
+"""The `Hold` exception, which requeues a task and puts its fairness key on hold."""
 
 from __future__ import annotations
 
@@ -14,20 +14,24 @@ from broker.client.queues.keys import hold_ms_of
 from kombu_transport.message import MAY_HOLD_PROPERTY
 
 _OVERRIDE: Final = "override_max_retries"
-"""Where `retry` leaves its `max_retries`. `autoretry_for` would use that in all later runs."""
+"""Task attribute in which `retry` saves `max_retries`. `autoretry_for` would reuse it in later
+runs.
+"""
 
 
 class Hold(Ignore):
-    """Raise this in a task to let its key wait, while the other keys of the queue go on.
+    """Raise this in a task to pause its fairness key while the queue's other keys continue.
 
-    The task returns to its place, and runs again after the hold. That is no retry and no delivery
-    that a limit counts, and `autoretry_for` lets it pass. A task without a key holds all of them
-    that its queue has.
+    The task is requeued at its original position and runs again when the hold expires. This does
+    not count as a retry or toward a delivery limit, and `autoretry_for` does not catch it. A task
+    without a fairness key pauses all keyless tasks in its queue.
 
-    seconds: up to 31 days; a number, a `timedelta`, or the header `Retry-After`: seconds or a date.
+    If the worker does not support holds, for example on another broker, the constructor raises
+    `Retry` instead, and the task is retried after the same delay.
 
-    If the worker cannot hold a key, for example with another broker, the task is retried after so
-    many seconds instead: then this raises `Retry`.
+    Args:
+        seconds: The duration, up to 31 days. Accepts a number of seconds, a `timedelta`, or
+            the value of a `Retry-After` header (seconds or a date).
     """
 
     def __init__(self, seconds: float | str | timedelta) -> None:
@@ -42,7 +46,7 @@ class Hold(Ignore):
 
 
 def _retry(task: Any, seconds: float) -> NoReturn:
-    """Retry the running task, however often it was retried before."""
+    """Retry the running task, ignoring its `max_retries` limit."""
     before = vars(task).get(_OVERRIDE)
     try:
         raise task.retry(countdown=seconds, max_retries=task.request.retries + 1)
@@ -55,13 +59,13 @@ def _retry(task: Any, seconds: float) -> NoReturn:
 
 def _seconds_in(value: Any) -> float:
     if isinstance(value, str):
-        with suppress(ValueError, OverflowError):  # it is no date
+        with suppress(ValueError, OverflowError):  # not a date
             at = parsedate_to_datetime(value)
             value = at.replace(tzinfo=at.tzinfo or timezone.utc) - datetime.now(timezone.utc)
     if isinstance(value, timedelta):
         value = value.total_seconds()
     try:
-        seconds = max(float(value), 0.0)  # a time that was computed may be over already
+        seconds = max(float(value), 0.0)  # a computed deadline may already have passed
     except (TypeError, ValueError):
         seconds = value
     return hold_ms_of(seconds) / 1000

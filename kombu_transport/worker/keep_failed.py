@@ -1,4 +1,4 @@
-"""The bootstep that `safe_defaults(keep_failed=True)` adds, with any broker."""
+"""The bootstep that `safe_defaults(keep_failed=True)` adds. It works with any broker."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from kombu_transport.worker.request import extend_requests
 
 class KeepFailedTasks(bootsteps.StartStopStep):
     def __init__(self, parent: Any, **options: Any) -> None:
-        """Raise `ConfigError` if the worker is to consume the failed tasks, because it would run
-        those that keep failing forever."""
+        """Enable dead-lettering of failed tasks.
+
+        Raises `ConfigError` if the worker consumes from the failed-task queue, because it would
+        rerun failing tasks forever.
+        """
         super().__init__(parent, **options)
         if FAILED_TASKS in parent.app.amqp.queues.consume_from:
             raise ConfigError(

@@ -1,4 +1,4 @@
-"""The objects that one worker uses to follow its tasks. Each of its messages refers to them."""
+"""Per-worker state for tracking tasks. Each message that the worker receives refers to it."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ RECENT_RUNS_MAX: Final = 10_000
 
 class Lifecycle:
     def __init__(self, consumer: Any) -> None:
-        """consumer: Celery's, which keeps this object as `raftmq`."""
+        """Create the state for a Celery consumer, which stores it as its `raftmq` attribute."""
         self.consumer, pool = consumer, consumer.pool
         self.finalizer = Finalizer()
         self.crashes = CrashCounter(parse(consumer.app.conf.broker_transport_options).crash_limit)
         self.runs_in_process = isinstance(pool, solo.TaskPool | thread.TaskPool) or pool.is_green
-        """Whether the pool calls `on_accepted` and then the task, in the same thread."""
+        """Whether the pool calls `on_accepted` and then runs the task in the same thread."""
         self.recent_runs: deque[tuple[RunId, EndState]] = deque(maxlen=RECENT_RUNS_MAX)
-        """How the last early-acknowledged runs finished. If this worker was disconnected then, the
-        broker believes that they were lost."""
+        """Outcomes of recent early-acknowledged runs. If the worker was disconnected when one
+        finished, the broker considers that run lost.
+        """
         self.has_connected = False

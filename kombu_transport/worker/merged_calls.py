@@ -1,4 +1,4 @@
-"""Gives a call that deduplication has merged the result of the first call."""
+"""Finalization of deduplicated (merged) calls, which receive the result of the first call."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ from kombu_transport.worker.finalization import Action, Finalization, Signal
 from kombu_transport.worker.follow_ups import send_follow_up
 
 CHECKS_MIN: Final = 3
-"""A merged call checks for a result at least this often, because the result may be in flight."""
+"""Minimum number of times that a merged call checks for the result, which may still be in
+flight.
+"""
 CHECKS_MAX: Final = 10_000
-"""After this many checks, which take about a day, a merged call stops waiting."""
+"""Maximum number of checks before a merged call stops waiting. They take about a day."""
 
 
 def check_first_call(job: Finalization) -> Action:
-    """Copy the first call's final state, wait for it, or explain why there is none."""
+    """Copy the first call's final state, keep waiting for it, or record why there is none."""
     request, message = job.request, job.request.message
     first, checks = message.delivery.message.detail, message.delivery.count
-    if job.unsent is not None:  # an earlier attempt has found the success
+    if job.unsent is not None:  # an earlier attempt already found a successful result
         return Action.STORE
     if request.id in worker_state.revoked:
         job.result, job.calls_errbacks = TaskRevokedError("revoked"), False
@@ -43,7 +45,7 @@ def check_first_call(job: Finalization) -> Action:
     runs = message.client.tasks.history(TaskFilter(task_id=first), limit=1).runs
     outcome = runs[0].state if runs else ""
     if outcome == "ignored" and may_wait and not request.ignore_result:
-        return Action.REQUEUE  # it has replaced itself, and its successor stores the result
+        return Action.REQUEUE  # the task replaced itself, and its replacement stores the result
     if outcome == "success" and request.ignore_result and not _needs_value(request._context):
         job.state, job.result, job.signal = states.SUCCESS, None, Signal.NONE
         job.unsent = _follow_ups(request, None)
@@ -54,8 +56,9 @@ def check_first_call(job: Finalization) -> Action:
 
 
 def _is_unfinished(client: Client, task_id: str) -> bool:
-    """Whether a task waits, runs, or is still to be finalized."""
-    # The broker does not keep the message of a task that a worker of release 0.1.0 runs.
+    """Return whether a task is queued, running or pending finalization."""
+    # The broker does not keep the message while a 0.1.0 worker runs it, so check worker reports
+    # too.
     return any(map(is_live, client.trace_task(task_id))) or any(
         running == task_id
         for session in client.inspect("sessions")
@@ -65,13 +68,13 @@ def _is_unfinished(client: Client, task_id: str) -> bool:
 
 
 def _needs_value(context: Any) -> bool:
-    """Whether a task that follows this one gets its return value."""
+    """Return whether a callback, the next chain step or a chord uses the task's return value."""
     followers = [*(context.callbacks or ()), *(context.chain or ())[-1:], context.chord]
     return any(each and not each.get("immutable") for each in followers)
 
 
 def _follow_ups(request: Any, value: Any) -> list[Callable[[], object]]:
-    """Return a sender for each callback and the chain's next task. Celery's are in its tracer."""
+    """Return a sender for each callback and the next chain step, as Celery's tracer would send."""
     app, context = request.app, request._context
     options = {"parent_id": request.id, "root_id": request.root_id or request.id}
     if app.conf.task_inherit_parent_priority:

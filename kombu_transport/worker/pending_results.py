@@ -1,11 +1,12 @@
-"""Keeps a task running at the broker until the result that its worker sent ahead is stored.
+"""Delays reporting a task as finished until its asynchronously written result is confirmed.
 
-    the task's process   sends the result: marks the task --confirmed--> removes the mark
-    the main process     hears of the success --the mark is gone--> tells the broker of the end
-                                              '--the marking process is dead--> looks for the result
+    pool process   sends the result and marks the task --confirmed--> clears the mark
+    main process   learns of the success --mark cleared--> reports the task as finished
+                                         '--marking process died--> checks for the result
 
-So a result that is lost with its process leaves a lost task, which gets an end. The marks are in
-memory that the processes of a pool share: a process id in the place that a task's id hashes to.
+If a result is lost with its process, the task is therefore treated as lost and still reaches a
+final state. The marks are in the pool's shared memory: each is a process id in the slot that the
+task id hashes to.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from kombu_transport.worker.shared_memory import RESULT_SLOTS
 
 LOOK_S: Final = 0.01
 ASK_AFTER_S: Final = 1.0
-"""A dead process may have sent the result. After this time its node has stored it."""
+"""Seconds to wait before checking a process. By then, any result that it sent has been stored."""
 STOP_S: Final = 2.0
-"""How long a worker that stops waits for these ends. The next worker ends the others."""
+"""Seconds that a stopping worker waits for pending results. Another worker finalizes the rest."""
 
 
 class _Waiting(NamedTuple):
-    """A task that has succeeded, and whose result is in flight."""
+    """A successful task whose result is not yet confirmed."""
 
     place: int
     since: float
@@ -38,20 +39,20 @@ class _Waiting(NamedTuple):
 
 
 class _Marks:
-    """The marks of this process, and in the main process the tasks that wait."""
+    """This process's marks and, in the main process, the tasks that await a confirm."""
 
-    own: Counter[int] = Counter()  # noqa: RUF012  operations of this process, by place
+    own: Counter[int] = Counter()  # noqa: RUF012  this process's pending writes, by slot
     waiting: deque[_Waiting] = deque()  # noqa: RUF012
-    wanted: threading.Event | None = None  #: wakes the thread that checks them
+    wanted: threading.Event | None = None  #: wakes the polling thread
 
 
 def place_of(task_id: object) -> int:
-    """Two results in flight rarely share a place. If they do, one task may be settled early."""
+    """Return a task's slot in shared memory. A rare collision may settle one task early."""
     return zlib.crc32(str(task_id).encode(errors="replace")) % RESULT_SLOTS
 
 
 def mark(place: int, by: int) -> None:
-    """Count an operation that was sent for a task (1), or that is done (-1). Hold a lock."""
+    """Adjust a slot's pending count: 1 when sent, -1 when done. The caller must hold a lock."""
     if shared_memory.current is None:
         return
     pids, own = shared_memory.current.result_pids, _Marks.own
@@ -67,7 +68,10 @@ def mark(place: int, by: int) -> None:
 def when_stored(
     task_id: str, on_stored: Callable[[], None], on_process_died: Callable[[], None]
 ) -> None:
-    """Call one of the functions when a task's result is no longer in flight, in any thread."""
+    """Call `on_stored` once a task's result is confirmed, or `on_process_died` after a crash.
+
+    The callback may run in any thread.
+    """
     place, memory = place_of(task_id), shared_memory.current
     if memory is None or not memory.result_pids[place]:
         on_stored()
@@ -83,7 +87,7 @@ def when_stored(
 
 
 def wait_for_pending() -> None:
-    """Give the tasks that wait a moment to end, because the worker is about to disconnect."""
+    """Wait up to `STOP_S` seconds for pending results before the worker disconnects."""
     until = time.monotonic() + STOP_S
     while _Marks.waiting and time.monotonic() < until:
         time.sleep(LOOK_S)
@@ -103,7 +107,7 @@ def _look(wanted: threading.Event) -> None:
 
 
 def _try_to_end(task: _Waiting) -> _Waiting | None:
-    """End a task if it can be ended. Otherwise return it, to be looked at again."""
+    """Run a task's callback if its outcome is known, or return the task for a later check."""
     assert shared_memory.current is not None
     pids, now = shared_memory.current.result_pids, time.monotonic()
     if not (pid := pids[task.place]):
@@ -120,7 +124,7 @@ def _try_to_end(task: _Waiting) -> _Waiting | None:
 
 def _is_alive(pid: int) -> bool:
     try:
-        if pid != os.getpid():  # another one is of the pool prefork, which Windows has not
+        if pid != os.getpid():  # other pids come from the prefork pool, which Windows lacks
             os.kill(pid, 0)
     except OSError:
         return False

@@ -1,8 +1,8 @@
-"""Makes the record of a task's run, which the worker sends with the settlement of its message.
+"""Construction of task history records, which a worker sends when it settles a message.
 
-The record has the arguments as Celery's `argsrepr` and `kwargsrepr` give them. So an application
-that hides secrets there hides them in the history too. Error messages and tracebacks are redacted
-before they leave the worker.
+Arguments are taken from Celery's `argsrepr` and `kwargsrepr`, so secrets that an application hides
+there are also hidden in the history. Error messages and tracebacks are redacted before they leave
+the worker.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _STATES: tuple[tuple[Any, EndState], ...] = (
 
 
 def error_in(info: Any) -> BaseException:
-    """Return the exception in Celery's `ExceptionInfo`."""
+    """Return the original exception from a Celery `ExceptionInfo`."""
     error = info.exception
     if isinstance(error, ExceptionWithTraceback):
         error = error.exc
@@ -56,10 +56,10 @@ def error_in(info: Any) -> BaseException:
 
 
 def record_failure(request: Any, info: Any) -> EndState:
-    """Record a run from Celery's `ExceptionInfo`, and return its outcome."""
+    """Record a run that raised an exception, and return its outcome."""
     error = error_in(info)
     state = next((state for kind, state in _STATES if isinstance(error, kind)), EndState.FAILURE)
-    # Celery replaces an exception that cannot be pickled with an instance of a base class.
+    # Celery replaces an unpicklable exception with an instance of one of its base classes.
     raised = info.type if isinstance(info.type, type) else type(error)
     name = raised.__name__ if state is EndState.FAILURE and issubclass(raised, type(error)) else ""
     record_run(request, state, error=error, traceback=str(info.traceback or ""), error_name=name)
@@ -75,21 +75,26 @@ def record_run(
     traceback: str = "",
     error_name: str = "",
 ) -> None:
-    """Let the settlement of a request's message say how its task ended. The last call counts.
+    """Attach a run's outcome to its delivery, replacing any earlier record.
 
-    ran_s: None: since the pool accepted the task, if it did. error: or why it ended, as a string.
-    error_name: replaces the name of the error's class.
+    The record is sent when the message is settled.
+
+    Args:
+        ran_s: The run time in seconds. Defaults to the time since the pool accepted the
+            task, if it did.
+        error: The exception, or a string that explains the outcome.
+        error_name: Overrides the name of the exception class.
     """
     delivery = getattr(request.message, "delivery", None)
     if delivery is None or not delivery.message.sent_ms:
         return
     try:
         end = _run_of(request, delivery.message.sent_ms, state, ran_s)
-        if isinstance(error, BaseException) or error:  # an exception may count as false
+        if isinstance(error, BaseException) or error:  # an exception object can be falsy
             end = _explained(end, delivery, error, traceback)
             end.error = name_of(error_name) or end.error
         delivery.end = encode_end(end)
-    except Exception:  # of the application's objects; Celery must still settle the message
+    except Exception:  # from application objects; Celery must still settle the message
         logger.exception("Cannot make the record of task %s", request.id)
         end = end_of(request.request_dict, state, delivery.message.sent_ms)
         delivery.end = encode_end(end)
@@ -114,7 +119,7 @@ def _run_of(request: Any, sent_ms: int, state: EndState, ran_s: float | None) ->
 def _explained(
     end: TaskEnd, delivery: Delivery, error: BaseException | str, traceback: str
 ) -> TaskEnd:
-    """Return a record with its error. That of a failed task has all to understand and repeat it."""
+    """Add the error to a record. Failures also get the traceback and the message for a retry."""
     if isinstance(error, Retry) and isinstance(error.exc, BaseException):
         error = get_pickled_exception(error.exc)
     elif isinstance(error, Reject) and isinstance(error.reason, BaseException):
@@ -125,7 +130,7 @@ def _explained(
     end.message = cut(redact(_said_by(error)), MESSAGE_MAX)
     if end.state in FAILED:
         traceback = redact(traceback)
-        # The innermost calls and the error stand at the end.
+        # Keep the end of the traceback, which has the innermost frames and the error.
         end.traceback = cut(traceback, 10 * len(traceback))[-TRACEBACK_MAX:]
         sent = delivery.message
         if len(sent.payload) <= KEPT_BYTES_MAX:
@@ -138,5 +143,5 @@ def _said_by(error: BaseException | str) -> str:
         return "" if error.reason is None else str(safe_str(error.reason))
     try:
         return str(error).strip()
-    except Exception:  # noqa: BLE001  of the application's `__str__`
+    except Exception:  # noqa: BLE001  from a custom `__str__`
         return ""

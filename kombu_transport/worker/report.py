@@ -1,12 +1,12 @@
-"""Lets a worker report its state to the broker and keep a readiness file while it consumes.
+"""Periodic worker status reports to the broker, and the worker's readiness file.
 
-    consumer starts --start--> a tick every few seconds --stop--> the consumer stops or is cut off
-                                | touches the file                  | removes the file
-                                | reports the state
+    consumer starts --start--> tick every few seconds --stop--> consumer stops or disconnects
+                                | touches the file                | removes the file
+                                | reports the status
 
-The file is for the probes of an orchestrator. It exists and is younger than three intervals only
-while the worker consumes and a node serves it. A check of the file costs nothing, but `celery
-inspect ping` starts a program and asks all workers.
+The file is meant for orchestrator probes. It exists and is less than three intervals old only while
+the worker is consuming and connected to a node. Checking it is far cheaper than `celery inspect
+ping`, which starts a new process and queries every worker.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 INTERVAL_S = 5.0
-"""Seconds between two ticks."""
+"""Default number of seconds between reports."""
 
 AGAIN_S = 30.0
-"""An unchanged state is reported again after this time, because a node forgets it at a restart."""
+"""Seconds after which an unchanged status is resent, because a node loses it on restart."""
 
 TASKS_TOLD = 50
-"""Most running tasks that are listed; `running` counts all of them."""
+"""Maximum number of running tasks listed in a report. `running` still counts them all."""
 
 CHILDREN_TOLD = 200
-"""Most child processes that are listed."""
+"""Maximum number of pool processes listed in a report."""
 
 FILE_OPTION = "raftmq_ready_file"
 
 
 def add_worker_options(worker: Any) -> None:
-    """Add the options to the command `celery worker`."""
+    """Add RaftMQ's options to the `celery worker` command."""
     from celery.bin.base import CeleryOption
 
     if any(option.name == FILE_OPTION for option in worker.params):
@@ -69,10 +69,16 @@ def add_worker_options(worker: Any) -> None:
 
 
 def report_worker(app: Any, *, ready_file: str | None = None, interval: float = INTERVAL_S) -> None:
-    """Let all workers of this Celery application report their state.
+    """Configure status reports and a readiness file for all of an application's workers.
 
-    ready_file: a path, in which `%h`, `%n` and `%d` mean the same as in `--hostname`.
-    interval: seconds between two reports. Raise ValueError if it is not above 0.
+    Args:
+        app: The Celery application.
+        ready_file: Path of a file to touch while the worker is consuming. `%h`, `%n` and `%d`
+            are expanded as in `--hostname`.
+        interval: Seconds between reports.
+
+    Raises:
+        ValueError: `interval` is not positive.
     """
     if interval <= 0:
         raise ValueError(f"interval must be more than 0 seconds, not {interval!r}")
@@ -85,7 +91,7 @@ def report_worker(app: Any, *, ready_file: str | None = None, interval: float = 
 
 
 class Report(bootsteps.StartStopStep):
-    """A bootstep of a worker's consumer. Each connection of the consumer has one."""
+    """The consumer bootstep that sends status reports. It restarts with each connection."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
     file: str | None = None
@@ -101,17 +107,18 @@ class Report(bootsteps.StartStopStep):
         self._said_at = 0.0
 
     def start(self, consumer: Any) -> None:
-        """Begin to report: the consumer has declared its queues and consumes."""
+        """Start reporting once the consumer has declared its queues and is consuming."""
         if self._path is None and not uses_raftmq(consumer):
             return
-        # A worker in a thread, as in tests, notices only when its loop wakes that it has to stop.
-        # With a timer the loop sleeps until the timer is due, without one for a second.
+        # A worker that runs in a thread, as in tests, notices a shutdown only when its loop wakes.
+        # Without a timer the loop wakes every second, but with one it sleeps until the timer is
+        # due.
         if type(self) is not Report or threading.current_thread() is threading.main_thread():
             self._timer = consumer.timer.call_repeatedly(self.interval_s, self._tick, (consumer,))
         self._tick(consumer)
 
     def stop(self, consumer: Any) -> None:
-        """Stop reporting: the consumer ends, or its connection is lost."""
+        """Stop reporting and remove the readiness file on shutdown or connection loss."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -122,7 +129,7 @@ class Report(bootsteps.StartStopStep):
     shutdown = stop
 
     def info(self, consumer: Any) -> dict[str, Any]:
-        """Return the data for `celery inspect stats`."""
+        """Return this step's fields for `celery inspect stats`."""
         return {} if self._path is None else {"ready_file": str(self._path)}
 
     def _tick(self, consumer: Any) -> None:
@@ -147,39 +154,43 @@ class Report(bootsteps.StartStopStep):
             logger.warning("cannot write the readiness file %s: %s", path, error)
 
     def _describe(self, broker: Client, info: dict[str, Any]) -> None:
-        from broker.errors import RaftMQError  # see `plugin`
+        from broker.errors import RaftMQError  # lazy: see `plugin`
 
         link, now = (broker.session, broker.resumed), time.monotonic()
         if (info, link) == (self._said, self._said_to) and now - self._said_at < AGAIN_S:
             return
         try:
             broker.describe_nowait(info)
-        except RaftMQError as error:  # the consumer gets the same error and logs it
+        except RaftMQError as error:  # the consumer hits the same error and logs it
             logger.debug("cannot report the state of this worker to the broker: %s", error)
             return
         self._said, self._said_to, self._said_at = info, link, now
 
 
 def report_running(consumer: Any) -> None:
-    """Name the tasks that still run, as soon as a worker is connected again.
+    """Report the tasks that are still running as soon as the worker has reconnected.
 
-    It may have to wait for the end of its old session before it consumes and reports. At that
-    moment another worker asks whether these tasks are lost.
+    The regular report may be delayed until the worker's old session expires, which is exactly when
+    another worker checks whether these tasks were lost.
     """
     if state.active_requests and uses_raftmq(consumer):
-        from broker.errors import RaftMQError  # see `plugin`
+        from broker.errors import RaftMQError  # lazy: see `plugin`
 
-        with contextlib.suppress(RaftMQError):  # the consumer gets the same error
+        with contextlib.suppress(RaftMQError):  # the consumer hits the same error
             connection_of(consumer).broker.describe_nowait(worker_info(consumer))
 
 
 def worker_info(consumer: Any) -> dict[str, Any]:
-    """Return the state of a worker as plain data.
+    """Return the worker's status report as a dictionary.
 
-    worker, pool, slots (tasks at a time), free, prefetch (messages, 0 means no limit), reserved
-    (held and not started), running, tasks ([id, name, start in Unix ms], the oldest first),
-    children (process ids of the pool), orphans (a hash of each run that began in an earlier
-    session; unlike `tasks`, this list is complete).
+    worker, pool   the worker's name and pool type
+    slots, free    total and free concurrency
+    prefetch       prefetch limit in messages; 0 means unlimited
+    reserved       number of tasks received but not started
+    running        number of running tasks
+    tasks          [id, name, start time in Unix ms] of the oldest running tasks
+    pid, children  process ids of the worker and its pool
+    orphans        a hash of every run that started in an earlier session; never truncated
     """
     active = list(state.active_requests)
     slots = getattr(consumer.pool, "num_processes", None) or 1
@@ -205,20 +216,20 @@ def _is_orphan(message: Any) -> bool:
 
 
 def _orphan_key(message: Any) -> int:
-    """Return a short hash. A collision only delays the finalization of a lost task."""
+    """Return a short hash of a run id. A collision only delays finalizing a lost task."""
     return zlib.crc32(repr(tuple(message.run_id)).encode())
 
 
 def reports_run(info: Mapping[str, Any], message: Any) -> bool:
-    """Whether a worker's report says that it still runs a task that the broker believes lost."""
+    """Return whether a worker's report lists a run that the broker considers lost."""
     if "orphans" in info:
         return _orphan_key(message) in info["orphans"]
-    # Workers of earlier releases list only their oldest tasks.
+    # Workers from earlier releases report only their oldest tasks.
     return any(id == message.headers["id"] for id, *_ in info.get("tasks", ()))
 
 
 def _children(pool: Any) -> list[int]:
-    """Return the process ids of a prefork pool; none of other pools."""
+    """Return the process ids of a prefork pool, or an empty list for other pools."""
     processes = getattr(getattr(pool, "_pool", None), "_pool", None)
     if not isinstance(processes, list):
         return []
@@ -235,14 +246,14 @@ def _consumes(consumer: Any) -> bool:
 
 
 def uses_raftmq(consumer: Any) -> bool:
-    """Return whether Celery's consumer is connected through this transport."""
-    # Not imported, because a worker with another broker must not load `broker`.
+    """Return whether a Celery consumer is connected through the RaftMQ transport."""
+    # Avoid the import, because workers on other brokers must not load `broker`.
     module = sys.modules.get("kombu_transport.connection")
     return module is not None and isinstance(connection_of(consumer), module.Connection)
 
 
 def connection_of(consumer: Any) -> Any:
-    """Return the transport's connection. This does not connect."""
+    """Return the consumer's transport-level connection, or None, without connecting."""
     connection = consumer.connection
     return None if connection is None else getattr(connection, "_connection", None)
 

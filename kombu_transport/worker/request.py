@@ -1,10 +1,10 @@
-"""The request class, which reports to the broker when a run starts and how it finishes.
+"""The Celery request class that reports the start and outcome of each run to the broker.
 
-    the pool accepts an early-acknowledged task --begin--> the broker remembers the worker
+    the pool accepts an early-acknowledged task --begin--> the broker tracks its worker
     the run finishes ---------------------------record---> the broker adds it to the history
 
-If the worker is lost in between, another one finalizes the task. A late-acknowledged task runs
-again instead. Celery calls a request's methods in the worker's main process, with any pool.
+If the worker is lost in between, another worker finalizes the task. A late-acknowledged task is
+redelivered instead. In every pool, Celery calls request methods in the worker's main process.
 """
 
 from __future__ import annotations
@@ -41,29 +41,29 @@ from kombu_transport.worker.records import error_in, record_failure, record_run
 logger = logging.getLogger(__name__)
 
 _REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
-"""By the word that Celery passes to `_announce_revoked`."""
+"""Finalization reasons, keyed by the string that Celery passes to `_announce_revoked`."""
 _NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
 
 
 class TrackedRequest(Request):
-    """Sits between Celery's `Request` and an application's subclass of it.
+    """A request that tracks its run. It is inserted between `Request` and any custom subclass.
 
-    With a message from another broker it behaves like Celery's, apart from `keep_failed`.
+    For messages from other brokers, it behaves like Celery's `Request` except for `keep_failed`.
     """
 
     lifecycle: Lifecycle | None = None
     is_finalized = False  #: the finalizer has taken over, so Celery must not report anything else
-    is_readable = True  #: false: the worker cannot decode the arguments and the callbacks
-    _is_dispatched = False  #: false under a strategy that runs tasks in its own way
-    _is_interrupted = False  #: Celery has told the pool to kill the run
+    is_readable = True  #: false if the worker cannot decode the arguments and callbacks
+    _is_dispatched = False  #: stays false under a custom strategy that bypasses the pool
+    _is_interrupted = False  #: Celery has asked the pool to kill the run
     _failure: BaseException | None = None
-    signum: Any = None  #: of the signal with which the run was terminated
+    signum: Any = None  #: the signal that terminated the run
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.lifecycle = getattr(message, "lifecycle", None)
         super().__init__(message, *args, **kwargs)
 
-    # --- the run starts -------------------------------------------------------------------
+    # --- start of a run -------------------------------------------------------------------
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> None:
         lifecycle, message = self.lifecycle, self.message
@@ -75,25 +75,29 @@ class TrackedRequest(Request):
             elif not message.begin_before_running():
                 worker_state.task_ready(self)
                 logger.info("Task %s[%s] was requeued with the lost connection", self.name, self.id)
-                raise TaskRevokedError(self.id)  # the only way to keep the pool from running it
+                # the only way to stop the pool from running the task
+                raise TaskRevokedError(self.id)
             if lifecycle.runs_in_process and message.delivery.message.count > 1:
                 lifecycle.crashes.count_run(message)
         super().on_accepted(*args, **kwargs)
 
-    # --- the run finishes -----------------------------------------------------------------
+    # --- end of a run ---------------------------------------------------------------------
 
     def on_pool_result(self, result: Any, **kwargs: Any) -> None:
-        """Replaces `on_success` as the pool's callback. Celery derives a class for each task, whose
-        `on_success` calls no other."""
-        if isinstance(result, ExceptionInfo):  # an exception has escaped from Celery's tracer
+        """Handle the pool's result. This replaces `on_success` as the pool's callback.
+
+        Overriding `on_success` would not work, because Celery generates a subclass for each task
+        whose `on_success` does not call `super()`.
+        """
+        if isinstance(result, ExceptionInfo):  # an exception escaped from Celery's tracer
             self.on_failure(result)
             return
         failed, _, runtime = result
-        if failed is False and runtime is None:  # a green pool's result for a killed greenlet
+        if failed is False and runtime is None:  # gevent or eventlet killed the greenlet
             if not self._is_interrupted:
                 self.on_failure(exception_info(WorkerLostError("The task's greenlet was killed.")))
             return
-        if failed or self.is_finalized:  # Celery continues with `on_failure`
+        if failed or self.is_finalized:  # for a failure, Celery goes on to call `on_failure`
             self.on_success(result, **kwargs)
             return
         record_run(self, EndState.SUCCESS, ran_s=runtime)
@@ -105,13 +109,13 @@ class TrackedRequest(Request):
                 when_stored(self.id, self.message.end, self._on_result_lost)
 
     def _on_result_lost(self) -> None:
-        """The task has returned, but its process died before the cluster confirmed the result."""
+        """Finalize a task that succeeded but whose process died before the result was confirmed."""
         self._finalize(Reason.RESULT_LOST)
 
     def on_failure(
         self, exc_info: Any, send_failed_event: Any = True, return_ok: Any = False
     ) -> Any:
-        """return_ok: the task itself has raised the error, so the tracer has stored it."""
+        """Handle a failed run. `return_ok` means that the task raised and the tracer stored it."""
         if self.is_finalized:
             return None
         error, handle = error_in(exc_info), super().on_failure
@@ -120,7 +124,7 @@ class TrackedRequest(Request):
         if self.lifecycle is None:
             return handle(exc_info, send_failed_event, return_ok)
         if self._already_cancelled and not return_ok:
-            return None  # the broker gets the message back when the worker disconnects
+            return None  # the message is requeued when the worker disconnects
         if isinstance(error, Hold):
             return self._hold(error.seconds)
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
@@ -128,7 +132,7 @@ class TrackedRequest(Request):
             return self._finalize(Reason.REJECTED, error, self._drop)
         state, self._failure = record_failure(self, exc_info), error
         if isinstance(error, MemoryError) and self.lifecycle.runs_in_process and return_ok:
-            self.acknowledge()  # Celery raises the error again instead, which most pools ignore
+            self.acknowledge()  # Celery only re-raises the error, which most pools ignore
         try:
             if not return_ok:
                 return self._fail_in_main_process(error, handle, exc_info, send_failed_event)
@@ -140,7 +144,7 @@ class TrackedRequest(Request):
             self._end(state)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        # During a cold shutdown Celery only kills the task, and the next worker finalizes it.
+        # During a cold shutdown, Celery only kills the task, and the next worker finalizes it.
         if soft or self.lifecycle is None or worker_state.should_terminate or self.is_finalized:
             super().on_timeout(soft, timeout)
             return
@@ -150,7 +154,7 @@ class TrackedRequest(Request):
             record_run(self, EndState.FAILURE, error=error)
             if keeps_failed(self.app):
                 keep(self.app, self.message)
-        else:  # the prefork pool has called `on_failure` too, and a chord counts each part once
+        else:  # the prefork pool also called `on_failure`, and a chord part must count only once
             self._context.update(chord=None, chain=None)
         try:
             self._fail_in_main_process(error, super().on_timeout, soft, timeout)
@@ -158,7 +162,7 @@ class TrackedRequest(Request):
             self._end(EndState.FAILURE)
 
     def _fail_in_main_process(self, error: BaseException, handle: Any, *args: Any) -> None:
-        """Let Celery store a failure. If the result backend raises, the finalizer tries again."""
+        """Have Celery store a failure, falling back to the finalizer if the backend raises."""
         try:
             with task_context(self):
                 handle(*args)
@@ -178,7 +182,7 @@ class TrackedRequest(Request):
         self.send_event("task-rejected", requeue=True)
 
     def _end(self, state: EndState) -> None:
-        """Tell the broker that the run is over, unless the finalizer does that."""
+        """Report the end of the run to the broker, unless the finalizer has taken over."""
         if not self.is_finalized:
             self._note_outcome(state)
             self.message.end()
@@ -191,7 +195,7 @@ class TrackedRequest(Request):
         if message.has_begun:
             lifecycle.recent_runs.append((message.run_id, state))
 
-    # --- settling -------------------------------------------------------------------------
+    # --- acknowledgments ------------------------------------------------------------------
 
     def acknowledge(self) -> None:
         if self.lifecycle is not None and not self._is_dispatched and self.task.acks_late:
@@ -199,10 +203,10 @@ class TrackedRequest(Request):
         super().acknowledge()
 
     def _record_from_result(self) -> None:
-        """Record a run under a custom strategy, such as a batch, if its result has the outcome."""
+        """Record a run from its stored result, for custom strategies such as batching."""
         try:
             meta = own_result(self)
-        except Exception:  # of the result backend; the message must still be acknowledged
+        except Exception:  # from the result backend; the message must still be acknowledged
             logger.exception("Cannot read the result of task %s[%s]", self.name, self.id)
             return
         if meta is not None and meta["status"] in states.READY_STATES:
@@ -225,12 +229,12 @@ class TrackedRequest(Request):
         super().reject(requeue=requeue)
 
     def _drop(self) -> None:
-        """Reject the message immediately, so that it reaches the queue's dead-letter exchange."""
+        """Reject the message immediately, so that it is routed to the dead-letter exchange."""
         if self.task.acks_late:
             self.message.reject_log_error(logger, (Exception,))
             self.send_event("task-rejected", requeue=False)
 
-    # --- Celery interrupts or discards the run --------------------------------------------
+    # --- termination and revocation -------------------------------------------------------
 
     def terminate(self, *args: Any, **kwargs: Any) -> None:
         self._is_interrupted = True
@@ -243,7 +247,8 @@ class TrackedRequest(Request):
         except NotImplementedError:
             if self.lifecycle is None or not _is_inside_task(self.id):
                 raise
-            # A cold shutdown has interrupted the task in the solo pool. The error would fail it.
+            # A cold shutdown interrupted the task in the solo pool. The original error would fail
+            # it.
             raise WorkerTerminate from None
         if self.lifecycle is not None:
             self.lifecycle.crashes.uncount_run(self.message)
@@ -260,7 +265,7 @@ class TrackedRequest(Request):
         assert self.lifecycle is not None
         self.lifecycle.finalizer.finalize(self, reason, *args)
 
-    # --- since Celery 5.7, after a process of the pool has died ---------------------------
+    # --- recovery from a pool process crash (Celery 5.7 and later) ------------------------
 
     def _success_was_stored(self) -> Any:
         meta = super()._success_was_stored()
@@ -271,7 +276,7 @@ class TrackedRequest(Request):
         record_run(self, EndState.SUCCESS)
         try:
             count_in_chord(self, meta)
-        except Exception:  # of the result backend; the task must not fail
+        except Exception:  # from the result backend; the task must not fail
             logger.exception("Cannot count task %s[%s] in its chord", self.name, self.id)
         return meta
 
@@ -288,7 +293,7 @@ def _is_inside_task(task_id: str) -> bool:
 
 
 def extend_requests(app: Any) -> None:
-    """Give all tasks of an application the request class."""
+    """Add `TrackedRequest` to the request class of each of the application's tasks."""
     for task in app.tasks.values():
         task.Request = _tracked(symbol_by_name(task.Request))
 
@@ -305,7 +310,7 @@ def _tracked(base: type) -> Any:
 
 
 def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
-    """Wrap a pool's `apply_async`, so that a request learns every outcome of its run."""
+    """Wrap a pool's `apply_async` so that the request is notified of every outcome of its run."""
     lifecycle: Lifecycle = consumer.raftmq
 
     def apply_observed(target: Any, *args: Any, **options: Any) -> Any:
@@ -315,7 +320,7 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
             if lifecycle.runs_in_process:
                 target = partial(_catching_errors, target)
             elif request.message.delivery.message.count > 1:
-                # The process may crash the whole worker before `on_accepted` is called.
+                # The pool process may crash the whole worker before `on_accepted` is called.
                 lifecycle.crashes.count_run(request.message)
         return apply_async(target, *args, **options)
 
@@ -330,7 +335,7 @@ def _catching_errors(trace: Callable[..., Any], *args: Any, **kwargs: Any) -> An
 
 
 def request_to_finalize(message: Any) -> Any:
-    """Return a request for a task that will not run, even if it is unknown or unreadable."""
+    """Build a request for a task that will not run, even if it is unregistered or undecodable."""
     consumer, name = message.lifecycle.consumer, message.headers["task"]
     task = consumer.app.tasks.get(name) or _placeholder_task(consumer.app, name)
     body = _body_of(message)
@@ -346,7 +351,8 @@ def request_to_finalize(message: Any) -> Any:
         decoded=True,
     )
     request.is_readable = body is not _NO_BODY
-    if not request.is_readable:  # with `result_extended`, a retry would run without arguments
+    # with `result_extended`, a retry would otherwise run with no arguments
+    if not request.is_readable:
         request._context.update(args=None, kwargs=None)
     return request
 
@@ -354,15 +360,15 @@ def request_to_finalize(message: Any) -> Any:
 def _body_of(message: Any) -> Any:
     try:
         args, kwargs, callbacks = message.decode()
-    except Exception:  # noqa: BLE001  of any serializer
+    except Exception:  # noqa: BLE001  from any serializer
         return _NO_BODY
-    if args is None and callbacks is None:  # the broker has discarded them to save space
+    if args is None and callbacks is None:  # the broker discarded the body to save space
         return _NO_BODY
     return (args, kwargs, callbacks) if isinstance(callbacks or {}, dict) else _NO_BODY
 
 
 def _placeholder_task(app: Any, name: str) -> Any:
-    """Return a task with the application's defaults. It is not registered, and cannot run."""
+    """Return an unregistered stand-in task that has the application's defaults and cannot run."""
     kind: Any = type("UnknownTask", (app.Task,), {"name": name})
     kind.bind(app)
     return kind()

@@ -1,7 +1,7 @@
-"""The memory that a worker's main process shares with the processes of its pool.
+"""Memory shared between a worker's main process and its pool processes.
 
-Forked processes inherit an anonymous mapping. Spawned ones map a temporary file, whose path they
-find in the environment.
+Forked processes inherit an anonymous mapping. Spawned processes map a temporary file whose path is
+passed in an environment variable.
 """
 
 from __future__ import annotations
@@ -26,19 +26,21 @@ class WorkerMemory:
     def __init__(self, mapping: mmap.mmap) -> None:
         self.pid = os.getpid()
         self.revoked = mapping
-        """The first `REVOKED_BYTES` belong to `cancellation`, which needs `mmap.find`."""
+        """The whole mapping, because `cancellation` needs `mmap.find` on its first
+        `REVOKED_BYTES`.
+        """
         self.result_pids = memoryview(mapping)[REVOKED_BYTES:-1].cast("I")
-        """Belongs to `pending_results`."""
+        """Process ids of unconfirmed results by slot, used by `pending_results`."""
         self.stop_flag = memoryview(mapping)[-1:]
-        """Belongs to `shutdown`."""
+        """The shutdown flag, used by `shutdown`."""
 
 
 current: WorkerMemory | None = None
-"""None outside of workers. Workers in threads of one process share it."""
+"""This process's shared memory, or None outside of a worker. Workers in threads share it."""
 
 
 def create(*, for_spawned: bool = False) -> None:
-    """Create the memory in a worker's main process, before its pool starts."""
+    """Create the shared memory in a worker's main process, before the pool starts."""
     global current
     if for_spawned:
         current = WorkerMemory(_map_new_file())
@@ -48,7 +50,7 @@ def create(*, for_spawned: bool = False) -> None:
 
 
 def _map_new_file() -> mmap.mmap:
-    # In /dev/shm, the file causes no disk writes, and no cleaner of old temporary files removes it.
+    # A file in /dev/shm causes no disk writes and is safe from temporary file cleaners.
     folder = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     descriptor, path = tempfile.mkstemp(prefix="raftmq-worker-", dir=folder)
     atexit.register(_remove, path)
@@ -64,12 +66,12 @@ def _remove(path: str) -> None:
 
 
 def attach() -> bool:
-    """Map the main process's memory in a spawned pool process. Return whether this is one."""
+    """Map the shared memory in a spawned pool process. Return False in any other process."""
     global current
     path = os.environ.get(_PATH_VARIABLE)
     if current is not None or path is None:
         return False
-    del os.environ[_PATH_VARIABLE]  # the programs that a task starts are not part of the pool
+    del os.environ[_PATH_VARIABLE]  # subprocesses of a task are not part of the pool
     try:
         with open(path, "r+b") as file:
             current = WorkerMemory(mmap.mmap(file.fileno(), _SIZE))

@@ -1,15 +1,15 @@
-"""Lets a Celery worker stop soon after a signal, even if the broker cannot be reached.
+"""Prompt worker shutdown after a signal, even when the broker is unreachable.
 
-    signal while the broker is down      --next failure to connect--> the worker stops
-    signal to stop at once               --> the worker starts none of the tasks that have arrived
-    signal while a task waits for the    --some attempts--> the task gives up
-    cluster to store its result
+    signal while the broker is down       the worker stops at the next connection failure
+    cold shutdown signal                  the worker starts none of its prefetched tasks
+    signal while a task is retrying       the task gives up after a few more attempts
+    to store its result
 
-Celery checks between two events of its loop whether it has to stop. But while the broker is down,
-the loop does not run, because Celery sends a worker's heartbeat with endless retries.
+Celery checks for shutdown between iterations of its event loop. While the broker is down, the loop
+is blocked, because Celery retries the worker's heartbeat indefinitely.
 
-A worker that has to stop at once cancels its consumer in the signal handler. With the solo pool the
-handler interrupts a task. A message that is handled there would run as a task within that task.
+In a cold shutdown, the worker cancels its consumer inside the signal handler. In the solo pool that
+handler interrupts a task, so dispatching a message there would run one task inside another.
 """
 
 from __future__ import annotations
@@ -23,31 +23,29 @@ from kombu_transport.worker import shared_memory
 
 
 def note_stop_signal(**_: object) -> None:
-    """Set a flag for the processes of the pool, which do not get the signal. This is a receiver of
-    `worker_shutting_down`."""
+    """Handle `worker_shutting_down` by setting a flag for pool processes, which get no signal."""
     if shared_memory.current is not None:
         shared_memory.current.stop_flag[0] = 1
 
 
 def is_told() -> bool:
-    """Whether the worker to which this process belongs has to stop."""
+    """Return whether the worker that owns this process is shutting down."""
     return shared_memory.current is not None and shared_memory.current.stop_flag[0] == 1
 
 
 class _End:
-    """Whether this worker process has begun to stop because of `end_if_told`."""
+    """Tracks whether `end_if_told` has already started this worker's shutdown."""
 
     has_begun = False
 
 
 def end_if_told() -> None:
-    """Stop this process if it is a worker that has to stop. Call this when the broker cannot be
-    reached.
+    """Abort a failed connection attempt if this process is a worker that is shutting down.
 
-    In the main thread, raise Celery's `WorkerShutdown` or `WorkerTerminate`, which are subclasses
-    of SystemExit. Do so only once, because a worker may connect again while it stops. In another
-    thread or greenlet, raise an error after which Kombu does not try again, because the main thread
-    waits for the heartbeat. Do nothing within a task that publishes.
+    In the main thread, raise Celery's `WorkerShutdown` or `WorkerTerminate` (both subclasses of
+    `SystemExit`), but only once, because a worker may reconnect while it stops. In other threads
+    and greenlets, raise an error that Kombu does not retry, because the main thread waits for the
+    heartbeat. Inside a task, do nothing.
     """
     state, tasks = sys.modules.get("celery.worker.state"), sys.modules.get("celery._state")
     if state is None or tasks is None or tasks.get_current_worker_task() is not None:
@@ -63,6 +61,6 @@ def end_if_told() -> None:
 
 
 def is_handling_signal() -> bool:
-    """Whether a signal handler of Celery's command runs now, in any thread."""
+    """Return whether one of Celery's signal handlers is currently running in any thread."""
     log = sys.modules.get("celery.utils.log")
     return bool(getattr(log, "_in_sighandler", False))

@@ -1,6 +1,6 @@
-"""Adds RaftMQ's bootsteps to a worker, however it was started.
+"""Installation of RaftMQ's bootsteps in a worker, regardless of how it was started.
 
-Workers of other brokers load this module too, so it imports `broker` only for a RaftMQ worker.
+Workers on other brokers also load this module, so `broker` is imported only for RaftMQ workers.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from kombu_transport.worker.shutdown import note_stop_signal
 logger = logging.getLogger(__name__)
 
 _COMMAND_LINE: Final = "kombu_transport.plugin"
-"""The `celery` command has loaded this module."""
+"""A module whose presence indicates that the process was started by the `celery` command."""
 _BACKEND: Final = "kombu_transport.results.backend"
 
 
 def add_bootsteps(worker: Any) -> None:
-    """Extend a worker whose bootsteps are about to be created."""
+    """Add RaftMQ's bootsteps to a worker before its blueprint is built."""
     steps = worker.app.steps["consumer"]
-    # Both are added with any broker, because a later receiver of `worker_init` may set the URL.
+    # Add both steps for any broker, because a later `worker_init` handler may set the URL.
     steps.add(ExtendWorker)
     if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
         steps.add(Report)
@@ -49,12 +49,12 @@ def _spawns_processes(worker: Any) -> bool:
     pool = worker.pool_cls
     is_prefork = pool in ("prefork", "processes") or "prefork" in getattr(pool, "__module__", "")
     methods = {getattr(worker, "pool_start_method", "fork"), billiard.get_start_method()}
-    # Windows has no way to check that a process is alive with `os.kill`.
+    # On Windows, `os.kill` cannot check whether a process is alive.
     return is_prefork and methods != {"fork"} and sys.platform != "win32"
 
 
 def prepare_spawned_process() -> None:
-    """Repeat in a spawned pool process what a forked one inherits."""
+    """Set up a spawned pool process with the state that a forked one would inherit."""
     if shared_memory.attach():
         offer_to_tasks()
         app = celery.current_app._get_current_object()
@@ -64,21 +64,21 @@ def prepare_spawned_process() -> None:
 
 
 def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
-    """Turn on `read_ahead`, unless the worker must not fetch tasks in advance."""
+    """Enable `read_ahead` by default if the worker's prefetch multiplier is greater than 1."""
     if prefetch_multiplier > 1:
         options = app.conf.broker_transport_options
         assign_setting(app.conf, "broker_transport_options", {"read_ahead": True, **options})
 
 
 class ExtendWorker(bootsteps.StartStopStep):
-    """Installs the task lifecycle, and marks the transport's connection as a worker's.
+    """The bootstep that installs task tracking and marks the connection as a worker's.
 
-    When a worker stops, Celery cancels its consumers. Normally, a cancel first handles the messages
-    that have arrived. A stopping worker requeues them instead, because with the solo pool it would
-    otherwise run them all first.
+    Celery cancels its consumers on shutdown, and a cancel normally dispatches the messages that
+    have already arrived. This step makes a stopping worker requeue them instead, because the solo
+    pool would otherwise run them all first.
     """
 
-    requires = (  # those with consumers, so that this step stops before them
+    requires = (  # the steps that have consumers, so that this step stops before them
         "celery.worker.consumer.tasks:Tasks",
         "celery.worker.consumer.control:Control",
         "celery.worker.consumer.gossip:Gossip",
@@ -91,7 +91,7 @@ class ExtendWorker(bootsteps.StartStopStep):
             _share_state_with_pool(consumer.controller)
         if not is_raftmq:
             return
-        install(Moment.TRANSPORT)  # before the pool forks
+        install(Moment.TRANSPORT)  # must run before the pool forks
         enable_read_ahead(app, consumer.prefetch_multiplier)
         if missing := missing_names(app=app, consumer=consumer):
             logger.warning(
@@ -117,15 +117,15 @@ class ExtendWorker(bootsteps.StartStopStep):
         connection.is_worker = True
         try:
             connection.broker.io_thread().part(Revocations).on_revoked = note_keys
-        except RaftMQError as error:  # the consumer gets the same error, and connects again
+        except RaftMQError as error:  # the consumer hits the same error and reconnects
             logger.debug("cannot subscribe to revocations: %s", error)
 
     def stop(self, consumer: Any) -> None:
-        """The worker stops, or its connection is lost."""
+        """Mark the connection as stopping on shutdown or connection loss."""
         if uses_raftmq(consumer):
             connection_of(consumer).is_stopping = True
 
     def shutdown(self, consumer: Any) -> None:
-        """The worker is about to close its connection."""
+        """Wait for pending results before the worker closes its connection."""
         self.stop(consumer)
         wait_for_pending()

@@ -1,11 +1,12 @@
-"""Fails the tasks of a workflow that will never be sent, because an earlier task has failed.
+"""Failure propagation to workflow tasks that will never be sent because an earlier task failed.
 
-Celery does this for the plain steps of a chain and for a chord's body. Depending on its version, it
-misses groups, nested chains, the steps after a chord, a chord that encloses a failed one, and all
-followers of a task with `ignore_result`. Their callers would wait forever.
+Celery propagates failures to the plain steps of a chain and to a chord's body. Depending on its
+version, it misses groups, nested chains, the steps after a chord, a chord that encloses a failed
+chord, and everything after a task with `ignore_result`. Callers would wait for those forever.
 
-The header of a chord that was never started keeps no state. Callers wait for its body, and a
-backend that polls the header would take stored failures for results when the workflow is retried.
+No state is stored for the header of a chord that never started. Callers wait for the body, and a
+backend that polls the header would mistake stored failures for results when the workflow is
+retried.
 """
 
 from __future__ import annotations
@@ -31,12 +32,14 @@ logger = logging.getLogger(__name__)
 
 RECORD_TIMEOUT_S: Final = 5.0
 FEW_FOLLOWERS: Final = 50
-"""Each follower of a failed task costs a round trip to the result backend."""
+"""Maximum number of dependent tasks to fail inline. Each costs a result backend round trip."""
 
 
 def tasks_in(signature: Any) -> Iterator[Any]:
-    """Yield the plain tasks of a signature and of the chain that follows it, in the order in which
-    they would run. The headers of chords are left out."""
+    """Yield the individual tasks of a signature and its chain, in execution order.
+
+    Chord headers are omitted.
+    """
     match signature:
         case {"options": {**options}, "kwargs": {}}:
             yield from _own_tasks(signature)
@@ -56,19 +59,19 @@ def _own_tasks(signature: Mapping[str, Any]) -> Iterator[Any]:
 
 
 def _tasks_of_chain(chain: Any) -> Iterator[Any]:
-    for step in reversed(chain or ()):  # Celery keeps the next step last
+    for step in reversed(chain or ()):  # Celery stores the steps in reverse order
         yield from tasks_in(step)
 
 
 def has_many_followers(request: Any) -> bool:
-    """Whether failing the tasks after a request could take long. request: a task's context."""
+    """Return whether a task context has more than `FEW_FOLLOWERS` dependent tasks."""
     chain = request.chain if isinstance(request.chain, list | tuple) else ()
     followers = itertools.chain(_tasks_of_chain(chain), tasks_in(request.chord))
     return any(itertools.islice(followers, FEW_FOLLOWERS, None))
 
 
 def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap a result backend's method, so that it also fails the groups and chords of a chain."""
+    """Wrap `mark_as_failure` so that it also fails the groups and chords later in the chain."""
 
     @wraps(mark_as_failure)
     def mark_with_chain(
@@ -87,10 +90,10 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         steps = chain if isinstance(chain, list | tuple) else ()
         if not steps or not _applies_to(self):
             return mark_as_failure(*arguments, **options)
-        if store_result:  # Celery would count a group as one part of a chord
+        if store_result:  # Celery would count a whole group as a single chord part
             delegated = [step for step in steps if not step.get("subtask_type")]
             unsent = list(_tasks_of_chain([step for step in steps if step.get("subtask_type")]))
-        else:  # Celery would apply this task's `ignore_result` to its followers
+        else:  # Celery would apply this task's `ignore_result` to the later steps
             delegated = []
             unsent = [task for task in _tasks_of_chain(steps) if _needs_state(self.app, task)]
         request.chain = delegated
@@ -105,11 +108,11 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
 
 
 def _needs_state(app: Any, signature: Mapping[str, Any]) -> bool:
-    """Return whether a task is part of a chord, or would store a failure of its own."""
+    """Return whether a task is part of a chord or is configured to store its failures."""
     options, task = signature["options"], app.tasks.get(signature.get("task"))
 
     def setting(name: str) -> Any:
-        return getattr(task, name, app.conf[f"task_{name}"])  # this worker may not have the task
+        return getattr(task, name, app.conf[f"task_{name}"])  # the task may not be registered here
 
     is_ignored = options.get("ignore_result")
     if is_ignored is None:
@@ -118,21 +121,21 @@ def _needs_state(app: Any, signature: Mapping[str, Any]) -> bool:
 
 
 def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap the method with which a result backend fails a chord."""
+    """Wrap `chord_error_from_stack` so that it fails the whole body and the tasks after it."""
 
     @wraps(fail_chord)
     def fail_with_body(self: Any, callback: Any, exc: BaseException | None = None) -> Any:
         if exc is None or not _applies_to(self):
             return fail_chord(self, callback, exc)
         body, options = list(_own_tasks(callback)), callback["options"]
-        if body:  # first, so that the history has it by the time that `get()` raises
+        if body:  # record it first, so that it is in the history when `get()` raises
             _record_body(self.app, body[0], exc)
         callback["options"] = {**options, "chain": None, "link_error": _own_errbacks(callback)}
         try:
             failed = fail_chord(self, callback, exc)
         finally:
             callback["options"] = options
-        # Celery has stored the state of some tasks of the body, but has counted none.
+        # Celery has stored a state for some of the body's tasks, but counted none in a chord.
         for context in map(_context_of, body):
             if not _is_ready(self, context.id):
                 self.store_result(context.id, exc, states.FAILURE, request=context)
@@ -146,7 +149,7 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
 
 
 def _own_errbacks(body: Mapping[str, Any]) -> list[Any]:
-    """Return a body's errbacks, without those that an enclosing chord calls when it fails."""
+    """Return a chord body's errbacks, excluding those that an enclosing chord will call."""
     enclosing = (task["options"].get("chord") for task in tasks_in(body))
     outer = next(filter(None, enclosing), None)
     inherited = [] if outer is None else _errbacks_of(outer)
@@ -158,17 +161,17 @@ def _errbacks_of(signature: Mapping[str, Any]) -> list[Any]:
 
 
 def is_readable(backend: Any) -> bool:
-    """Return whether a worker can read results from a backend. With `rpc://`, only callers can."""
+    """Return whether workers can read results from a backend. With `rpc://`, only callers can."""
     return not isinstance(backend, DisabledBackend | RPCBackend)
 
 
 def counts_parts_once(backend: Any) -> bool:
-    """Return whether reporting a part of a chord to a backend is idempotent."""
+    """Return whether reporting a chord part to the backend is idempotent."""
     return bool(getattr(backend, "counts_parts_once", False))
 
 
 def _applies_to(backend: Any) -> bool:
-    """The process may also run applications on other brokers."""
+    """Return whether a backend is readable and belongs to an application that uses RaftMQ."""
     return is_readable(backend) and is_raftmq_app(backend.app)
 
 
@@ -177,9 +180,9 @@ def _is_ready(backend: Any, task_id: str) -> bool:
 
 
 def _fail(backend: Any, tasks: Iterable[Any], error: BaseException, state: str) -> None:
-    """Store the state of tasks, and then count them in the chords of which they are parts."""
+    """Store a failure state for each task, then count the tasks in their chords."""
     contexts = list(map(_context_of, tasks))
-    # With another backend, a part that has a state was counted when it got that state.
+    # With other backends, a part that already has a final state has already been counted.
     is_idempotent = counts_parts_once(backend)
     parts = [
         context
@@ -198,10 +201,10 @@ def _context_of(task: Mapping[str, Any]) -> Any:
 
 
 def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> None:
-    """Add a chord's body to the history as failed. The error names the part that caused it."""
+    """Record a chord body in the task history as failed, with an error that names the cause."""
     options = body["options"]
     headers = {**(options.get("headers") or {}), **options}
-    # Celery may give a body the id of its header, but it is a part only of an enclosing chord.
+    # Celery may give a body its header's group id, but a body is only part of an enclosing chord.
     group_id = options.get("group_id") if options.get("chord") else None
     headers |= {"task": body["task"], "id": options["task_id"], "group": group_id}
     try:
@@ -209,12 +212,12 @@ def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> Non
         end.error, end.message = CHORD_ERROR, cut(redact(str(error)), MESSAGE_MAX)
         with client_of(app) as client:
             client.tasks.record(_queue_of(app, body), end, timeout=RECORD_TIMEOUT_S)
-    except Exception as problem:  # noqa: BLE001  also of a router; the chord must still fail
+    except Exception as problem:  # noqa: BLE001  routers can raise; the chord must still fail
         logger.warning("Cannot add failed chord body %s to the history: %s", headers["id"], problem)
 
 
 def _queue_of(app: Any, body: Mapping[str, Any]) -> str:
-    """Return the queue to which a task would have been sent; "" if it is routed by exchange."""
+    """Return the queue that a task would have been sent to, or "" if it is routed by exchange."""
     task = app.tasks.get(body["task"])
     options = {"queue": getattr(task, "queue", None), **body["options"]}
     route = app.amqp.router.route(options, body["task"], body["args"], body["kwargs"], task)
