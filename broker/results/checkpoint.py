@@ -1,4 +1,4 @@
-"""The result store in a checkpoint."""
+"""The checkpoint format of the result store."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ from broker.shard.pieces import array_header, joined_as_binary
 
 
 class ResultsState(msgspec.Struct, frozen=True, array_like=True):
-    """All results, without bodies.
+    """The state of the result store, without value bodies.
 
-    The digests in a bucket keep their order, because `pass_time` removes them by this order.
+    The order of the digests in a bucket is preserved, because `pass_time` removes them in that
+    order.
     """
 
     keys: bytes = b""
     records: bytes = b""
-    chords: list[msgspec.Raw] = []  #: each a `ChordState`
+    chords: list[msgspec.Raw] = []  #: encoded `ChordState` objects
     buckets: list[tuple[int, bytes]] = []  #: (expires_ms, digests)
     blocks: list[Block] = []  #: only in checkpoint format 2
 
@@ -34,7 +35,10 @@ def encode_state(
     buckets: list[tuple[int, list[bytes]]],
     blocks: bytes,
 ) -> Iterator[bytes]:
-    """Yield a `ResultsState` in pieces. chords, blocks: encoded; no blocks: format 1."""
+    """Yield an encoded `ResultsState` in chunks.
+
+    `chords` and `blocks` are already encoded. Empty `blocks` produce checkpoint format 1.
+    """
     yield array_header(5 if blocks else 4)
     yield from joined_as_binary(keys, KEY_BYTES)
     yield from joined_as_binary(records, RECORD_BYTES)

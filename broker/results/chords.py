@@ -1,16 +1,16 @@
-"""A chord: the parts of a group that have arrived, and the session that may go on with them.
+"""Chord state: the parts that have arrived, and the session that may complete the chord.
 
-begun --part--> counting --count reaches size--> claimed --end--> ended
-                                          ^             |
-                                          +-------------+  the session ends
+    started --part--> counting --count reaches size--> claimed --end--> ended
+                                            ^             |
+                                            +-------------+  the session ends
 
-The size comes with the start or with a part, whichever is first. The chord can also grow: each
-new name for that adds one to its size. Each part has a name and counts once.
+The size is set by the start command or by a part, whichever comes first. A chord can also grow by
+one for each new part name that is added to it. Every part has a name and is counted once.
 
-The command that completes the chord claims it. Only the holder of the claim goes on with the
-values. The holder is a session together with the part that it brought, because a session may have
-many threads. If the session ends before the chord does, the claim is free again. Then the next
-one to bring a part gets it, even if the part is a repeat.
+The command that completes the count claims the chord, and only the claim holder may process the
+values. Because a session can have many threads, the holder is identified by its session and the
+part that it reported. If the session ends before the chord does, the claim is released and goes to
+the next caller that reports a part, even a duplicate.
 """
 
 from __future__ import annotations
@@ -29,73 +29,71 @@ INDEX_MAX = (1 << 8 * _INDEX_BYTES) - 2
 _NO_INDEX = INDEX_MAX + 1
 DECODED_MAX = 256
 SMALL_WEIGHT = 128
-"""A chord with more parts would take too long to decode for each further one."""
+"""Weight above which a chord stays decoded, because decoding it for each part would be too slow."""
 
 
 @dataclass(slots=True)
 class Chord:
-    """The state of one chord, until it has ended."""
+    """The state of one open chord."""
 
-    size: int = 0  #: 0 if not known yet
-    claimed: int = 0  #: the session that has the claim; 0 if none has
-    claimed_by: bytes = b""  #: the part with which that session came; b"" if it was a start
-    expires_ms: int = 0  #: entry time; 0 if the chord does not expire
+    size: int = 0  #: 0 if not yet known
+    claimed: int = 0  #: session that holds the claim, or 0
+    claimed_by: bytes = b""  #: part that made the claim; b"" for a start command
+    expires_ms: int = 0  #: in log entry time; 0 for no expiry
     parts: dict[bytes, bytes] = field(default_factory=dict)
-    """Digest of a part's name -> index and command id, big-endian, so that the bytes sort like
-    them."""
+    """Digest of a part's name -> its index and command id, big-endian so that the bytes sort."""
     grown: dict[bytes, None] = field(default_factory=dict)
-    """Digests of the names by which the chord has grown beyond its size."""
+    """Digests of the part names that were added beyond the initial size."""
 
     @property
     def total(self) -> int:
-        """How many parts the chord has in the end; 0 if that is not known yet."""
+        """Total number of expected parts, or 0 if the size is not yet known."""
         return self.size + len(self.grown) if self.size else 0
 
     @property
     def weight(self) -> int:
-        """How many results this chord counts for, not counting itself."""
+        """Number of items that the chord adds to the store's size, excluding the chord itself."""
         return len(self.parts) + len(self.grown)
 
     def ids(self) -> list[int]:
-        """Return the ids of the commands that carried the parts: by index, then in order of
-        arrival."""
+        """Return the ids of the commands that carried the parts, by index and then by arrival."""
         return [
             int.from_bytes(place[_INDEX_BYTES:], "big") for place in sorted(self.parts.values())
         ]
 
 
 class ChordState(msgspec.Struct, frozen=True, array_like=True):
-    """A chord in a checkpoint."""
+    """The serialized form of a chord, as stored in a checkpoint."""
 
     group: bytes
     size: int
     claimed: int
     expires_ms: int
-    parts: bytes  #: digests of their names
+    parts: bytes  #: concatenated digests of the part names
     places: bytes
     claimed_by: bytes = b""
-    grown: bytes = b""  #: digests
+    grown: bytes = b""  #: concatenated digests
 
 
 def place_of(index: int, id: int) -> bytes:
-    """Return the sort key of a part. A part without an index (-1) comes last."""
+    """Return a part's sort key. Parts without an index (-1) sort last."""
     at = index if 0 <= index <= INDEX_MAX else _NO_INDEX
     return at.to_bytes(_INDEX_BYTES, "big") + id.to_bytes(8, "big")
 
 
 class ChordTable:
-    """The open chords, in the order of their start.
+    """The open chords, in the order in which they were started.
 
-    Most are kept in their encoded form. That takes a third of the memory, and a checkpoint only has
-    to join them.
+    Most chords are kept encoded, which takes a third of the memory and lets a checkpoint simply
+    concatenate them.
     """
 
     def __init__(self, encoded: Iterable[msgspec.Raw] = ()) -> None:
-        self._encoded = PagedDict()  #: outdated for the chords that are decoded
+        self._encoded = PagedDict()  #: stale for chords that are currently decoded
         for each in encoded:
             self._encoded[_state.decode(each).group] = bytes(each)
         self._decoded: dict[bytes, Chord] = {}
-        self._large: dict[bytes, Chord] = {}  #: these stay decoded
+        self._large: dict[bytes, Chord] = {}  #: chords that stay decoded
 
     def __len__(self) -> int:
         return len(self._encoded)
@@ -107,7 +105,7 @@ class ChordTable:
         return iter(self._encoded)
 
     def get(self, group: bytes) -> Chord | None:
-        """Return a chord. The caller may change it until it gets or creates another one."""
+        """Return a chord, or None. It may be modified until the next `get` or `create` call."""
         chord = self._decoded.get(group) or self._large.get(group)
         if chord is None and (encoded := self._encoded.get(group)) is not None:
             chord = self._keep_decoded(group, chord_from(_state.decode(encoded)))
@@ -123,7 +121,7 @@ class ChordTable:
         return chord or chord_from(_state.decode(encoded))
 
     def items(self) -> Iterator[tuple[bytes, Chord]]:
-        """Yield all chords, only to read them."""
+        """Yield each group digest and its chord. The chords must not be modified."""
         for group, encoded in self._encoded.items():
             chord = self._decoded.get(group) or self._large.get(group)
             yield group, chord or chord_from(_state.decode(encoded))
@@ -132,7 +130,7 @@ class ChordTable:
         return (chord for _, chord in self.items())
 
     def encoded(self) -> Iterator[bytes]:
-        """Return the chords as they are now, however late the caller iterates."""
+        """Return an iterator over a snapshot of the encoded chords, unaffected by later changes."""
         for group, chord in chain(self._decoded.items(), self._large.items()):
             self._encoded[group] = _encode(group, chord)
         return chain.from_iterable(map(dict.values, self._encoded.snapshot()))
@@ -165,5 +163,5 @@ def chord_from(state: ChordState) -> Chord:
 
 
 def _digests(joined: bytes) -> list[bytes]:
-    """Split joined digests, or joined sort keys, which are as long as digests."""
+    """Split concatenated digests or sort keys, which have the same length."""
     return [joined[at : at + PART_BYTES] for at in range(0, len(joined), PART_BYTES)]

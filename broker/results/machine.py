@@ -1,21 +1,21 @@
-"""The state machine for the results of one shard: values by key, counters and chords.
+"""The state machine for one shard's results: values, counters and chords.
 
-    records   digest of a key -> a `Record` of 15 bytes
-    blocks    older records with their values, on disk: see `archive`
-    chords    digest of a group -> `Chord`
-    buckets   expires_ms -> the digests that go then, of records and chords
-    ids       the ids whose bodies are needed: of values, and of the parts of chords
+    records   key digest -> a 15-byte `Record`
+    blocks    older records and their values, on disk (see `archive`)
+    chords    group digest -> `Chord`
+    buckets   expires_ms -> digests of the records and chords that expire then
+    ids       ids of the commands whose bodies are still needed, for values and chord parts
 
-A value is removed if it is overwritten, deleted or expired. Memory holds only these bytes of a
-value, not its body.
+Only the record is kept in memory, while the value's body stays in the log. A value is removed when
+it is overwritten, deleted or expires.
 
-Expiry times are rounded up so that many keys share a bucket. They grow by at most a 64th of the
-time to live, and by at most `WIDTH_MAX` ms. An expired value counts as gone at once. Later entries
-remove it, `EXPIRED_MAX` in each.
+Expiry times are rounded up, by at most 1/64 of the TTL and at most `WIDTH_MAX` ms, so that many
+keys share a bucket. An expired value becomes invisible immediately. Later log entries remove it, at
+most `EXPIRED_MAX` values per entry.
 
-A full store evicts the records that were written longest ago: the states of tasks, and ended
-chords. Open chords stay, and so do counters and other values, such as the scheduler's. Protected
-and large records are in dicts of their own, so that evictions and blocks skip them only once.
+A full store evicts the least recently written task states and ended chords. It never evicts open
+chords, counters or other values, such as the scheduler's. Protected and large records have their
+own dictionaries, so that eviction and archiving skip each of them only once.
 """
 
 from __future__ import annotations
@@ -60,61 +60,67 @@ from broker.wire.features import Feature
 from broker.wire.pressure import CHORDS, RESULTS
 
 Progress: TypeAlias = "tuple[int, int | None, bool, bool]"
-"""(count, size, whether the caller has the claim, whether the chord has ended)"""
+"""A chord's part count, its size, whether the caller holds the claim, and whether it has ended."""
 
 EXPIRED_MAX = 10_000
-"""Most expired results that one entry removes."""
+"""Maximum number of expired results that one log entry removes."""
 BLOCK_WEIGHT = 10
-"""A block counts for this many of them."""
+"""Cost of removing one expired block, counted against `EXPIRED_MAX`."""
 EVICTED_MAX = 1000
-"""A full store evicts a thousandth of its limit at a time, but no more than this. Finding the first
-key of a dict takes longer the more were deleted before it, so single evictions would be slow."""
+"""Maximum eviction batch size. A full store otherwise evicts 0.1% of its limit at a time.
+
+Evicting one key at a time would be slow, because finding the first key of a dictionary takes longer
+the more keys were deleted before it.
+"""
 KEPT_MAX = 8192
-"""A full store keeps this many evictable records, or an eighth of its limit if that is less, even
-beyond the limit. Otherwise many open chords would make new results evict each other."""
+"""Number of evictable records that are kept even beyond the limit, capped at an eighth of the
+limit. Without this reserve, many open chords would cause new results to evict each other.
+"""
 SEARCHED_MAX = 4 * EVICTED_MAX
-"""Most records that one eviction examines."""
+"""Maximum number of records that one eviction examines."""
 WIDTH_MAX = 1 << 16
-"""Most ms of expiry times that share one bucket."""
+"""Maximum width of an expiry bucket in milliseconds."""
 ENDED_MS = 86_400_000
-"""How long an ended chord is remembered if it had no time to live."""
+"""Milliseconds for which an ended chord without a TTL is remembered."""
 NUMBER_MAX = (1 << 63) - 1
 RECORD_MEMORY_BYTES = 300
 CHORD_MEMORY_BYTES = 100
 BLOCK_MEMORY_BYTES = TABLE_BYTES + 400
-"""Approximate memory for each item, for the usage by owner."""
+"""Approximate memory per item in bytes, used to report usage by owner."""
 
 
 class FoundResult(NamedTuple):
-    """The value of a key: the id of the command that carried it, or the number of a counter."""
+    """A key's value: the id of the command that carried it, or a counter's number."""
 
     id: int
     number: int | None
 
 
 class ResultMachine(Machine):
-    """The results of one shard, as the entries of its log have made them."""
+    """The result store of one shard, built by applying the shard's log entries."""
 
     for_clients = get_args(c.ResultCommand)
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._records: dict[bytes, bytes] = {}  #: in the order of their eviction
-        self._protected: dict[bytes, bytes] = {}  #: the records with that flag
-        self._large: dict[bytes, bytes] = {}  #: the same
+        self._records: dict[bytes, bytes] = {}  #: in eviction order
+        self._protected: dict[bytes, bytes] = {}  #: records with the PROTECTED flag
+        self._large: dict[bytes, bytes] = {}  #: records with the LARGE flag
         self._chords = ChordTable()
         self.blocks = Blocks()
         self._buckets: dict[int, dict[bytes, None]] = {}
-        self._times: list[int] = []  #: a heap of the buckets' times; some buckets may be gone
+        self._times: list[int] = []  #: heap of bucket times; may include deleted buckets
         self._evictable_ids = SortedIds()
-        self._pinned_ids = SortedIds()  #: of protected values and of the parts of chords
-        self._parts = 0  #: total of all chords
-        self._claims: dict[int, dict[bytes, None]] = {}  #: session -> the chords it has claimed
-        self._evicted = 0  #: since this node started; not part of the state
+        self._pinned_ids = SortedIds()  #: ids of protected values and chord parts
+        self._parts = 0  #: total across all chords
+        self._claims: dict[int, dict[bytes, None]] = {}  #: session -> its claimed chords
+        self._evicted = 0  #: since this node started; not replicated
 
     def __len__(self) -> int:
-        """Return the number that `results_per_shard_max` limits: values, counters, chords and
-        parts in memory."""
+        """Return the number of in-memory items, which `results_per_shard_max` limits.
+
+        Values, counters, chords and chord parts each count as one item.
+        """
         records = len(self._records) + len(self._large) + len(self._protected)
         return records + len(self._chords) + self._parts
 
@@ -133,10 +139,10 @@ class ResultMachine(Machine):
             c.ResultRecall: self._recall,
         }
 
-    # --- views ----------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------
 
     def find(self, key: bytes) -> FoundResult | None:
-        """Return what is stored under a key now."""
+        """Return the in-memory value or counter for a key, or None if it is missing or expired."""
         record = self._get(key)
         if record is None:
             return None
@@ -145,7 +151,7 @@ class ResultMachine(Machine):
         return FoundResult(record.place, None)
 
     def packed_record(self, key: bytes) -> bytes | None:
-        """Return a record that may be archived."""
+        """Return a key's packed record if it is eligible for archiving, otherwise None."""
         return self._records.get(key)
 
     @property
@@ -156,19 +162,19 @@ class ResultMachine(Machine):
         return list(islice(self._records.items(), count))
 
     def part_ids(self, group: bytes) -> list[int]:
-        """Return the commands that carried a chord's parts: by index, then in order of arrival."""
+        """Return the command ids of a chord's parts, ordered by index and then by arrival."""
         chord = self._chord(group)
         return chord.ids() if chord is not None else []
 
     def progress(self, group: bytes) -> Progress | None:
-        """Return how far a chord is, for somebody without its claim; None if there is none."""
+        """Return a chord's progress as seen without the claim, or None if it does not exist."""
         if (ended := self._get(group)) is not None:
             return ended.place, ended.place, False, True
         chord = self._chord(group)
         return None if chord is None else (len(chord.parts), chord.total or None, False, False)
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        """Return the ids of [low, high] whose bodies are needed, ascending."""
+        """Return the ids in [low, high] whose bodies are still needed, in ascending order."""
         every = (self._evictable_ids, self._pinned_ids, self.blocks.ids)
         parts = [part for ids in every if (part := ids.between(low, high))]
         return parts[0] if len(parts) == 1 else array("Q", sorted(chain.from_iterable(parts)))
@@ -201,20 +207,20 @@ class ResultMachine(Machine):
         }
 
     def due_ms(self) -> int | None:
-        """Return when something expires next."""
+        """Return the time of the next expiry, or None if nothing expires."""
         due, block = self._next_bucket(), self.blocks.next_to_expire()
         return due if block is None else min(block.expires_ms, due or block.expires_ms)
 
     def _next_bucket(self) -> int | None:
         times = self._times
         while times and times[0] not in self._buckets:
-            heappop(times)  # no part of the state
+            heappop(times)  # the heap is not part of the replicated state
         return times[0] if times else None
 
     # --- time and sessions ----------------------------------------------------------------
 
     def pass_time(self) -> None:
-        """Begin an entry: remove expired results, as many as one entry may."""
+        """Remove expired results at the start of a log entry, up to `EXPIRED_MAX`."""
         left, now_ms = EXPIRED_MAX, self._context.now_ms
         while left > 0 and (due := self._next_bucket()) is not None and due <= now_ms:
             bucket = self._buckets[due]
@@ -222,7 +228,7 @@ class ResultMachine(Machine):
                 key, _ = bucket.popitem()
                 left -= self._expire(key)
             if not bucket:
-                self._buckets.pop(due, None)  # or the last removal has deleted the bucket already
+                self._buckets.pop(due, None)  # the last removal may already have deleted it
         while self.blocks.by_id and left > 0:
             block = self.blocks.next_to_expire()
             if block is None or block.expires_ms > now_ms:
@@ -231,7 +237,7 @@ class ResultMachine(Machine):
             left -= BLOCK_WEIGHT
 
     def end_session(self, session: int) -> None:
-        """Free the chords that the session has claimed."""
+        """Release the chord claims of a session that has ended."""
         for group in self._claims.pop(session, ()):
             chord = self._chords.get(group)
             assert chord is not None
@@ -285,7 +291,7 @@ class ResultMachine(Machine):
 
     def _chord_start(self, command: c.ChordStart) -> Progress | Refusal:
         if self._get(command.group) is not None:
-            self._drop(command.group)  # the chord has ended, and begins once more
+            self._drop(command.group)  # restart a chord that has ended
         chord = self._begun(command.group, command.size, command.ttl_ms)
         if not isinstance(chord, Chord):
             return chord
@@ -316,7 +322,7 @@ class ResultMachine(Machine):
         if command.part not in chord.grown:
             chord.grown[command.part] = None
             self._parts += 1
-        # A part is still to come, so a caller that says so cannot claim the chord.
+        # The added part is still outstanding, so this command cannot claim the chord.
         return len(chord.parts), chord.total or None, False, False
 
     def _chord_end(self, command: c.ChordEnd) -> Reply | Refusal:
@@ -332,8 +338,7 @@ class ResultMachine(Machine):
         return done
 
     def _begun(self, group: bytes, size: int, ttl_ms: int) -> Chord | Progress | Refusal:
-        """Return the chord, and create it if there is none. If it has ended, return its
-        progress."""
+        """Return the open chord, creating it if necessary, or its progress if it has ended."""
         ended = self._get(group)
         if ended is not None:
             return ended.place, ended.place, False, True
@@ -341,7 +346,7 @@ class ResultMachine(Machine):
         if chord is None:
             if refusal := self._make_space():
                 return refusal
-            self._expire(group)  # an earlier chord that has expired
+            self._expire(group)  # remove any expired chord with the same id
             chord = self._chords.create(group)
         if size and chord.size and size != chord.size:
             text = f"size = {size}, and this chord was begun with a size of {chord.size}"
@@ -379,7 +384,7 @@ class ResultMachine(Machine):
         self._parts -= chord.weight
         return 1 + chord.weight
 
-    # --- the archive ----------------------------------------------------------------------
+    # --- archive --------------------------------------------------------------------------
 
     def _seal(self, command: c.ResultsSeal) -> None:
         keys, records = split(command.keys, KEY_BYTES), split(command.records, RECORD_BYTES)
@@ -420,7 +425,7 @@ class ResultMachine(Machine):
         self._context.release((block.id,))
 
     def _evict_for_space(self, command: c.ResultsEvict) -> None:
-        """Evict the oldest blocks and large values, and recent results only after those."""
+        """Evict the oldest blocks and large values first, and recent results only if necessary."""
         left = command.count
         while left > 0 and (self.blocks or self._large):
             block, key = self.blocks.oldest, next(iter(self._large), None)
@@ -455,7 +460,7 @@ class ResultMachine(Machine):
                 self._unlist(old.expires_ms, key)
                 self._list(expires_ms, key)
             if self._evicts() or old.flags & (LARGE | PROTECTED):
-                del self._table_of(old.flags)[key]  # its age counts from the last write
+                del self._table_of(old.flags)[key]  # move the key to the end of the eviction order
         else:
             self._list(expires_ms, key)
         if not flags & IS_NUMBER:
@@ -488,7 +493,7 @@ class ResultMachine(Machine):
         return self._context.features >= Feature.RESULT_EVICTION
 
     def _evict(self, wanted: int) -> None:
-        """Remove the oldest evictable records, and protect the others that come before them."""
+        """Evict the oldest evictable records, and mark the other records passed as protected."""
         evicted: list[bytes] = []
         skipped: list[bytes] = []
         for key, packed in islice(self._records.items(), SEARCHED_MAX):
@@ -510,7 +515,7 @@ class ResultMachine(Machine):
         return len(keys)
 
     def _make_space(self, *, is_evictable: bool = False) -> Refusal | None:
-        """Make space for one more record, or return why there is none."""
+        """Make space for one more record, or return a rejection if the store is full."""
         limit = self._context.limits.results_per_shard_max
         if len(self) < limit:
             return None
@@ -520,14 +525,15 @@ class ResultMachine(Machine):
             if evictable > kept and self._large:
                 self._evict_keys(list(islice(self._large, wanted)))
             elif evictable > kept:
-                # If this only skips records, the limit is exceeded by one. Each is skipped once.
+                # If this only skips records, the limit is exceeded by one. Each record is skipped
+                # only once.
                 self._evict(wanted)
             return None
         text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
         return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")
 
     def _too_many(self, chord: Chord | None) -> Refusal | None:
-        """Return why a chord does not take another part; None if it does."""
+        """Return a rejection if the chord has reached its part limit, otherwise None."""
         if chord is None or chord.weight < self._context.limits.parts_per_chord_max:
             return None
         text = f"the chord has {chord.weight} parts, which is the limit (parts_per_chord_max)"
@@ -558,14 +564,15 @@ class ResultMachine(Machine):
                 del self._buckets[expires_ms]
 
     def _expire(self, key: bytes) -> int:
-        """Remove the chord or record with this digest; return how many results that were."""
+        """Remove the chord or record with this digest, and return the number of items removed."""
         return self._drop_chord(key) if key in self._chords else self._drop(key)
 
     # --- checkpoints ----------------------------------------------------------------------
 
     def save(self) -> dict[str, Any]:
-        """Return the state. Stores that behave alike have the same state."""
-        is_archived = bool(self.blocks or self._large)  # otherwise earlier releases can read it
+        """Return the checkpoint state. Stores that behave identically produce the same state."""
+        # otherwise use the format of earlier releases
+        is_archived = bool(self.blocks or self._large)
         pieces = encode_state(
             [*self._records, *self._protected, *self._large],
             [*self._records.values(), *self._protected.values(), *self._large.values()],
@@ -576,7 +583,7 @@ class ResultMachine(Machine):
         return {"results": Deferred(pieces), **({"format": 2} if is_archived else {})}
 
     def load(self, saved: MachineState) -> None:
-        """Restore the store that saved this state."""
+        """Restore the store from a checkpoint."""
         state = decode_state(saved.results)
         keys, records = split(state.keys, KEY_BYTES), split(state.records, RECORD_BYTES)
         self._records, self._protected, self._large = {}, {}, {}
@@ -584,7 +591,7 @@ class ResultMachine(Machine):
             self._table_of(packed[FLAGS_AT])[key] = packed
         self._chords = ChordTable(state.chords)
         self.blocks = Blocks(state.blocks)
-        # The digests of a bucket are those of the records and chords, not copies.
+        # Make the buckets share the digest objects of the records and chords, to avoid copies.
         own = {key: key for key in (*keys, *self._chords)}
         self._buckets = {
             at: dict.fromkeys(own[key] for key in split(keys, KEY_BYTES))
@@ -600,7 +607,7 @@ class ResultMachine(Machine):
         self._evictable_ids, self._pinned_ids = self._living()
 
     def check(self) -> None:
-        """Assert the invariants that hold between two commands."""
+        """Assert the invariants that must hold between commands."""
         assert [*map(list, self._living())] == [list(self._evictable_ids), list(self._pinned_ids)]
         assert self.blocks.count == sum(block.count for block in self.blocks.by_id.values())
         assert list(self.blocks.ids) == list(self.blocks.by_id)
@@ -617,7 +624,7 @@ class ResultMachine(Machine):
         assert claims == {(session, group) for session, of in self._claims.items() for group in of}
 
     def _living(self) -> tuple[SortedIds, SortedIds]:
-        """Return the evictable and the pinned ids."""
+        """Recompute the sets of evictable and pinned ids from the records and chords."""
         parts = [id for chord in self._chords.values() for id in chord.ids()]
         evictable = _ids_in(self._records) + _ids_in(self._large)
         return _sorted(evictable), _sorted(_ids_in(self._protected) + parts)

@@ -1,8 +1,8 @@
 """The fixed-size record that the result store keeps for each key, in memory and in blocks.
 
-    id or number  8   id: the command that carried the value, whose body stays in the log
+    id or number  8   id of the command that carried the value, whose body stays in the log
     flags         1
-    expires_ms    6   entry time; 0: never
+    expires_ms    6   in log entry time; 0 for no expiry
 
 All numbers are little-endian.
 """
@@ -13,28 +13,30 @@ from typing import Final, NamedTuple
 
 KEY_BYTES: Final = 15
 RECORD_BYTES: Final = 15
-"""Python stores 15 bytes in a block of 48, and 16 bytes in one of 64.
+"""Sizes of a key digest and a record. Python allocates 48 bytes for 15, but 64 bytes for 16.
 
-Two of 10^9 keys have the same digest by chance in one of 10^18 clusters.
+With 10^9 keys, the probability of a digest collision in a cluster is 1 in 10^18.
 """
 
 FLAGS_AT: Final = 8
 FINAL: Final = 1
 COUNTER: Final = 2
-ENDED: Final = 4  #: a chord that has ended
-EVICTABLE: Final = 8  #: the state of a task
+ENDED: Final = 4  #: marks a chord that has ended
+EVICTABLE: Final = 8  #: a task state
 PROTECTED: Final = 16  #: any other value, such as the scheduler's
-LARGE: Final = 32  #: a value that is not copied into the archive
+LARGE: Final = 32  #: a value that is too large to archive
 
 IS_NUMBER: Final = COUNTER | ENDED
-"""Such a record has no body."""
+"""Flags of records that hold a number and have no body."""
 IS_EXPENDABLE: Final = EVICTABLE | FINAL | ENDED
-"""Unless it is protected. A record from before `Feature.RESULT_EVICTION` has neither of those two
-flags, and counts as a task's if it is final."""
+"""Flags that make a record evictable, unless it is also `PROTECTED`. A record written before
+`Feature.RESULT_EVICTION` is neither `EVICTABLE` nor `PROTECTED`, and counts as a task state if it
+is final.
+"""
 
 
 class Record(NamedTuple):
-    place: int  #: an id, or a number
+    place: int  #: a command id, or the number itself if `IS_NUMBER`
     flags: int
     expires_ms: int
 

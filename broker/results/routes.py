@@ -1,7 +1,8 @@
-"""Plan the operations on results: check each one, and find the shard of its key.
+"""Validation of result operations, and routing to the shards that own their keys.
 
-Commands carry digests of keys, groups and parts, so that a machine stores few bytes for each. The
-digest of a key includes the virtual host. A chord's group and a key may have the same name.
+Commands carry digests of keys, groups and part names, so that the state machine stores only a few
+bytes for each. A key's digest includes its virtual host. Keys and chord groups have separate
+namespaces.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from broker.wire.task_ends import RESULT_KEY
 Lookup: TypeAlias = p.GetResults | p.WatchResults | p.UnwatchResults
 
 GATHERED_BYTES: Final = 4 << 20
-"""Most bytes of values in the answer to one operation. One value always fits."""
+"""Maximum size of the values in one operation's response. At least one value is always returned."""
 LATER: Final = 0
-"""Replaces a value for which there was no more room."""
+"""Placeholder for a value that did not fit in the response."""
 
 GET: Final = "result.get"
 WATCH: Final = "result.watch"
 UNWATCH: Final = "result.unwatch"
 CHORD_VALUES: Final = "chord.values"
-"""The kinds of the questions below."""
+"""Request kinds for the query types below."""
 
 TTL_MS_MAX: Final = 1 << 40
-"""Some 35 years."""
+"""Maximum TTL in milliseconds, about 35 years."""
 BOUNDS: Final = (
     ("ttl_ms", 0, TTL_MS_MAX),
     ("size", 0, INDEX_MAX),
@@ -50,7 +51,7 @@ BOUNDS: Final = (
 
 
 class ChordQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`GetChordValues`, as the chord's shard is asked."""
+    """The request that `GetChordValues` sends to the chord's shard."""
 
     group: bytes
     start: int
@@ -58,13 +59,13 @@ class ChordQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`GetResults` for the keys of one shard."""
+    """The part of a `GetResults` operation that is sent to one shard."""
 
     keys: list[bytes]
 
 
 class WatchQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`WatchResults` for the keys of one shard."""
+    """The part of a `WatchResults` operation that is sent to one shard."""
 
     session: int
     epoch: int
@@ -74,7 +75,7 @@ class WatchQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UnwatchQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`UnwatchResults` for the keys of one shard."""
+    """The part of an `UnwatchResults` operation that is sent to one shard."""
 
     session: int
     seq: int
@@ -95,22 +96,22 @@ def part_digest(part: str) -> bytes:
 
 
 def result_shard(vhost: str, key: str, config: Config) -> int:
-    """Return the shard of a key or of a chord's group. Shard 0 has no results."""
+    """Return the shard that owns a key or chord group. The metadata shard stores no results."""
     return 1 + shard_of(vhost, key, config.shards - 1)
 
 
 def _is_of_task(key: str) -> bool:
-    """Return whether a key names the state of a task, with any `global_keyprefix`."""
+    """Return whether a key stores a task's state, allowing for any `global_keyprefix`."""
     return RESULT_KEY in key or key.startswith("django-task-")
 
 
 def _check_key(field: str, key: str, config: Config) -> None:
-    """Refuse a key, a group or the name of a part that is empty or too long."""
+    """Reject a key, group or part name that is empty or too long."""
     plans.refuse_if(config.text_fault(field, key, "key_bytes_max") if key else f"{field} is empty")
 
 
 def _check_fields(operation: ResultOperation, config: Config) -> None:
-    """Refuse an operation that exceeds a limit."""
+    """Reject an operation whose fields exceed a limit."""
     for field in ("key", "group", "part"):
         name = getattr(operation, field, None)
         if name is not None:
@@ -125,9 +126,9 @@ def _check_fields(operation: ResultOperation, config: Config) -> None:
 def result_plan(
     caller: plans.Caller, epoch: int, operation: ResultOperation, config: Config
 ) -> plans.Plan:
-    """Return the commands or questions that carry out an operation.
+    """Return the plan of commands or queries that executes a result operation.
 
-    epoch: the current one of the session.
+    `epoch` is the current epoch of the caller's session.
     """
     if isinstance(operation, Lookup):
         return _lookup_plan(caller, epoch, operation, config)
@@ -154,7 +155,7 @@ def result_plan(
 def _lookup_plan(
     caller: plans.Caller, epoch: int, operation: Lookup, config: Config
 ) -> plans.Gather:
-    """Return questions for the leaders of all keys."""
+    """Return a plan that queries the leader of each key's shard and merges the responses."""
     seq, keys = operation.seq, operation.keys
     for at, key in enumerate(keys):
         _check_key(f"keys[{at}]", key, config)
@@ -177,11 +178,10 @@ def _lookup_plan(
         return p.Replied(seq, found)
 
     def passes(code: int, text: str) -> bool:
-        """Whether the client repeats the operation after this refusal: a shard has moved, or is
-        busy.
+        """Return whether a rejection is transient, because a shard has moved or is busy.
 
-        If a leader changes, all watching clients may ask again at the same moment. They must not
-        give up then.
+        The client then retries. After a leader change, all watching clients may resend their
+        requests simultaneously, and they must not give up because of that.
         """
         is_full = text == FULL and not isinstance(operation, p.GetResults)
         return is_full or code == Code.NOT_FOUND
@@ -210,10 +210,10 @@ def _lookup(
 
 
 def fitting(value: bytes | int | None, left: int) -> tuple[bytes | int | None, int]:
-    """Return (the value, or `LATER` if there is no room; the room that is left).
+    """Return the value, or `LATER` if the size budget is used up, and the remaining budget.
 
-    The first value that is too long still gets through, and takes all the room that is left. So a
-    value of any length can be sent.
+    The value that exceeds the budget is still returned and exhausts it, so values of any size can
+    be sent.
     """
     if not isinstance(value, bytes):
         return value, left

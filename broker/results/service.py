@@ -1,4 +1,4 @@
-"""The result service of a node: task results, counters and chords."""
+"""A node's result service, which handles task results, counters and chords."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, many
 from broker.wire.pressure import MEMORY, Level
 from broker.wire.results import ResultCommand, ResultOperation, ResultsSeal
 
-# --- Answer questions about results, as the leader of their shard ---
+# --- Result queries, served by the shard's leader ---
 #
-#     get, watch, unwatch --by shard, `KEYS_PER_QUESTION` each--> leaders --> gathered --> answer
-#     chord values ----------------------------------------------> leader ---------------> answer
+#     get, watch, unwatch --by shard, `KEYS_PER_QUESTION` each--> leaders --> merged --> response
+#     chord values ----------------------------------------------> leader -------------> response
 #
-# A read makes no log entry. The leader makes sure that it still leads, and answers from its state
-# (see `queries`).
+# A read creates no log entry. The leader confirms its leadership and responds from its current
+# state (see `queries`).
 #
-# A watch gets an answer and adds an interest in the same moment. So the answer has all values
-# stored before, and the client is told of all values stored later. The leader need not make sure
-# that it still leads: if there is another leader, the client sends all its interests again.
+# A watch reads the current values and subscribes atomically, so the response covers all earlier
+# values and notifications cover all later ones. It needs no leadership check, because the client
+# resends all of its watches after a leader change.
 
 
 ANSWER_BYTES: Final = 512 << 10
-"""Most bytes of values in the answer to one question. One value always fits."""
+"""Maximum size of the values in one query's response. At least one value is always returned."""
 
 
 BLOCKS_READ_MAX: Final = 8
-"""Most blocks of the archive that one question reads. The client asks again for further keys."""
+"""Maximum number of archive blocks read per query. The client requests the remaining keys again."""
 INDEXED_PER_STEP: Final = 8
-"""Most blocks that are added to the indexes in one step, which takes about 2 ms."""
+"""Maximum number of blocks indexed in one step, which takes about 2 ms."""
 
 
 def _value(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
-    """Return (id, value) of a key. The id is 0 for a counter, and if there is no value."""
+    """Return a key's command id and value. The id is 0 for a counter or a missing value."""
     shard = archiver.shard
     found = shard.machine[ResultMachine].find(key)
     if found is None:
@@ -59,10 +59,10 @@ def _value(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
 
 
 def _standing(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
-    """Return the same for a session that watches. For a counter, the id is the highest possible
-    now.
+    """Return a key's id and value for a watch response.
 
-    The client compares this id with those of other news, to tell earlier values from later ones.
+    The client compares ids to order this value against notifications, so a counter gets the highest
+    id that is currently possible.
     """
     id, value = _value(archiver, key)
     if value is not None and not id:
@@ -71,7 +71,7 @@ def _standing(archiver: Archiver, key: bytes) -> tuple[int, bytes | None]:
 
 
 class ResultService(Service):
-    """Stores values by key, and tells the sessions that watch a key of new values."""
+    """A key-value service that notifies watching sessions when a value is stored."""
 
     machine = ResultMachine
     operations = get_args(ResultOperation)
@@ -96,7 +96,7 @@ class ResultService(Service):
         archiver = self._archiver(shard.number)
         if shard.in_service:
             archiver.submit(session, command, topology)
-        else:  # entries of the last leader may still archive the key
+        else:  # the previous leader's entries may still archive the key
             archiver.wait(partial(archiver.submit, session, command, topology))
 
     def after_log(self, entry: AppliedEntry, command: ResultsSeal) -> None:
@@ -113,7 +113,7 @@ class ResultService(Service):
         return routes.result_plan(caller, epoch, operation, self._cluster.config)
 
     def carry_out(self, entry: AppliedEntry, effect: ValueStored) -> None:
-        """Tell the sessions that watch a key of its new value."""
+        """Notify the sessions that are watching a key of its new value."""
         number = entry.shard
         if not self.watchers.is_watched(number, entry.term, effect.key):
             return
@@ -135,7 +135,7 @@ class ResultService(Service):
         self._seal()
 
     def _index(self) -> None:
-        """Add some blocks to one index. Shards that this node leads come first."""
+        """Index a batch of blocks for one shard, preferring shards that this node leads."""
         behind = [each for each in self._current() if not (each.is_indexed or each.shard.receiving)]
         for archiver in sorted(behind, key=lambda each: not each.shard.in_service):
             if archiver.index_blocks(INDEXED_PER_STEP):
@@ -144,14 +144,17 @@ class ResultService(Service):
                 return
 
     def _seal(self) -> None:
-        """Do one step toward a block, and the next one in the next phase of the loop."""
+        """Perform one step of building a block, and defer the next to the loop's next phase."""
         due = [each for each in self._current() if each.can_seal]
         if due and not self._is_disk_critical() and self._cluster.uses(Feature.RESULT_ARCHIVE):
             max(due, key=lambda each: each.backlog).seal_some()
             self._cluster.defer(self._seal)
 
     def _is_disk_critical(self) -> bool:
-        """A block needs space before the sweeper frees the values that it replaces."""
+        """Return whether disk space is too low to write a block.
+
+        A block needs space before the sweeper frees the values that it replaces.
+        """
         gauges = self._cluster.live_gauges()
         return any(each.level >= Level.CRITICAL and each.resource != MEMORY for *_, each in gauges)
 
@@ -174,12 +177,13 @@ class ResultService(Service):
     def metadata_restored(self) -> None:
         self.watchers.look_again()
 
-    # --- questions ------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------
 
     def register(self, questions: Questions) -> None:
-        """Register the questions. Values are read from the newest state.
+        """Register the query handlers.
 
-        Any leader in service may take an interest, so `newest` is False for those.
+        Reads require the latest state. Watches use `newest=False`, because any leader that is in
+        service may accept them.
         """
         get, watch = partial(self._indexed, self._get), partial(self._indexed, self._watch)
         for of, weight in ((str, 2), (many, 32)):
@@ -192,7 +196,7 @@ class ResultService(Service):
         questions.register(routes.CHORD_VALUES, routes.ChordQuestion, chord_values, 32)
 
     def _indexed(self, handler: Callable[[View, Any], object], view: View, question: Any) -> object:
-        """Answer a question when the shard's index is complete."""
+        """Run a query handler, deferring it until the shard's archive index is complete."""
         archiver = self._archiver(view.shard)
         if archiver.is_ready():
             return handler(view, question)
@@ -215,7 +219,7 @@ class ResultService(Service):
         self, view: View, question: routes.WatchQuestion
     ) -> list[tuple[int, int, int, bytes | int | None]] | Refusal:
         shard, left = self._cluster.shards[view.shard], ANSWER_BYTES
-        term = shard.raft.term if shard.in_service else 0  # 0: the client must send it again
+        term = shard.raft.term if shard.in_service else 0  # 0 makes the client resend the watch
         if term:
             watcher = WatchingSession(question.session, question.epoch, question.node, question.seq)
             refusal = self.watchers.watch(view.shard, term, watcher, question.keys)

@@ -1,12 +1,12 @@
-"""The sessions that watch results, in the memory of the leader of each result's shard.
+"""Result watches, which are kept in the memory of each shard's leader.
 
-watch --> interest --a value is stored--> `Stored` to the session's node
-                 |
-                 +-- unwatch, end of the session, new leader: the interest is gone
+    watch --> subscribed --a value is stored--> `Stored` is sent to the session's node
+                     |
+                     +-- unwatch, session ends or leader changes: the watch is dropped
 
-An interest lives as long as this node leads the shard in the same term. An interest or its news
-may get lost. Then the client gets a `Resync` or a `Welcome`. After that the client sends all its
-interests in that shard again, and is told the current values.
+A watch lasts only while this node leads the shard in the same term. If a watch or a notification is
+lost, the client receives a `Resync` or a `Welcome`. It then resends all of its watches for that
+shard and receives the current values.
 """
 
 from __future__ import annotations
@@ -26,17 +26,16 @@ from broker.wire.commands import index_of
 
 
 class WatchingSession(NamedTuple):
-    """A session that watches a key, with its node at that time. A session that moves watches
-    again."""
+    """A watching session and its node at the time. A session that moves renews its watches."""
 
     session: int
     epoch: int
     node: str
-    seq: int  #: of the last operation that asked for this
+    seq: int  #: sequence number of the latest watch operation
 
 
 class _WatchedKey:
-    """The sessions that watch one key."""
+    """A watched key and the sessions that are watching it."""
 
     __slots__ = ("by_session", "key")
 
@@ -46,12 +45,12 @@ class _WatchedKey:
 
 
 class Watchers:
-    """The interests in results of the shards that this node leads."""
+    """The registry of result watches for the shards that this node leads."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions) -> None:
         self._cluster, self._sessions = cluster, sessions
-        self._terms: dict[int, int] = {}  #: by shard: the term in which its interests were made
-        self._watched: dict[int, dict[bytes, _WatchedKey]] = {}  #: by shard and digest
+        self._terms: dict[int, int] = {}  #: shard -> term in which its watches were added
+        self._watched: dict[int, dict[bytes, _WatchedKey]] = {}  #: by shard, then key digest
         self._interests: dict[int, dict[tuple[int, bytes], None]] = {}
         self._count = 0
 
@@ -61,7 +60,7 @@ class Watchers:
     def watch(
         self, shard: int, term: int, watcher: WatchingSession, keys: Iterable[tuple[str, bytes]]
     ) -> Refusal | None:
-        """Tell this session from now on of each value that is stored under these keys."""
+        """Subscribe a session to the given keys. Return a rejection if a limit is reached."""
         if self._has_ended(watcher.session):
             return None
         watched, limits = self._of(shard, term), self._cluster.config
@@ -85,8 +84,7 @@ class Watchers:
         return None
 
     def unwatch(self, shard: int, session: int, seq: int, digests: Iterable[bytes]) -> None:
-        """End the interests from before `seq`. A later interest that overtook this command
-        stays."""
+        """Remove a session's watches that predate `seq`, keeping any that overtook this request."""
         watched = self._watched.get(shard, {})
         for digest in digests:
             each = watched.get(digest)
@@ -95,11 +93,11 @@ class Watchers:
                 self._forget(shard, digest, session)
 
     def is_watched(self, shard: int, term: int, digest: bytes) -> bool:
-        """Whether `tell` would reach anybody."""
+        """Return whether any session is watching a key in the given term."""
         return self._terms.get(shard) == term and digest in self._watched[shard]
 
     def tell(self, shard: int, digest: bytes, id: int, value: bytes) -> None:
-        """Tell all sessions that watch this key of a new value."""
+        """Send a key's new value to all sessions that are watching it."""
         cluster, each = self._cluster, self._watched[shard][digest]
         answer = encode_answer(Stored(shard, each.key, id, value))
         for watcher in each.by_session.values():
@@ -113,8 +111,7 @@ class Watchers:
                 local.pass_on((answer,))
 
     def drop(self, shard: int) -> None:
-        """Forget all interests in a shard, because this node does not lead it in that term any
-        more."""
+        """Drop all watches on a shard, because this node's term as its leader has ended."""
         for digest, each in self._watched.get(shard, {}).items():
             for session in each.by_session:
                 self._leave(shard, digest, session)
@@ -122,13 +119,13 @@ class Watchers:
         self._terms.pop(shard, None)
 
     def gone(self, session: int) -> None:
-        """Forget the interests of a session that has ended."""
+        """Drop all watches of a session that has ended."""
         for shard, digest in list(self._interests.get(session, ())):
             self._forget(shard, digest, session)
         self._interests.pop(session, None)
 
     def look_again(self) -> None:
-        """Forget sessions that have ended, because shard 0 was restored from a checkpoint."""
+        """Drop the watches of ended sessions after the metadata shard was restored."""
         for session in list(self._interests):
             if self._has_ended(session):
                 self.gone(session)
@@ -141,8 +138,10 @@ class Watchers:
         return self._watched[shard]
 
     def _has_ended(self, session: int) -> bool:
-        """Whether a session has ended. A session too new for this node's copy of shard 0 has
-        not."""
+        """Return whether a session has ended.
+
+        A session that is newer than this node's replica of the metadata shard counts as alive.
+        """
         cluster = self._cluster
         known = index_of(session) <= cluster.shard_zero.applied
         return known and cluster.registry.get(session) is None

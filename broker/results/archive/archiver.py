@@ -1,11 +1,11 @@
-"""Connects the archive to one replica: every replica keeps an index, and the leader uses it.
+"""The archive of one replica. Every replica maintains an index, but only the leader uses it.
 
-`apply` sees only the results in memory. So no command may reach the log while its key is archived:
+`apply` sees only in-memory results, so a command must not reach the log while its key is archived:
 
-    the key is archived                      a `ResultRecall` goes first
-    the key is in a proposed block           the command waits until that is applied
+    the key is archived                      a `ResultRecall` is submitted first
+    the key is in a proposed block           the command waits until the block is applied
     the command is waiting in the inbox      the next block leaves the key's slot vacant
-    the index is incomplete (a restart)      commands and questions wait for it
+    the index is incomplete (a restart)      commands and queries wait for the index
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from broker.wire.results import ResultCommand, ResultRecall, ResultsSeal
 from raftlog.ready import Role
 
 INDEXED_INLINE: Final = 2
-"""A command or question adds this many new blocks to the index itself instead of waiting."""
+"""Maximum number of new blocks that a command or query indexes inline instead of waiting."""
 
 
 class _Head(msgspec.Struct, array_like=True, gc=False):
-    """The first fields of each command on a result or a chord."""
+    """The leading fields that all result and chord commands have in common."""
 
     tag: int
     session: int
@@ -60,25 +60,25 @@ class Archived(NamedTuple):
 
 class Archiver:
     def __init__(self, shard: Shard, recent: int) -> None:
-        """recent: how many results stay in memory."""
+        """Create the archiver. `recent` is the number of results to keep in memory."""
         self._block_results = min(sealing.BLOCK_RESULTS, recent)
         self._due_at = recent + self._block_results
         self.shard, self._machine = shard, shard.machine[ResultMachine]
-        self._blocks: Blocks = self._machine.blocks  #: a snapshot replaces this object
-        self._index: KeyIndex | None = None  #: most shards never have a block
+        self._blocks: Blocks = self._machine.blocks  #: replaced when a snapshot is installed
+        self._index: KeyIndex | None = None  #: created lazily; most shards have no blocks
         self._indexed_id = 0
         self._reader: BlockReader | None = None
         self.blocks_read = 0
-        # The rest is only used by the leader.
+        # The remaining attributes are used only on the leader.
         self._builder: sealing.BlockBuilder | None = None
-        self._proposed: set[bytes] | None = None  #: the keys of the block in flight
+        self._proposed: set[bytes] | None = None  #: keys of the proposed, unapplied block
         self._waiting: list[Callable[[], None]] = []
 
     def resign(self) -> None:
-        """Forget the leader's state. Clients repeat what was waiting."""
+        """Discard the leader-only state. Clients retry any requests that were waiting."""
         self._builder, self._proposed, self._waiting = None, None, []
 
-    # --- the index ------------------------------------------------------------------------
+    # --- index ----------------------------------------------------------------------------
 
     @property
     def is_indexed(self) -> bool:
@@ -86,7 +86,7 @@ class Archiver:
         return not blocks.by_id or (blocks is self._blocks and self._indexed_id >= blocks.newest_id)
 
     def is_ready(self) -> bool:
-        """Return whether `find` may be called."""
+        """Return whether the index is complete, which `find` requires. May index a few blocks."""
         if not self.is_indexed and len(self._unindexed()) <= INDEXED_INLINE:
             self.index_blocks(INDEXED_INLINE)
         return self.is_indexed
@@ -97,12 +97,12 @@ class Archiver:
         return self._blocks.ids.between(self._indexed_id + 1, last_id(self.shard.applied)).tolist()
 
     def index_blocks(self, count_max: int) -> int:
-        """Add some blocks to the index, and return their number."""
+        """Index up to `count_max` new blocks and return how many were indexed."""
         ids = self._unindexed()[:count_max]
         for done, id in enumerate(ids):
             data = self.shard.encoded(id)
             if data is None and not self.shard.in_service:
-                return done  # an entry that this replica has not applied yet removes the block
+                return done  # the block is removed by an entry that is not applied yet
             seal = self._seal_at(id) if data is None else decode(data)
             assert isinstance(seal, ResultsSeal), id
             if self._index is None:
@@ -121,7 +121,7 @@ class Archiver:
         self.resume()
 
     def find(self, key: bytes) -> Archived | None:
-        """Return the result of a key if it is archived."""
+        """Return the archived result for a key, or None."""
         blocks = self._machine.blocks.by_id
         if self._index is None or not blocks:
             return None
@@ -144,10 +144,10 @@ class Archiver:
         assert isinstance(seal, ResultsSeal), id
         return seal
 
-    # --- commands and questions -----------------------------------------------------------
+    # --- commands and queries -------------------------------------------------------------
 
     def submit(self, session: int, command: bytes, topology: int) -> None:
-        """Put a client's command into the inbox, now or when it is safe."""
+        """Add a client's command to the inbox once it is safe, recalling its key if needed."""
         if self._waiting or self._proposed or self._machine.blocks.by_id:
             key = _head.decode(command).key
             if self._waiting or key in (self._proposed or ()) or not self.is_ready():
@@ -159,7 +159,7 @@ class Archiver:
         self.shard.inbox.add(session, command, topology)
 
     def wait(self, then: Callable[[], None]) -> None:
-        """Call `then`, in order, when the index is complete and no block is in flight."""
+        """Queue `then` to run, in order, once the index is complete and no block is proposed."""
         self._waiting.append(then)
 
     def resume(self) -> None:
@@ -179,11 +179,11 @@ class Archiver:
 
     @property
     def backlog(self) -> int:
-        """The number of results that could be archived."""
+        """Number of in-memory results that are eligible for archiving."""
         return self._machine.archivable_count
 
     def seal_some(self) -> None:
-        """Do one step toward the next block."""
+        """Perform one step of building the next block, and propose the block when complete."""
         if self._builder is None:
             self._builder = sealing.BlockBuilder(self.shard, self._block_results)
         elif self._builder.step():

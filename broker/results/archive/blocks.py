@@ -1,4 +1,4 @@
-"""The replicated part of the archive: which blocks exist, and which of their slots are vacant."""
+"""The replicated state of the archive: the list of blocks and their vacant slots."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from broker.structures.sorted_ids import SortedIds
 
 
 class Block(msgspec.Struct, array_like=True, gc=False):
-    id: int  #: of its `ResultsSeal`
+    id: int  #: id of the block's `ResultsSeal` command
     slots: int
-    size: int  #: bytes
-    expires_ms: int  #: when the last of its results has expired; 0: never
-    vacant: bytes = b""  #: a bit for each slot whose result is elsewhere; empty: none is
+    size: int  #: in bytes
+    expires_ms: int  #: when the block's last result expires; 0 for never
+    vacant: bytes = b""  #: bitmap of slots whose result has moved; empty if there are none
 
     @property
     def count(self) -> int:
@@ -26,14 +26,14 @@ class Block(msgspec.Struct, array_like=True, gc=False):
 
 
 class Blocks:
-    """The blocks of one shard, oldest first."""
+    """The archive blocks of one shard, oldest first."""
 
     def __init__(self, blocks: Iterable[Block] = ()) -> None:
         self.by_id = {block.id: block for block in blocks}
         self.ids = SortedIds()
         for id in self.by_id:
             self.ids.add(id)
-        self.count = sum(block.count for block in self.by_id.values())  #: of results
+        self.count = sum(block.count for block in self.by_id.values())  #: number of results
         self._expiries = [(b.expires_ms, b.id) for b in self.by_id.values() if b.expires_ms]
         heapify(self._expiries)
 

@@ -1,11 +1,10 @@
-"""Finds the blocks that may have a key, with about five bytes of memory for each archived result.
+"""An index of the blocks that may contain a key, using about five bytes per archived result.
 
-Eleven bits of a key's digest choose a cell, and 23 other bits are its fingerprint. A block has at
-most one key in each cell, and carries the table of its fingerprints. The index stores the tables
-as the columns of a matrix. So a restart copies each table without a step for each key, and a
-lookup searches one row.
+Eleven bits of a key's digest select a cell, and another 23 bits form its fingerprint. A block has
+at most one key per cell and includes its own fingerprint table. The index stores these tables as
+the columns of a matrix, so a restart copies each table in bulk and a lookup scans a single row.
 
-With 12 million results in a shard, one lookup in 1,400 of an unknown key reads a block in vain.
+With 12 million results in a shard, one in 1,400 lookups of an unknown key reads a block needlessly.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ CELLS: Final = 2048
 FINGERPRINT_BYTES: Final = 3
 TABLE_BYTES: Final = CELLS * FINGERPRINT_BYTES
 COLUMNS: Final = 128
-"""Blocks in one matrix. The index grows and shrinks by whole matrices."""
+"""Number of blocks per matrix. The index grows and shrinks by whole matrices."""
 _ROW_BYTES: Final = COLUMNS * FINGERPRINT_BYTES
 
 
@@ -26,12 +25,12 @@ def cell_of(key: bytes) -> int:
 
 
 def _fingerprint(key: bytes) -> bytes:
-    """One bit is always set, so that no key matches an empty cell."""
+    """Return a key's fingerprint. One bit is always set, so that no key matches an empty cell."""
     return bytes((key[2] | 1, key[3], key[4]))
 
 
 def table_of(keys: Iterable[bytes]) -> bytes:
-    """Return the fingerprints of a block's keys, which must all have different cells."""
+    """Build the fingerprint table for a block's keys, which must all be in different cells."""
     table = bytearray(TABLE_BYTES)
     for key in keys:
         at = cell_of(key) * FINGERPRINT_BYTES
@@ -43,17 +42,17 @@ def table_of(keys: Iterable[bytes]) -> bytes:
 class _Matrix:
     def __init__(self) -> None:
         self.rows = bytearray(CELLS * _ROW_BYTES)
-        self.blocks = [0] * COLUMNS  #: by column; 0: the column is free
+        self.blocks = [0] * COLUMNS  #: block id by column; 0 for a free column
 
 
 class KeyIndex:
     def __init__(self) -> None:
         self._matrices: list[_Matrix] = []
-        self._places: dict[int, tuple[_Matrix, int]] = {}  #: by block, with its column
+        self._places: dict[int, tuple[_Matrix, int]] = {}  #: block id -> matrix and column
         self._free: list[tuple[_Matrix, int]] = []
 
     def __len__(self) -> int:
-        """Return the number of blocks."""
+        """Return the number of indexed blocks."""
         return len(self._places)
 
     def blocks(self) -> KeysView[int]:

@@ -1,8 +1,8 @@
-"""A block's values are compressed in pages, so that reading one does not decompress the others.
+"""The compressed pages of a block, which let one value be read without decompressing them all.
 
     `ResultsSeal.value`   msgpack [(first slot, zlib(msgpack [value, ...])), ...]
 
-Only the leader compresses, so the state does not depend on a node's version of zlib.
+Only the leader compresses, so the replicated state does not depend on each node's zlib version.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from broker.results.records import KEY_BYTES, RECORD_BYTES, Record, unpack
 from broker.wire.results import ResultsSeal
 
 PAGE_BYTES: Final = 32 << 10
-"""A page ends with the value that reaches this size. It is also the window of zlib."""
+"""Uncompressed size at which a page is closed. It matches zlib's window size."""
 
 _pages = msgspec.msgpack.Decoder(list[tuple[int, memoryview]])
 _values = msgspec.msgpack.Decoder(list[bytes])
@@ -28,7 +28,7 @@ class PageWriter:
         self._pages: list[tuple[int, bytes]] = []
         self._open: list[bytes] = []
         self._count = self._open_bytes = 0
-        self.size = 0  #: of all values, uncompressed
+        self.size = 0  #: total uncompressed size of the values
 
     def add(self, value: bytes) -> None:
         self._open.append(value)
@@ -49,7 +49,7 @@ class PageWriter:
 
 
 class BlockReader:
-    """Reads one block. It keeps the last page, because a group's results are neighbors."""
+    """A reader for one block. It caches the last page, because a group's results are adjacent."""
 
     def __init__(self, id: int, seal: ResultsSeal) -> None:
         self.id, self._seal = id, seal

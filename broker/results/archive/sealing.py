@@ -1,4 +1,4 @@
-"""Builds the next block from the oldest results in memory, a few values at a time."""
+"""Incremental construction of the next archive block from the oldest in-memory results."""
 
 from __future__ import annotations
 
@@ -15,17 +15,25 @@ from broker.wire.results import ResultsSeal
 
 BLOCK_RESULTS: Final = 2048
 BLOCK_BYTES: Final = 1 << 20
-"""A block is chosen from this many results, and ends with this many bytes before compression.
-It gets about 1,200. The others have the same cell as an older one, and wait for the next."""
+"""Maximum number of candidate results, and of uncompressed bytes, for one block.
+
+About 1,200 candidates fit. The rest collide with an older result's cell and wait for the next
+block.
+"""
 LARGE_BYTES: Final = 64 << 10
-"""A larger value is not copied: its record in memory costs less than 0.5% of its size."""
+"""Largest value that is archived. Above it, the in-memory record is under 0.5% of the value's
+size.
+"""
 STEP_RESULTS: Final = 128
 STEP_BYTES: Final = 2 << 20
-"""One step reads at most this many results, and about this many bytes of log entries."""
+"""Limits for one build step: the number of results, and the approximate bytes read from the log."""
 
 
 def _lifetime_class(packed: bytes, now_ms: int) -> int:
-    """A block stays until its last result expires, so it gets results with similar lifetimes."""
+    """Classify a record by remaining lifetime.
+
+    A block is kept until its last result expires, so it should hold results with similar lifetimes.
+    """
     expires_ms = unpack(packed).expires_ms
     return max(0, expires_ms - now_ms).bit_length() // 2 if expires_ms else -1
 
@@ -44,7 +52,7 @@ class BlockBuilder:
         self._skipped: list[bytes] = []
 
     def step(self) -> bool:
-        """Copy some values. Return whether the block is complete."""
+        """Copy the next batch of values into the block, and return whether it is complete."""
         shard, pages = self._shard, self._pages
         read_max = shard.bytes_read + STEP_BYTES
         for _ in range(STEP_RESULTS):
@@ -68,7 +76,7 @@ class BlockBuilder:
         return False
 
     def finish(self, changing: Container[bytes]) -> ResultsSeal:
-        """changing: keys of commands that the log may order after this block."""
+        """Return the block's command. `changing` has the keys of commands that may follow it."""
         stale = tuple(slot for slot, key in enumerate(self.keys) if key in changing)
         keys, records = b"".join(self.keys), b"".join(self._records)
         skipped, fingerprints = b"".join(self._skipped), table_of(self.keys)
