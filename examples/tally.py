@@ -1,11 +1,11 @@
-"""A Celery application that writes down every run of its task, so that runs can be counted.
+"""A Celery application that logs every run of its task, to detect lost and duplicate runs.
 
     celery --app examples.tally worker           # in one terminal
-    python -m examples.tally send 1000           # in another: returns when all are confirmed
-    python -m examples.tally count 1000          # waits; says what was lost or ran twice
+    python -m examples.tally send 1000           # in another; returns when all are confirmed
+    python -m examples.tally count 1000          # waits, then reports lost and duplicate runs
 
-RAFTMQ_URL is the broker's URL, TALLY_FILE the file to which each run appends a line. All
-worker processes and `count` must see the same file.
+RAFTMQ_URL sets the broker URL, and TALLY_FILE the file to which each run appends a line. All worker
+processes and the `count` command must use the same file.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ app.conf.update(
 
 @app.task(name="tally.mark")
 def mark(number: int) -> None:
-    """Append the number in one write, which no other process can tear apart."""
+    """Append the number with a single write, so that concurrent writers cannot interleave."""
     file = os.open(FILE, os.O_APPEND | os.O_CREAT | os.O_WRONLY, 0o644)
     try:
         os.write(file, b"%d\n" % number)
@@ -41,7 +41,7 @@ def mark(number: int) -> None:
 
 
 def send(count: int, *, pause_s: float) -> None:
-    """Send tasks 0 to count-1; each call returns when the message is safe on a majority."""
+    """Send tasks 0 to count-1, waiting for each to be confirmed by a majority of the nodes."""
     for number in range(count):
         mark.delay(number)
         if pause_s:
@@ -52,17 +52,17 @@ def send(count: int, *, pause_s: float) -> None:
 
 
 def runs() -> Counter[int]:
-    """How often each number has run so far."""
+    """Return how many times each task has run so far."""
     text = FILE.read_text() if FILE.exists() else ""
     return Counter(int(line) for line in text.splitlines())
 
 
 def count(expected: int, *, timeout_s: float) -> bool:
-    """Whether tasks 0 to expected-1 all ran, each once; waits for them up to `timeout_s`."""
+    """Wait up to `timeout_s` for the expected tasks, and return whether each ran exactly once."""
     deadline = time.monotonic() + timeout_s
     while len(runs()) < expected and time.monotonic() < deadline:
         time.sleep(POLL_S)
-    # A task that runs twice may do so a moment after the last one has run.
+    # A duplicate run may occur shortly after the last task has finished.
     time.sleep(2.0)
     seen = runs()
     lost = [number for number in range(expected) if number not in seen]
@@ -76,7 +76,7 @@ def count(expected: int, *, timeout_s: float) -> bool:
 
 
 def main() -> int:
-    """Exit code 0 when everything was as it should be."""
+    """Run the command and return its exit status, which is 1 if tasks were lost or repeated."""
     parser = argparse.ArgumentParser(description="Send tasks, and count how often they ran.")
     commands = parser.add_subparsers(dest="command", required=True)
     sending = commands.add_parser("send")

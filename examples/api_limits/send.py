@@ -1,4 +1,4 @@
-"""Plays the bank on this machine, sends 15 payments for each of two accounts, and counts."""
+"""Run a mock bank locally, send 15 payments for each of two accounts, and print a summary."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Bank(BaseHTTPRequestHandler):
         self.send_header("Retry-After", str(int(seconds) + 1))
 
     def log_message(self, *arguments: object) -> None:
-        """Print nothing for each call."""
+        """Suppress request logging."""
 
 
 def main() -> None:

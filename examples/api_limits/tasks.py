@@ -1,10 +1,10 @@
-"""All workers together keep the limit of somebody else's API, for each account.
+"""Keep all workers within a third-party API's per-account rate limit.
 
     raftmq policy set bank '^bank$' rate-per-key=5/s rate-margin=10s
     celery -A examples.api_limits.tasks worker --concurrency 4 --loglevel INFO
     python -m examples.api_limits.send
 
-The bank allows each account 5 calls in any second, and locks one of them for a while.
+The mock bank allows five calls per second for each account, and temporarily locks one account.
 """
 
 from __future__ import annotations
@@ -36,5 +36,5 @@ def pay(bank: str, account: str) -> None:
         urlopen(f"{bank}/{account}", timeout=10).close()
     except HTTPError as error:
         if error.code == 429:
-            raise Hold(error.headers["Retry-After"]) from error  # the other accounts go on
+            raise Hold(error.headers["Retry-After"]) from error  # other accounts are unaffected
         raise

@@ -1,10 +1,10 @@
-"""A schedule that is kept by whichever scheduler lives.
+"""Run periodic tasks with scheduler failover.
 
     celery -A examples.beat.tasks worker --loglevel INFO
     celery -A examples.beat.tasks beat -S raftmq --loglevel INFO      # in two terminals
 
-One of the two is active, the other one waits. Kill the active one: the other goes on after the last
-firing, and no due time is fired twice or left out.
+One scheduler is active and the other is on standby. If you kill the active one, the standby resumes
+after the last run, without repeating or skipping any.
 """
 
 from __future__ import annotations
@@ -31,5 +31,5 @@ app.conf.update(
 
 @app.task(bind=True, name="count")
 def count(self) -> str:
-    """The worker's log shows for when it was due."""
+    """Return the scheduled time of this run, which appears in the worker's log."""
     return f"due at {self.request.beat_due}"

@@ -1,9 +1,9 @@
-"""Two processes read prices from their own memory, and neither ever reads an old one.
+"""Cache prices in the memory of two processes without ever reading a stale value.
 
     python examples/cache/prices.py
 
-The office changes a price while the shop has a copy of it. Then both want the same discount, which
-takes long to compute, and one of them computes it.
+The office process changes a price while the shop process has a cached copy. Both then request the
+same expensive discount, and only one of them computes it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def discount() -> dict[str, object]:
 
 
 def shop(office: Connection) -> None:
-    """Says the price of each article that it is asked for."""
+    """Reply to each request from the office with the article's price."""
     with Client(URL, name="example shop") as client:
         prices = client.cache(NAME)
         for article in iter(office.recv, ""):
@@ -62,7 +62,7 @@ def main() -> None:
             return f"{article}: {prices.get(article)}"
 
         print(label("tea", None))
-        print(label("tea", None))  # as it was
+        print(label("tea", None))  # served from the cache
         label.forget("tea", None)
         print(label("tea", None))
     process.join()

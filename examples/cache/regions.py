@@ -1,4 +1,4 @@
-"""dogpile.cache with the cluster behind it: of four processes one makes the report.
+"""Use dogpile.cache with RaftMQ: four processes request a report, and only one computes it.
 
 pip install 'raftmq[dogpile]'
 python examples/cache/regions.py
@@ -36,7 +36,7 @@ def main() -> None:
     if len(sys.argv) > 1:
         print(report(sys.argv[1]))
         return
-    region.invalidate()  # for all processes, from now on
+    region.invalidate()  # takes effect in all processes
     words = [sys.executable, __file__, "May"]
     others = [subprocess.Popen(words, stdout=subprocess.PIPE, text=True) for _ in range(3)]
     reports = {report("May"), *(other.communicate()[0].strip() for other in others)}

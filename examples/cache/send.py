@@ -1,4 +1,4 @@
-"""Sends eight orders, after it has made all workers forget the price."""
+"""Invalidate the cached price for all workers, then send eight orders."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Tasks of all workers share what one of them has looked up.
+"""Share a cache between the tasks of all workers.
 
     celery -A examples.cache.tasks worker --concurrency 4 --loglevel INFO
     python -m examples.cache.send
 
-The price is looked up once, whichever process needs it first; the others read it from their memory.
+The first process that needs the price looks it up. The others then read it from the cache.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ prices = app_cache(app, "example orders")
 
 @prices.memoize(ttl=300.0)
 def price(article: str) -> int:
-    """Stands for a slow service."""
+    """Simulate a slow price lookup."""
     print(f"looks up {article}")
     time.sleep(0.5)
     return len(article)

@@ -1,4 +1,4 @@
-"""Sends some tasks; returns when a majority of the nodes has them on disk."""
+"""Send some tasks. Each call returns once a majority of the nodes has the task on disk."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""A Celery application on RaftMQ.
+"""A minimal Celery application that uses RaftMQ as its broker.
 
     celery -A examples.celery_app.tasks worker --loglevel INFO
     python -m examples.celery_app.send
 
-Nothing here but the URL knows of RaftMQ. `acks_late` is advisable with any broker: a task
-counts as done when it has run, not when a worker has taken it. With RaftMQ a task that takes
-hours is not sent again while its worker lives, for no timeout runs on it.
+Only the broker URL is specific to RaftMQ. `acks_late` is advisable with any broker, because it
+acknowledges a task after it has run rather than when it starts. RaftMQ has no visibility timeout,
+so even a task that runs for hours is not redelivered while its worker is alive.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ app.conf.update(task_acks_late=True, task_ignore_result=True, worker_prefetch_mu
 
 @app.task
 def add(x: int, y: int) -> int:
-    """The worker's log shows what comes out."""
+    """Add two numbers. The result appears in the worker's log."""
     return x + y
 
 
 @app.task(bind=True, max_retries=3)
 def fragile(self, fail_times: int) -> str:  # type: ignore[no-untyped-def]
-    """Fails as often as it is told, and is tried again."""
+    """Retry `fail_times` times, then succeed."""
     if self.request.retries < fail_times:
         raise self.retry(countdown=0.1)
     return f"done after {self.request.retries} retries"

@@ -1,4 +1,4 @@
-"""Runs a chord of some tasks and waits for what comes out."""
+"""Run a chord and wait for its result."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""A chord with RaftMQ as broker and as result backend: no Redis anywhere.
+"""Run a chord with RaftMQ as both broker and result backend, so that Redis is not needed.
 
     celery -A examples.chord.tasks worker --loglevel INFO
     python -m examples.chord.run
 
-The parts are counted by the cluster, each once, however often one of them is delivered; the
-body runs when all are there. `get()` is told of the result, it does not poll.
+The cluster counts each header task once, even if it is redelivered, and the body runs when all have
+finished. The result is pushed to `get()`, which does not poll.
 """
 
 from __future__ import annotations

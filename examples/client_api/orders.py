@@ -1,10 +1,11 @@
-"""The client of RaftMQ itself, without Kombu: publish, consume, look at the queues.
+"""Publish, consume and inspect queues with RaftMQ's native client, without Kombu.
 
     python examples/client_api/orders.py
 
-`publish` returns when a majority of the nodes has the message on disk, or raises an error that
-says whether it may have been done. Deliveries are held by the session, not by the link: when a
-node dies the client goes on at another, and what it holds is neither lost nor sent again.
+`publish` returns once a majority of the nodes has the message on disk. Otherwise it raises an error
+that indicates whether the message may have been stored. Deliveries belong to the session, not the
+connection, so if a node fails, the client fails over and its unacknowledged messages are neither
+lost nor redelivered.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ def main() -> None:
     with Client(URL, name="example") as client:
         client.declare_queue(QUEUE)
         for number in range(COUNT):
-            # Many on their way at once; `flush` waits for the confirms of them all.
+            # Pipeline the messages. `flush` waits for all of their confirms.
             client.publish_nowait(b"order %d" % number, routing_key=QUEUE)
         client.flush()
         print(f"{COUNT} orders are on disk at a majority of the nodes")
@@ -34,7 +35,7 @@ def main() -> None:
             print(f"refused: {error}")
 
         channel = client.channel()
-        channel.set_prefetch(10)  # hold ten at a time
+        channel.set_prefetch(10)  # at most ten unacknowledged messages
         channel.consume(QUEUE)
         for _ in range(COUNT):
             event = client.next_event(timeout=5.0)

@@ -1,4 +1,4 @@
-"""Declares the queue of dead letters, then sends some orders."""
+"""Declare the dead-letter queue, then send some orders."""
 
 from __future__ import annotations
 

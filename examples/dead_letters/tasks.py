@@ -1,4 +1,4 @@
-"""A task that cannot be done is not lost: it becomes a dead letter, and can be put back.
+"""Dead-letter tasks that cannot be processed, then inspect and redrive them.
 
     celery -A examples.dead_letters.tasks worker --loglevel INFO
     python -m examples.dead_letters.send
@@ -6,9 +6,9 @@
     raftmq queue peek supply.dead
     raftmq queue redrive supply.dead --rate 10 --yes
 
-The queue's arguments are RabbitMQ's. What is rejected goes to the exchange named there, with its
-history in the header `x-death`; what kills a worker three times goes there too, instead of
-killing the next one.
+The queue arguments are the same as in RabbitMQ. A rejected task is routed to the dead-letter
+exchange, with its history in the `x-death` header. So is a poison task that has crashed three
+workers, which keeps it from crashing more.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ app.conf.update(
 
 
 def declare_dead_letters() -> None:
-    """The queue of dead letters: nobody consumes it, people look at it."""
+    """Declare the dead-letter queue. It has no consumers and is meant for inspection."""
     with app.connection_for_write() as connection:
         Queue("supply.dead", dead, routing_key="").bind(connection.default_channel).declare()
 
 
 @app.task
 def order(number: int) -> str:
-    """Cannot be done while the supplier is away."""
+    """Process an order, or reject it while the supplier is unavailable."""
     if not SUPPLIER.exists():
         raise Reject("the supplier is away", requeue=False)
     return f"order {number} is done"

@@ -1,4 +1,4 @@
-"""The settings of a Django site that serves each customer under a host name of its own."""
+"""Settings for a multi-tenant Django site that serves each tenant on its own subdomain."""
 
 import os
 
@@ -11,5 +11,5 @@ CELERY_BROKER_URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//"
 )
 CELERY_TASK_DEFAULT_QUEUE = "tenants"
-CELERY_TASK_ACKS_LATE = True  # with the next line: no task waits in a worker
+CELERY_TASK_ACKS_LATE = True  # with the next line, this keeps waiting tasks in the broker
 CELERY_WORKER_PREFETCH_MULTIPLIER = 1

@@ -1,10 +1,9 @@
-"""Each task that a request sends has the key of its customer, so one customer's flood holds up
-nobody.
+"""Use the tenant as each task's fairness key, so that one tenant cannot delay the others.
 
     celery -A examples.django_tenants.tasks worker --concurrency 1 --loglevel INFO
     python -m examples.django_tenants.visit
 
-Acme's newsletter makes 200 tasks. Globex's one mail is sent next, and does not wait for them.
+Acme's newsletter creates 200 tasks. Globex then sends one email, which does not wait behind them.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ customer: ContextVar[str | None] = ContextVar("customer", default=None)
 
 
 def note_customer(get_response):
-    """A middleware: the customer of a request is the first part of its host name."""
+    """Record the request's tenant, which is the first label of its host name."""
 
     def middleware(request):
         token = customer.set(request.get_host().partition(".")[0])
@@ -46,7 +45,7 @@ def add_key(headers, **more):
 @app.task
 def send_newsletter(readers: int) -> None:
     for number in range(readers):
-        send_mail.delay(f"reader {number}")  # it inherits the key
+        send_mail.delay(f"reader {number}")  # inherits the fairness key
 
 
 @app.task(bind=True)

@@ -1,4 +1,4 @@
-"""The views send tasks as usual, and know nothing of keys."""
+"""Views that send tasks as usual. They need no changes to use fairness keys."""
 
 from django.http import HttpResponse
 from django.urls import path

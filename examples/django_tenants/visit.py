@@ -1,4 +1,4 @@
-"""Two customers use the site, one soon after the other."""
+"""Simulate requests from two tenants in quick succession."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Schedules one task soon and one for tomorrow, looks at both, and takes the second one back."""
+"""Schedule one task for soon and one for tomorrow, then look up and revoke the second."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ def main() -> None:
         for found in client.find_tasks([tomorrow.id])[tomorrow.id]:
             print(f"the task for tomorrow is {found.state} in queue {found.queue}")
 
-        # Removes it in the broker, whether a worker runs or not; `celery control revoke` as well.
+        # This removes the task from the broker even if no worker is running, as does `celery
+        # control revoke`.
         tomorrow.revoke()
         left = client.find_tasks([tomorrow.id])[tomorrow.id]
     print(f"revoked; {len(left)} are left")

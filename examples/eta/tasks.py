@@ -1,11 +1,11 @@
-"""Tasks with an ETA, held by the broker and not by the worker.
+"""Schedule tasks with an ETA. They wait in the broker rather than in a worker.
 
     celery -A examples.eta.tasks worker --loglevel INFO
     python -m examples.eta.schedule
 
-`countdown`, `eta` and `retry(countdown=...)` are Celery's own. The broker keeps such a task on
-its disks until a few seconds before it is due; until then it costs no worker memory and no
-prefetch, and it is there after every restart of workers and nodes.
+`countdown`, `eta` and `retry(countdown=...)` work as usual in Celery. The broker keeps the task on
+disk until a few seconds before it is due, so it uses no worker memory or prefetch slot and survives
+restarts of workers and nodes.
 """
 
 from __future__ import annotations
@@ -22,5 +22,5 @@ app.conf.update(task_acks_late=True, task_ignore_result=True, worker_prefetch_mu
 
 @app.task
 def remind(who: str) -> str:
-    """The worker's log shows when it ran."""
+    """Send a reminder. The worker's log shows when the task ran."""
     return f"{who} was reminded"

@@ -1,4 +1,4 @@
-"""Consumes with Kombu until the queue has been silent for a while.
+"""Consume messages with Kombu until the queue has been idle for two seconds.
 
 python examples/kombu_plain/consumer.py
 """
@@ -11,7 +11,7 @@ from typing import Any
 
 from kombu import Connection, Exchange, Queue
 
-import kombu_transport  # noqa: F401  makes raftmq:// known to a program that uses Kombu alone
+import kombu_transport  # noqa: F401  registers raftmq:// in applications without Celery
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 ORDERS = Queue("orders", Exchange("shop", type="topic", durable=True), routing_key="order.#")
@@ -32,7 +32,7 @@ def main() -> None:
             try:
                 while True:
                     connection.drain_events(timeout=SILENCE_S)
-            except socket.timeout:  # noqa: UP041  what Kombu's documentation names
+            except socket.timeout:  # noqa: UP041  the name used in Kombu's documentation
                 print("no more orders")
 
 

@@ -1,4 +1,4 @@
-"""Publishes with Kombu: a topic exchange, a durable queue, JSON bodies.
+"""Publish JSON messages with Kombu to a topic exchange and a durable queue.
 
 python examples/kombu_plain/producer.py 10
 """
@@ -10,7 +10,7 @@ import sys
 
 from kombu import Connection, Exchange, Queue
 
-import kombu_transport  # noqa: F401  makes raftmq:// known to a program that uses Kombu alone
+import kombu_transport  # noqa: F401  registers raftmq:// in applications without Celery
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 ORDERS = Queue("orders", Exchange("shop", type="topic", durable=True), routing_key="order.#")
@@ -19,7 +19,7 @@ ORDERS = Queue("orders", Exchange("shop", type="topic", durable=True), routing_k
 def main(count: int) -> None:
     with Connection(URL) as connection, connection.Producer(serializer="json") as producer:
         for number in range(count):
-            # Returns when a majority of the nodes has the message on disk, or raises.
+            # Returns once a majority of the nodes has the message on disk, or raises an error.
             producer.publish(
                 {"order": number},
                 exchange=ORDERS.exchange,

@@ -1,9 +1,10 @@
-"""A lock whose token protects a database, also from a holder that comes too late.
+"""Protect a database row with a lock and its fencing token, even from a stale lock holder.
 
     python examples/locks/fenced.py
 
-Four threads count in one row, a turn each. Then a holder loses its lock while it computes, as one
-does whose machine stood still: the lock says so, and the row refuses the old token in any case.
+First, four threads take turns incrementing a counter. Then a holder loses its lock in the middle of
+its work, as it would if its machine stalled. The lock reports the loss, and the row rejects the
+stale token regardless.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ THREADS, TURNS = 4, 10
 
 
 class Stock:
-    """A row that takes no token below one that it has seen."""
+    """A database row that rejects writes with a lower fencing token than it has already seen."""
 
     def __init__(self) -> None:
         self._rows = sqlite3.connect(":memory:", check_same_thread=False, isolation_level=None)
@@ -35,7 +36,7 @@ class Stock:
         return int(self._rows.execute("SELECT count FROM stock WHERE id = 17").fetchone()[0])
 
     def write(self, count: int, token: int) -> bool:
-        """False: somebody with a higher token was here."""
+        """Update the count. Return False if a holder with a higher token has already written."""
         done = self._rows.execute(
             "UPDATE stock SET count = ?, token = ? WHERE id = 17 AND token <= ?",
             (count, token, token),
@@ -45,7 +46,7 @@ class Stock:
 
 def take_turns(lock: Lock, stock: Stock) -> None:
     for _ in range(TURNS):
-        with lock:  # waits as long as it takes; the lease is renewed in the background
+        with lock:  # waits indefinitely; the lease is renewed in the background
             count = stock.count()
             assert stock.write(count + 1, lock.check())
 
@@ -53,7 +54,7 @@ def take_turns(lock: Lock, stock: Stock) -> None:
 def main() -> None:
     stock = Stock()
     with Client(URL, name="example") as client:
-        lock = client.lock(NAME, note="counts the stock")  # one object for all threads
+        lock = client.lock(NAME, note="counts the stock")  # shared by all threads
         with ThreadPoolExecutor(THREADS) as pool:
             for turn in [pool.submit(take_turns, lock, stock) for _ in range(THREADS)]:
                 turn.result()
@@ -62,7 +63,7 @@ def main() -> None:
         told = threading.Event()
         late = client.lock(NAME, on_lost=lambda lock, reason: told.set())
         old = late.acquire()
-        client.locks.break_(NAME)  # as if its lease had run out meanwhile
+        client.locks.break_(NAME)  # simulate an expired lease
         with client.lock(NAME, owner=1) as after:
             assert stock.write(100, after.check())
         told.wait(10)
@@ -74,7 +75,7 @@ def main() -> None:
         try:
             late.release()
         except LockLost:
-            pass  # as it was said before
+            pass  # expected, because the lock was lost
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""One of several processes leads; when it dies another one does.
+"""Elect a leader among several processes, with failover when the leader dies.
 
     python examples/locks/leader.py one &
     python examples/locks/leader.py two &
 
-Kill the one that leads: after its lease, two seconds here, the other says that it leads. It stops
-after so many rounds, if they are given.
+If you kill the leader, the other process takes over when the two-second lease expires. An optional
+second argument limits the number of rounds.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ROUND_S = 0.2
 
 def lead(leadership: Leadership, rounds: int) -> None:
     for number in range(rounds):
-        token = leadership.check()  # before each effect outside
+        token = leadership.check()  # check before each external side effect
         print(f"round {number} with token {token}", flush=True)
         time.sleep(ROUND_S)
 

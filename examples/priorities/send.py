@@ -1,4 +1,4 @@
-"""Sends ordinary tasks first, urgent ones last."""
+"""Send low-priority tasks first and high-priority tasks last."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Priorities from 0 to 9 on any queue: nothing is declared for them.
+"""Use priorities 0 to 9, which work on any queue without a special declaration.
 
     python -m examples.priorities.send
     celery -A examples.priorities.tasks worker --concurrency 1 --loglevel INFO
 
-Higher goes first, as with RabbitMQ (and other than with Kombu's Redis transport). Send first and
-start the worker then, to see the order. With a prefetch of 1 a worker holds one task in advance:
-what is in its hands already is not overtaken any more.
+Higher priorities run first, as in RabbitMQ and unlike Kombu's Redis transport. To see the order,
+send the tasks before you start the worker. Even with a prefetch of 1, a task that the worker has
+already reserved cannot be overtaken.
 """
 
 from __future__ import annotations
@@ -27,5 +27,5 @@ app.conf.update(
 
 @app.task
 def handle(what: str) -> str:
-    """The worker's log shows the order."""
+    """Return the label, so that the worker's log shows the execution order."""
     return what

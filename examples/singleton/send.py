@@ -1,4 +1,4 @@
-"""Sends bookings for two customers, and asks three times for the same report."""
+"""Send bookings for two customers, and request the same report three times."""
 
 from __future__ import annotations
 

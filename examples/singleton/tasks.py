@@ -1,10 +1,11 @@
-"""One task at a time for each customer, and its token for what it writes to.
+"""Run one task at a time per customer, and protect its writes with a fencing token.
 
     celery -A examples.singleton.tasks worker --concurrency 4 --loglevel INFO
     python -m examples.singleton.send
 
-Four processes work, and yet no customer is booked twice at a time: a task for one that is busy goes
-back to the broker for a moment. The report is made by one of several callers; others are skipped.
+Although four processes are running, bookings for the same customer never overlap, because a task
+that finds the lock busy is republished with a short delay. Only one of the report tasks runs, and
+the others are skipped.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ app.conf.task_ignore_result = True
 
 
 class Account:
-    """Stands for a database that refuses who comes too late: each token is higher than the last."""
+    """A stand-in for a database that rejects writes with a stale fencing token."""
 
     highest = 0
 
@@ -39,7 +40,7 @@ account = Account()
 @singleton(app.task, key="customer", countdown=0.5, bind=True)
 def book(self, customer: str, amount: int) -> str:
     time.sleep(0.3)
-    account.write(self.check_lock())  # raises when the lock is lost
+    account.write(self.check_lock())  # raises LockLost if the lock was lost
     return f"{customer}: {amount} booked"
 
 

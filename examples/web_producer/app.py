@@ -1,12 +1,13 @@
-"""A web service that turns each request into many tasks, published together.
+"""A web service that publishes many tasks per request as one batch.
 
     python -m examples.web_producer.app 8000
     curl -X POST --data '[1, 2, 3]' http://127.0.0.1:8000/orders
 
-It needs no web framework. For Django, Flask and FastAPI there is a line that puts each request into
-such a block, see docs/celery.md. The tasks of a request
-are sent without waiting for one another, and the answer is given when all of them are on disk
-at a majority of the nodes: one commit for many tasks, and still no promise that is not kept.
+The tasks of a request are pipelined, and the response is sent once a majority of the nodes has them
+all on disk. Many tasks therefore share one commit without weakening durability.
+
+This example uses plain WSGI. For Django, Flask and FastAPI, a one-line middleware batches each
+request's publishes; see docs/celery.md.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def handle(order: int) -> str:
 
 
 def enqueue(orders: list[int]) -> None:
-    """Return when all are safe; raise when one may not be."""
+    """Publish one task per order. Raises an error unless all tasks are confirmed."""
     with publish_together(celery):
         for order in orders:
             handle.delay(order)
@@ -46,7 +47,7 @@ Start = Callable[[str, list[tuple[str, str]]], object]
 
 
 def application(environ: dict[str, Any], start_response: Start) -> Iterable[bytes]:
-    """POST /orders with a JSON array of numbers."""
+    """Handle POST /orders, whose body is a JSON array of order numbers."""
     if (environ["REQUEST_METHOD"], environ["PATH_INFO"]) != ("POST", "/orders"):
         return _answer(start_response, "404 Not Found", "POST a JSON array to /orders")
     size = min(int(environ.get("CONTENT_LENGTH") or 0), BODY_BYTES_MAX)
@@ -67,7 +68,7 @@ def _answer(start_response: Start, status: str, text: str) -> list[bytes]:
 
 
 def main(port: int) -> None:
-    """Serve until interrupted."""
+    """Serve requests until interrupted."""
     with make_server("127.0.0.1", port, application) as server:
         print(f"listening on http://127.0.0.1:{server.server_port}", flush=True)
         server.serve_forever()
