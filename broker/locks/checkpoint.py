@@ -1,10 +1,10 @@
-"""Saves the locks of one shard to a checkpoint, and restores them.
+"""Serializes one shard's locks to a checkpoint and restores them.
 
-The locks of a domain are one flat list of numbers and texts, because there may be very many
-locks:
+Because there may be very many locks, each domain's locks are stored as one flat list of numbers and
+strings:
 
-    lock    name, mode, limit, free_at_ms, how many holds, how many waits
-    hold    session, lease, agent, token, request, count, delay_ms, note          as they came
+    lock    name, mode, limit, free_at_ms, number of holds, number of waits
+    hold    session, lease, agent, token, request, count, delay_ms, note          in grant order
     wait    session, lease, agent, mode, request, since_ms, deadline_ms, delay_ms, note   in order
 """
 
@@ -35,7 +35,7 @@ EndedState: TypeAlias = tuple[int, int, int, Cycle | None]
 
 
 class TenantState(msgspec.Struct, frozen=True, array_like=True):
-    """A session that uses locks, as a checkpoint stores it."""
+    """The checkpoint form of a session that uses locks."""
 
     session: int
     over: bool
@@ -44,7 +44,7 @@ class TenantState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DomainState(msgspec.Struct, frozen=True, array_like=True):
-    """A domain with all its locks, as a checkpoint stores it."""
+    """The checkpoint form of a domain and its locks."""
 
     vhost: str
     name: str
@@ -52,7 +52,7 @@ class DomainState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LocksState(msgspec.Struct, frozen=True, array_like=True):
-    """All locks of one shard, as a checkpoint stores them."""
+    """The checkpoint form of a shard's locks."""
 
     last_token: int = 0
     tenants: list[TenantState] = []
@@ -80,7 +80,7 @@ def domains_of(registry: LockRegistry) -> list[DomainState]:
 
 
 def registry_from(state: LocksState) -> LockRegistry:
-    """Restore a `LockRegistry` from its state, with the same order of holds, waits and names."""
+    """Rebuild a `LockRegistry` from a checkpoint, preserving the order of holds and waits."""
     registry = LockRegistry()
     for each in state.tenants:
         tenant = registry.tenants[each.session] = LockSession(each.session, each.over)
@@ -119,7 +119,7 @@ def _run(locks: Iterable[LockEntry]) -> list[int | str]:
 
 
 def _enter(registry: LockRegistry, place: Domain, name: Any, run: Iterator[Any]) -> None:
-    """Read one lock from the flat list, after its name."""
+    """Restore one lock from the flat list, whose name has already been consumed."""
     mode, limit, free_at_ms, held, waiting = islice(run, 5)
     lock = registry.put(place, name, Mode(mode), limit)
     lock.free_at_ms = free_at_ms
@@ -130,6 +130,6 @@ def _enter(registry: LockRegistry, place: Domain, name: Any, run: Iterator[Any])
     for _ in range(waiting):
         session, lease, agent, wished, request, since, deadline, delay, note = islice(run, 9)
         of = registry.tenants[session].leases[lease]
-        upgraded = lock.hold_of((session, agent))  # an upgrade goes to the front again
+        upgraded = lock.hold_of((session, agent))  # an upgrade returns to the front of the queue
         mode = Mode(wished)
         registry.queue(Wait(lock, of, agent, mode, request, since, deadline, delay, note, upgraded))

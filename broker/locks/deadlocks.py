@@ -1,18 +1,18 @@
-"""Deadlock detection, exact for the locks of one shard.
+"""Exact deadlock detection for the locks of one shard.
 
-An owner is *stuck* if one of its waits can never end. Whether a wait can end depends on its mode:
+An owner is *stuck* if one of its waits can never finish. A wait can finish under these conditions:
 
-    shared      no owner is stuck that holds the lock exclusively, or waits earlier to do so
-    exclusive   no owner is stuck that holds the lock or waits earlier; for the upgrade of a shared
-                hold: no other owner is stuck that holds the lock
-    permit      fewer owners than the semaphore's limit are stuck, of those that hold a permit or
-                wait earlier
+    shared      no stuck owner holds the lock exclusively or is queued ahead to do so
+    exclusive   no stuck owner holds the lock or is queued ahead; for an upgrade, no other
+                stuck owner holds the lock
+    permit      the stuck owners that hold a permit or are queued ahead number fewer than the
+                semaphore's limit
 
-So an owner is stuck only if it waits for other stuck owners. The algorithm builds the smallest set
-of owners that are not stuck, as in a topological sort. It begins with the owners that wait for
-nothing, and then adds each owner whose waits can all end. It covers only the owners that can be
-reached from the new wait. For each lock, the algorithm keeps a few positions in the queue that only
-move forward. So the search costs a few steps for each holder and each wait that is reached.
+An owner is therefore stuck only if it waits for other stuck owners. Like a topological sort, the
+algorithm builds the set of owners that are not stuck: it starts with those that wait for nothing
+and repeatedly adds each owner whose waits can all finish. Only owners reachable from the new wait
+are examined. Each lock's queue is scanned with a few cursors that only move forward, so the cost is
+linear in the number of holds and waits reached.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ WaitsOf: TypeAlias = Mapping[Owner, Mapping[int, Wait]]
 
 
 SAID_MAX = 64
-"""Most steps of a cycle that are reported, stored and shown; a cycle may have one for each
-owner."""
+"""Maximum number of steps reported and stored for a cycle, which could include every owner."""
 
 
 class CycleLink(NamedTuple):
-    """A wait in a cycle, and the hold or queue place of its owner that blocks the wait before."""
+    """A wait in a cycle, and how its owner blocks the previous wait."""
 
     wait: Wait
-    token: int  #: of the hold that blocks the wait before; 0: an earlier place in the queue does
+    token: int  #: token of the blocking hold, or 0 if the owner is just ahead in the queue
 
 
 def find_circle(owner: Owner, waits: WaitsOf) -> list[CycleLink]:
-    """A shortest cycle of waits through this owner, youngest owner first; empty: no deadlock.
+    """Return a shortest deadlock cycle through `owner`, youngest owner first, or [] if none.
 
-    waits: all waits of this shard, by owner. No owner may have been stuck before the newest wait.
+    `waits` holds all of the shard's waits, keyed by owner. No owner may have been stuck before the
+    newest wait was added.
     """
     search = CycleSearch(owner, waits)
     if not search.returns:
@@ -52,13 +52,13 @@ def find_circle(owner: Owner, waits: WaitsOf) -> list[CycleLink]:
 
 
 def cycle_of(circle: list[CycleLink]) -> Cycle:
-    """The report of a cycle; of a long cycle, only the first steps and the last one."""
+    """Return the report for a cycle. A long cycle is cut to its first steps and its last one."""
     said = circle if len(circle) <= SAID_MAX else [*circle[: SAID_MAX - 1], circle[-1]]
     return tuple(member_of(wait, wait.mode, token) for wait, token in said)
 
 
 def member_of(by: LockHold | Wait, mode: Mode, token: int) -> CycleMember:
-    """One step of a cycle: an owner that waits for a lock in this mode."""
+    """Return the cycle step for an owner that waits for a lock in the given mode."""
     lock = by.lock
     return CycleMember(by.lease.session, by.agent, lock.domain.name, lock.name, int(mode), token)
 
@@ -70,40 +70,42 @@ def _youngest_first(circle: list[CycleLink]) -> list[CycleLink]:
 
 @dataclass(slots=True, eq=False)
 class _SearchedLock:
-    """What the search knows of one lock: its holders, and its queue up to the last wait reached.
+    """The search state of one lock: its holders, and its queue up to the last wait reached.
 
-    A *cleared* owner is known not to be stuck. Positions in the queue only grow.
+    A *cleared* owner is known not to be stuck. The queue cursors only move forward.
     """
 
     lock: LockEntry
     rest: Iterator[Wait]  #: waits that the search has not reached yet
-    held: int  #: holders that are not cleared
+    held: int  #: number of uncleared holders
     queue: list[Wait] = field(default_factory=list)
-    before: int = 0  #: among the first `passed`, those that are not cleared
-    passed: int = 0  #: how many readers, or waits for permits, the search has examined
-    first: int = 0  #: the first in the queue that is not cleared
-    writer: int = 0  #: the first exclusive wait that is not cleared
-    asked: bool = False  #: the search for the cycle has visited its holders
+    before: int = 0  #: number of uncleared owners among the first `passed` waits
+    passed: int = 0  #: number of shared or permit waits examined
+    first: int = 0  #: position of the first uncleared wait
+    writer: int = 0  #: position of the first uncleared exclusive wait
+    asked: bool = False  #: the cycle search has visited the holders
     told: list[int] = field(default_factory=lambda: [0, 0])
-    """How many waits it has visited: for readers, for all others."""
+    """Number of waits that the cycle search has visited, indexed by whether the waiter is a
+    reader.
+    """
 
 
 class CycleSearch:
-    """One search: finds the owners that a new wait can reach, and which of them are stuck."""
+    """Finds the owners that are reachable from a new wait and determines which are stuck."""
 
     def __init__(self, owner: Owner, waits: WaitsOf) -> None:
         self.owner = owner
-        self.returns = False  #: another owner that the search reached may wait for this owner
-        self.cleared: set[Owner] = set()  # asked, never iterated
+        self.returns = False  #: a reachable owner may be waiting for `owner`
+        self.cleared: set[Owner] = set()  # for lookups, never iterated
         self._waits = waits
         self._scenes: dict[LockEntry, _SearchedLock] = {}
-        self._places: dict[Wait, int] = {}  #: in the queue of its scene
-        self._owners: dict[Owner, int] = {}  #: reached -> its waits not yet known to end
-        self._stands: dict[Owner, list[tuple[_SearchedLock, int]]] = {}  #: -1: it holds the lock
-        self._ends: set[Wait] = set()  #: those that can end; asked, never iterated
+        self._places: dict[Wait, int] = {}  #: position in the lock's queue
+        self._owners: dict[Owner, int] = {}  #: reachable owner -> waits not yet known to finish
+        self._stands: dict[Owner, list[tuple[_SearchedLock, int]]] = {}  #: position -1 is a holder
+        self._ends: set[Wait] = set()  #: waits that can finish; never iterated
         self._reach()
 
-    # --- which owners are reached ---------------------------------------------------------
+    # --- finding the reachable owners -----------------------------------------------------
 
     def _reach(self) -> None:
         todo = [self.owner]
@@ -116,7 +118,7 @@ class CycleSearch:
                         todo.append(other)
 
     def _before(self, wait: Wait) -> list[Owner]:
-        """The owners that may block a wait, except those already found at this lock."""
+        """Return the owners that may block a wait, skipping those already found for its lock."""
         lock, found = wait.lock, []
         scene = self._scenes.get(lock)
         if scene is None:
@@ -140,10 +142,10 @@ class CycleSearch:
                 self.returns = self._places[mine] < self._places[wait]
         return found
 
-    # --- which owners are not stuck -------------------------------------------------------
+    # --- clearing the owners that are not stuck -------------------------------------------
 
     def reduce(self) -> None:
-        """Clear all owners that are not stuck."""
+        """Add all owners that are not stuck to `cleared`."""
         todo = [owner for owner, waits in self._owners.items() if not waits]
         for scene in self._scenes.values():
             self._advance(scene, todo)
@@ -158,7 +160,7 @@ class CycleSearch:
                 self._advance(scene, todo)
 
     def _advance(self, scene: _SearchedLock, todo: list[Owner]) -> None:
-        """Find the waits for this lock that can end, given the owners cleared so far."""
+        """Mark the lock's waits that can finish, given the owners cleared so far."""
         queue, cleared = scene.queue, self.cleared
         if scene.lock.limit:
             while scene.passed < len(queue) and scene.held + scene.before < scene.lock.limit:
@@ -187,7 +189,7 @@ class CycleSearch:
                     self._end(wait, todo)
 
     def _end(self, wait: Wait, todo: list[Owner]) -> None:
-        """Note that this wait can end. If all waits of its owner can end, clear the owner."""
+        """Mark a wait as able to finish, and clear its owner once all its waits are marked."""
         if wait in self._ends:
             return
         self._ends.add(wait)
@@ -196,13 +198,13 @@ class CycleSearch:
         if not self._owners[owner]:
             todo.append(owner)
 
-    # --- which owners are in the cycle ----------------------------------------------------
+    # --- extracting the cycle -------------------------------------------------------------
 
     def circle(self) -> list[CycleLink]:
-        """A shortest cycle through the owner, which must be stuck."""
+        """Return a shortest cycle through the owner, which must be stuck."""
         came: dict[
             Owner, CycleLink
-        ] = {}  #: owner -> the wait that waits for it, and for which token
+        ] = {}  #: owner -> the wait that it blocks, and the blocking token
         todo = [self.owner]
         for owner in todo:
             for _, wait in sorted(self._waits[owner].items()):
@@ -226,14 +228,14 @@ class CycleSearch:
             owner = wait.owner
             if owner == self.owner:
                 break
-        # So far each link has the token of the owner that it waits for; give each link its own.
+        # Each link has the token of the owner it waits for. Shift them so that each has its own.
         links.reverse()
         return [CycleLink(link.wait, links[at - 1].token) for at, link in enumerate(links)]
 
     def _in_the_way(self, wait: Wait) -> Iterator[tuple[Owner, int]]:
-        """(owner, token of its hold or 0) of each owner that blocks a wait.
+        """Yield (owner, token of its hold or 0) for each owner that blocks a wait.
 
-        Owners that earlier calls for the same lock have returned are left out.
+        Owners already yielded by earlier calls for the same lock are skipped.
         """
         lock, scene, at = wait.lock, self._scenes[wait.lock], self._places[wait]
         shares = wait.mode is Mode.SHARED
@@ -241,7 +243,7 @@ class CycleSearch:
             for hold in lock.holds():
                 if hold is not wait.hold:
                     yield hold.owner, hold.token
-            scene.asked = wait.hold is None  # the hold of an upgrading owner blocks other waits
+            scene.asked = wait.hold is None  # an upgrader's own hold still blocks other waits
         for place in range(scene.told[shares], at):
             each = scene.queue[place]
             if not shares or each.mode is Mode.EXCLUSIVE:

@@ -1,9 +1,11 @@
-"""Grants locks, queues waits and ends both, by the table in `transitions`; each grant has a token.
+"""Grants locks and manages their wait queues according to the table in `transitions`.
 
-    token of a grant = max(last + 1, now_ms << 10)
+Each grant has a fencing token:
 
-The last token is part of the replicated state. So tokens keep growing across changes of leaders,
-restarts and snapshots.
+    token = max(last + 1, now_ms << 10)
+
+The last token is part of the replicated state, so tokens keep increasing across failovers, restarts
+and snapshots.
 """
 
 from __future__ import annotations
@@ -27,12 +29,14 @@ from broker.wire.effects import LockTold
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 ENDED_MAX = 64
-"""Most ended requests that are remembered for each session."""
+"""Maximum number of finished requests remembered per session."""
 DEADLOCKS_MAX = 100
-"""Most deadlocks that are remembered."""
+"""Maximum number of deadlocks remembered."""
 VICTIMS_MAX = 16
-"""Most waits of other owners that one new wait may end. If more would be needed, waits of the new
-wait's own owner end instead, because each log entry must be applied quickly."""
+"""Maximum number of other owners' waits that one new wait may abort.
+
+Beyond it, the new wait's own owner becomes the victim, which bounds the time to apply a log entry.
+"""
 
 _TOLD = (
     OwnerEvent.TIMEOUT,
@@ -41,13 +45,13 @@ _TOLD = (
     OwnerEvent.CLOSE,
     OwnerEvent.BREAK,
 )
-"""Events that end a wait although its client did not ask to cancel it."""
+"""Events that end a wait without the client canceling it, so the client must be notified."""
 _TAKEN = (OwnerEvent.LOSE, OwnerEvent.BREAK)
-"""Events that take a lock from its holder."""
+"""Events that revoke a lock from its holder."""
 
 
 class LockGrants:
-    """Grants locks in order, resolves deadlocks, and remembers how requests ended."""
+    """Grants locks in FIFO order, resolves deadlocks and remembers the outcomes of requests."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -56,12 +60,13 @@ class LockGrants:
         self.last_token = 0
         self.deadlocks: list[DeadlockRecord] = []
         self.tally = LockCounts()
-        self._asked: Wait | None = None  #: the wait being requested: the answer reports its end
+        #: the wait being requested, whose outcome goes in the response
+        self._asked: Wait | None = None
 
     def load(
         self, last_token: int, registry: LockRegistry, deadlocks: list[DeadlockRecord]
     ) -> None:
-        """Continue from the state in a checkpoint; the counters keep their values."""
+        """Restore the state from a checkpoint. The counters are not reset."""
         self.last_token, self.registry, self.deadlocks = last_token, registry, deadlocks
         self.times = LockTimes()
         for lock in registry.in_use():
@@ -71,7 +76,7 @@ class LockGrants:
                 self.times.watch(wait)
 
     def check(self) -> None:
-        """Assert the invariants that hold between two commands."""
+        """Assert the invariants that hold between commands."""
         self.registry.check()
         self.times.check(self.registry)
         for lock in self.registry.in_use():
@@ -94,13 +99,13 @@ class LockGrants:
         self.registry.rename(hold, request)
 
     def advance(self, lock: LockEntry) -> None:
-        """A lock has changed: grant it to the next waits in the queue for as long as possible."""
+        """Grant a lock to as many waiters at the head of its queue as it now admits."""
         while (wait := lock.next) is not None and self.is_free(lock, wait):
             self._grant(wait)
         self.registry.forget(lock)
 
     def is_free(self, lock: LockEntry, wait: Wait) -> bool:
-        """Whether the first wait in the queue can get the lock now."""
+        """Return whether `wait`, the first in the queue, can be granted now."""
         if wait.hold is not None:
             return lock.held == 1 and lock.free_at_ms <= self.context.now_ms
         return lock.admits(wait.mode, self.context.now_ms)
@@ -128,7 +133,7 @@ class LockGrants:
     # --- waits ----------------------------------------------------------------------------
 
     def wait(self, wait: Wait) -> Ended:
-        """Queue a wait, and end waits if the new one closes a cycle; return how the wait stands."""
+        """Queue a wait, resolve any deadlock that it creates, and return its status."""
         self.registry.queue(wait)
         self.times.watch(wait)
         if self.registry.is_awaited(wait.owner):
@@ -138,7 +143,7 @@ class LockGrants:
         return self.standing(wait.lease.session, wait.request)
 
     def standing(self, session: int, request: int) -> Ended:
-        """The state of a request, or how the request ended, as far as that is known."""
+        """Return the current status of a request, or its final outcome if that is still known."""
         match self.registry.request(session, request):
             case LockHold(token=token):
                 return LockOutcome.GRANTED, token, None
@@ -149,7 +154,7 @@ class LockGrants:
         return ended or (LockOutcome.UNKNOWN, 0, None)
 
     def _cut(self, owner: Owner) -> None:
-        """End waits until this owner is in no deadlock. Then no other owner is in one either."""
+        """Abort waits until `owner` is not deadlocked, which implies that no other owner is."""
         waits = self.registry.waits
         victims = 0
         while owner in waits and (circle := find_circle(owner, waits)):
@@ -160,7 +165,7 @@ class LockGrants:
             self._sacrifice(circle)
 
     def _sacrifice(self, circle: list[CycleLink]) -> None:
-        """End the first wait of a cycle, to resolve the deadlock."""
+        """Resolve a deadlock by aborting the first wait of its cycle."""
         victim, cycle = circle[0].wait, cycle_of(circle)
         lock = victim.lock
         self.note(lock, victim.request, cycle)
@@ -168,7 +173,7 @@ class LockGrants:
         self.advance(lock)
 
     def meet(self, hold: LockHold, other: LockHold, request: int) -> Cycle:
-        """The cycle that this request would close: two holders of a shared lock want to upgrade."""
+        """Record the deadlock of two shared holders that both want to upgrade. Return its cycle."""
         lock = hold.lock
         cycle = tuple(member_of(each, Mode.EXCLUSIVE, each.token) for each in (hold, other))
         self.note(lock, request, cycle)
@@ -176,14 +181,14 @@ class LockGrants:
         return cycle
 
     def note(self, lock: LockEntry, request: int, cycle: Cycle) -> None:
-        """Record a deadlock, and the request that ends to resolve it."""
+        """Record a deadlock and the request that is aborted to resolve it."""
         self.tally.deadlocks += 1
         view = DeadlockRecord(
             self.context.now_ms, lock.domain.vhost, cycle[0].session, request, cycle
         )
         self.deadlocks = [*self.deadlocks, view][-DEADLOCKS_MAX:]
 
-    # --- ends -----------------------------------------------------------------------------
+    # --- ending holds and waits -----------------------------------------------------------
 
     def leave(
         self,
@@ -192,7 +197,7 @@ class LockGrants:
         event: OwnerEvent,
         cycle: Cycle | None = None,
     ) -> None:
-        """End an owner's wait or hold, as the table says for this event. Call `advance` next."""
+        """Apply an event that ends an owner's wait or hold. The caller must then call `advance`."""
         move = MOVES[lock.state_of(owner), event]
         outcome = move.outcome
         wait, hold = lock.wait_of(owner), lock.hold_of(owner)
@@ -217,9 +222,9 @@ class LockGrants:
         assert lock.state_of(owner) is move.to
 
     def remember(self, session: int, request: int, ended: Ended) -> None:
-        """Remember how a request ended, because the client may ask later.
+        """Remember a request's outcome so that the client can query it later.
 
-        No client asks about a session that has ended, so its requests are not remembered.
+        Nothing is remembered for a session that has ended, because its client won't query.
         """
         tenant = self.registry.tenant(session)
         if tenant.over:

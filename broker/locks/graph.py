@@ -1,14 +1,14 @@
-"""Prints the wait-for graph of locks, as text and in the language of Graphviz.
+"""Renders the wait-for graph of locks as text or in Graphviz DOT format.
 
-an edge     waiter --> blocker, which holds the lock (solid) or waits earlier (dashed)
-    a cycle     edges that lead back to the owner where they began
+    edge     waiter --> blocker, which holds the lock (solid) or is queued ahead (dashed)
+    cycle    a path of edges that returns to its starting owner
 
-Each shard finds and resolves the deadlocks among its own locks. So a cycle in this graph has
-another reason:
+Each shard detects and resolves the deadlocks among its own locks, so a cycle in this graph has one
+of these causes:
 
-- The cycle leads through domains on several shards, which do not know of one another.
-- The cycle leads through permits of a semaphore, and any other permit can end the wait.
-- There is no real cycle, because the shards reported their parts at different moments.
+- It spans domains on different shards, which cannot see each other's waits.
+- It passes through a semaphore, where the release of any other permit can end the wait.
+- It isn't real, because the shards reported their parts at different times.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ Place: TypeAlias = tuple[int, int]  #: (session, agent)
 
 
 def party_text(party: Party) -> str:
-    """The session and agent of an owner, with the process if it is known."""
+    """Describe an owner by its session and agent, and by its process if known."""
     return f"session {party.session}, agent {party.agent}{process_text(party.pid, party.host)}"
 
 
 def lock_text(domain: str, name: str) -> str:
-    """The name and the domain of a lock."""
+    """Describe a lock by its name and domain."""
     return f"'{printable(name)}'" + (f" of domain '{printable(domain)}'" if domain else "")
 
 
 def graph_text(waits: Waits) -> str:
-    """Each wait with the owners that block it; then the cycles among the waits."""
+    """Format each wait with the owners that block it, followed by any cycles."""
     if not waits.edges:
         return "there are no clients that wait for a lock"
     lines: list[str] = []
@@ -56,7 +56,7 @@ def graph_text(waits: Waits) -> str:
 
 
 def deadlock_text(deadlock: DeadlockView) -> str:
-    """When the deadlock was found, whose wait was refused, and which owner waited for which."""
+    """Format a deadlock: when it was detected, its victim and the steps of its cycle."""
     lines = [
         f"{moment_text(deadlock.at_ms)}  the wait of {party_text(deadlock.victim)} was refused"
     ]
@@ -72,7 +72,7 @@ def deadlock_text(deadlock: DeadlockView) -> str:
 
 
 def graph_dot(waits: Waits) -> str:
-    """The wait-for graph for Graphviz: `raftmq lock graph --dot | dot -Tsvg`."""
+    """Format the wait-for graph for Graphviz: `raftmq lock graph --dot | dot -Tsvg`."""
     parties = {
         _place(party): party for edge in waits.edges for party in (edge.waiter, edge.blocker)
     }
@@ -100,14 +100,14 @@ def graph_dot(waits: Waits) -> str:
 
 
 def circles(edges: Iterable[WaitEdge]) -> list[list[WaitEdge]]:
-    """The cycles of the graph, as lists of edges; each waiter is in at most one cycle."""
+    """Return the graph's cycles as lists of edges. Each waiter is in at most one cycle."""
     leads: dict[Place, list[WaitEdge]] = {}
     waiters: dict[Place, list[Place]] = {}
     for edge in edges:
         leads.setdefault(_place(edge.waiter), []).append(edge)
         waiters.setdefault(_place(edge.blocker), []).append(_place(edge.waiter))
-    # An owner that waits for no waiting owner is in no cycle. Without such owners, each walk along
-    # the edges ends in a cycle.
+    # An owner that isn't blocked by a waiting owner cannot be in a cycle. Once those are pruned,
+    # every walk along the edges ends in a cycle.
     idle = [place for place in waiters if place not in leads]
     gone = set(idle)
     left = {place: len(out) for place, out in leads.items()}
@@ -171,6 +171,6 @@ def _circle_text(circle: list[WaitEdge]) -> str:
 
 
 def _label(words: Iterable[str]) -> str:
-    """Lines of a label. In a quoted string a backslash begins an escape, as in \\n and \\N."""
+    """Quote lines as a DOT label. Backslashes are escaped because DOT interprets \\n and \\N."""
     plain = (printable(word).replace("\\", "\\\\").replace('"', '\\"') for word in words)
     return '"' + "\\n".join(plain) + '"'

@@ -1,4 +1,4 @@
-"""Expiry of lock leases: the leader of a shard measures how long each lease lives."""
+"""Lock lease renewal and expiry, which the leader of each shard tracks with its own clock."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from broker.wire.locks import Cycle
 from broker.wire.plans import TOPOLOGY, many
 
 TURNS_MAX: Final = 1_000
-"""Most steps of deadlock cycles in one answer; the rest is cut off."""
+"""Maximum number of deadlock cycle steps in one response. The rest are truncated."""
 
 
 def register_requests(questions: Questions) -> None:
-    """Register the questions about requests for locks.
+    """Register the queries for the status of lock requests.
 
-    The newest state answers them, because an older state may lack a request that was confirmed.
+    They must read the latest state, because a stale one may lack a request that has been confirmed.
     """
     questions.register(routes.ASK, routes.RequestsQuestion, _stand)
     questions.register(many(routes.ASK), routes.RequestsQuestion, _stand, 32)
@@ -43,16 +43,18 @@ def _stand(view: View, question: routes.RequestsQuestion) -> list[tuple[int, int
 
 
 EXPIRED_PER_TICK: Final = 256
-"""Most expiries that one tick proposes for a shard; each may free many locks when applied."""
+"""Maximum number of expiries proposed per shard and tick. Each may release many locks."""
 
 TAKEN_IN_PER_TICK: Final = 1_000
-"""Most leases that a new leader starts to count in one tick; each takes some microseconds."""
+"""Maximum number of leases that a new leader starts timing per tick, at microseconds each."""
 
 LOOKED_PER_TICK: Final = 2_000
-"""Most leases of a shard that one tick checks for expiry; any others live a little longer."""
+"""Maximum number of leases checked for expiry per shard and tick. The rest expire slightly
+later.
+"""
 
 SPARE: Final = 64
-"""Outdated heap entries that are kept, in addition to as many as there are leases."""
+"""Number of stale heap entries tolerated in addition to one per lease."""
 
 Key: TypeAlias = tuple[int, int]
 """(session, lease)."""
@@ -60,31 +62,33 @@ Key: TypeAlias = tuple[int, int]
 
 @dataclass(slots=True)
 class _LeaseTimes:
-    """The leader's record of when a lease expires; times by `AwakeClock`."""
+    """The leader's timer for one lease. Times are measured by `AwakeClock`."""
 
     renewals: int
     expires_ms: int = 0
-    listed_ms: int = 0  #: its time in the heap `due`, at most `expires_ms`; 0: not there
+    listed_ms: int = 0  #: its time in the `due` heap, at most `expires_ms`; 0 if absent
     expiring: bool = False  #: the leader has proposed its expiry in this term
 
 
 @dataclass(slots=True)
 class _Led:
-    """The leases of one shard that this node leads."""
+    """The lease timers of one shard that this node leads."""
 
     term: int
-    waiting: list[Key]  #: leases whose ttl has not begun to count yet
+    waiting: list[Key]  #: leases whose timer has not started yet
     known: dict[Key, _LeaseTimes] = field(default_factory=dict)
     fresh: dict[Key, bool] = field(default_factory=dict)
-    """Leases that entries or renewals have touched since the last tick; True: by a renewal."""
+    """Leases affected since the last tick. The value is True for a renewal, False for a log
+    entry.
+    """
     due: list[tuple[int, int, int]] = field(default_factory=list)
-    """A heap of (ms, session, lease). An entry is outdated if the lease's `listed_ms` differs."""
+    """A heap of (time, session, lease). An entry is stale if the lease's `listed_ms` differs."""
 
 
 class LeaseRenewals:
-    """Renews lock leases for clients, and proposes the expiry of leases that were not renewed.
+    """Renews lock leases and proposes the expiry of those that were not renewed in time.
 
-    It covers the leases of all shards that this node leads.
+    It covers all shards that this node leads.
     """
 
     def __init__(self, cluster: Cluster, clock: AwakeClock) -> None:
@@ -92,16 +96,18 @@ class LeaseRenewals:
         self._led: dict[int, _Led] = {}
 
     def register(self, questions: Questions) -> None:
-        """Register renewals. They need the newest state: a deposed leader must renew no lease."""
+        """Register the renewal queries. They confirm leadership so that a deposed leader can't
+        renew.
+        """
         questions.register(routes.RENEW, routes.LeasesQuestion, self._renew)
         questions.register(many(routes.RENEW), routes.LeasesQuestion, self._renew, 32)
 
     def touched(self, number: int, session: int, lease: int) -> None:
-        """A shard in service has applied a log entry that may begin, renew or end this lease."""
+        """Record that an applied log entry may have opened, renewed or closed a lease."""
         self._of(self._cluster.shards[number]).fresh.setdefault((session, lease), False)
 
     def tick(self) -> None:
-        """Propose the expiry of all leases that have run out."""
+        """Propose the expiry of all leases whose TTL has elapsed."""
         shards = self._cluster.shards
         for number in [number for number in self._led if number not in shards]:
             del self._led[number]
@@ -115,7 +121,7 @@ class LeaseRenewals:
                     self._expire(shard, led)
 
     def _of(self, shard: Shard) -> _Led:
-        """The leases of a shard in service; a new Raft term gets a new record."""
+        """Return the lease timers of a shard in service, starting over in each new Raft term."""
         assert shard.in_service, shard.number
         led = self._led.get(shard.number)
         if led is None or led.term != shard.raft.term:
@@ -128,7 +134,7 @@ class LeaseRenewals:
     def _renew(self, view: View, question: routes.LeasesQuestion) -> list[bool | None]:
         shard = self._cluster.shards[view.shard]
         if not shard.in_service:
-            # This node confirmed that it led, but was deposed before it answered.
+            # This node confirmed its leadership but was deposed before it could respond.
             return [None] * len(question.leases)
         led = self._of(shard)
         return [self._renewed(shard, led, (question.session, each)) for each in question.leases]
@@ -142,10 +148,10 @@ class LeaseRenewals:
         led.fresh[key] = True
         return True
 
-    # --- time -----------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------
 
     def _take_in(self, shard: Shard, led: _Led) -> None:
-        """Give a full ttl from now to each lease that is new or was renewed."""
+        """Restart the timer of each new or renewed lease with its full TTL."""
         locks, fresh = shard.machine[LockMachine], led.fresh
         led.fresh = {}
         for key, is_renewed in fresh.items():
@@ -176,7 +182,7 @@ class LeaseRenewals:
         known.listed_ms = known.expires_ms
         heappush(led.due, (known.listed_ms, *key))
         if len(led.due) > 2 * len(led.known) + SPARE:
-            # Most entries are of closed leases, and would stay in the heap for their ttl.
+            # Most entries belong to closed leases and would otherwise stay for their whole TTL.
             listed = ((lease.listed_ms, *key) for key, lease in led.known.items())
             led.due = [place for place in listed if place[0]]
             heapify(led.due)
@@ -192,7 +198,7 @@ class LeaseRenewals:
             if known is None or known.listed_ms != listed_ms:
                 continue
             if known.expires_ms > self._clock.awake_ms:
-                self._list(led, key, known)  # the lease was renewed after it was listed
+                self._list(led, key, known)  # the lease was renewed after this entry was pushed
                 due = led.due
                 continue
             known.listed_ms, known.expiring = 0, True

@@ -1,10 +1,10 @@
-"""The data of locks: locks, their holds and waits, and the leases under which both exist.
+"""The data model of locks: locks, their holds and waits, and the leases that own them.
 
-    Tenant (a session) --- Lease --- Hold (owner, token) --- Lock --- Domain
-                                 \\- Wait (owner, mode) --/
+    Session --- Lease --- Hold (owner, token) --- Lock --- Domain
+                      \\- Wait (owner, mode) --/
 
-All holders of a lock hold it in the same mode. Most locks have one holder and no waits; to save
-memory, such a lock has no containers.
+All holders of a lock use the same mode. Most locks have one holder and no waiters; to save memory,
+those allocate no containers.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ Ended: TypeAlias = tuple[LockOutcome, int, "Cycle | None"]
 
 
 class DeadlockRecord(NamedTuple):
-    """A deadlock that was found, and the wait that was ended to resolve it."""
+    """A detected deadlock and the wait that was aborted to resolve it."""
 
-    at_ms: int  #: entry time
+    at_ms: int  #: timestamp of the log entry
     vhost: str
-    session: int  #: the session whose wait was ended
+    session: int  #: the session whose wait was aborted
     request: int
-    cycle: Cycle  #: begins with that wait
+    cycle: Cycle  #: starts with the aborted wait
 
 
 _WAITS = {
@@ -49,30 +49,30 @@ _HOLDS = {
 
 @dataclass(slots=True, eq=False)
 class SessionLease:
-    """A lease of a session. If the client does not renew it in time, its holds and waits end."""
+    """A session's lease. If the client doesn't renew it in time, its holds and waits end."""
 
     session: int
     id: int
     ttl_ms: int
-    renewals: int = 0  #: grows each time the client acquires a lock under the lease, or opens it
-    holds: dict[int, LockHold] = field(default_factory=dict)  #: by request
-    waits: dict[int, Wait] = field(default_factory=dict)  #: by request
+    renewals: int = 0  #: incremented whenever the client opens the lease or acquires under it
+    holds: dict[int, LockHold] = field(default_factory=dict)  #: keyed by request
+    waits: dict[int, Wait] = field(default_factory=dict)  #: keyed by request
 
 
 @dataclass(slots=True, eq=False)
 class LockSession:
-    """A session that uses locks: its leases, and how its latest requests ended."""
+    """A session that uses locks: its leases and the outcomes of its recent requests."""
 
     session: int
-    over: bool = False  #: the session has ended; its holds stay until their leases run out
+    over: bool = False  #: the session has ended; its holds last until their leases expire
     leases: dict[int, SessionLease] = field(default_factory=dict)
     ended: dict[int, Ended] = field(default_factory=dict)
-    """Request -> how the request ended, for the latest ones. Of grants, only upgrades are here."""
+    """Outcomes of recently finished requests. The only grants included are upgrades."""
 
 
 @dataclass(slots=True, eq=False)
 class LockHold:
-    """A lock that an owner has, with the token of the grant."""
+    """An owner's hold on a lock, with the fencing token of the grant."""
 
     lock: LockEntry
     lease: SessionLease
@@ -81,7 +81,7 @@ class LockHold:
     delay_ms: int
     note: str
     token: int = 0
-    count: int = 1  #: how often the owner has acquired the lock
+    count: int = 1  #: number of reentrant acquisitions
 
     @property
     def owner(self) -> Owner:
@@ -89,18 +89,20 @@ class LockHold:
 
     @property
     def since_ms(self) -> int:
-        """Entry time of the grant, which is part of the token: see `grants`."""
+        """The log timestamp of the grant, which is encoded in the token; see `grants`."""
         return self.token >> TOKEN_SHIFT
 
 
 TOKEN_SHIFT = 10
-"""Number of low bits that distinguish the tokens of one ms. Tokens run ahead of the time only if
-grants come faster than that."""
+"""Number of low bits that distinguish tokens issued in the same millisecond.
+
+Tokens run ahead of the clock only if a millisecond has more grants than these bits can count.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Wait:
-    """A request that waits in the queue of a lock."""
+    """A request that is waiting in a lock's queue."""
 
     lock: LockEntry
     lease: SessionLease
@@ -108,7 +110,7 @@ class Wait:
     mode: Mode
     request: int
     since_ms: int
-    deadline_ms: int  #: 0: for ever
+    deadline_ms: int  #: 0 means no timeout
     delay_ms: int
     note: str
     hold: LockHold | None  #: the owner's shared hold, if this wait is for an upgrade
@@ -128,7 +130,7 @@ class Domain:
     locks: dict[str, LockEntry] = field(default_factory=dict)
     order: SortedKeys[str] = field(
         default_factory=SortedKeys
-    )  #: the locks' names in order, for listings
+    )  #: the sorted lock names, for listings
 
 
 @dataclass(slots=True, eq=False)
@@ -137,22 +139,22 @@ class LockEntry:
 
     domain: Domain
     name: str
-    mode: Mode  #: the mode of its holds, or of the last ones
-    limit: int  #: most permits of a semaphore; 0: the lock is no semaphore
-    free_at_ms: int = 0  #: end of the delay after a lease ran out; 0: no delay
-    queue: OrderedDict[Owner, Wait] | None = None  #: never empty; an upgrade is first
+    mode: Mode  #: the mode of the current or most recent holds
+    limit: int  #: number of permits of a semaphore; 0 for an ordinary lock
+    free_at_ms: int = 0  #: end of the lock delay after a lease expired; 0 if none
+    queue: OrderedDict[Owner, Wait] | None = None  #: never empty; an upgrade comes first
     _held: LockHold | dict[Owner, LockHold] | None = None
 
     @property
     def held(self) -> int:
-        """How many holds the lock has."""
+        """The number of holds on the lock."""
         held = self._held
         if held is None:
             return 0
         return 1 if isinstance(held, LockHold) else len(held)
 
     def holds(self) -> Iterable[LockHold]:
-        """The lock's holds, in the order in which they were granted."""
+        """Return the lock's holds in the order in which they were granted."""
         held = self._held
         if held is None:
             return ()
@@ -167,7 +169,7 @@ class LockEntry:
         return held.get(owner)
 
     def waits(self) -> Collection[Wait]:
-        """The waits for the lock, in the order in which they will get it."""
+        """Return the lock's waits in the order in which they will be granted."""
         return () if self.queue is None else self.queue.values()
 
     def wait_of(self, owner: Owner) -> Wait | None:
@@ -180,7 +182,7 @@ class LockEntry:
         return OwnerState.FREE if self.hold_of(owner) is None else _HOLDS[self.mode]
 
     def admits(self, mode: Mode, now_ms: int) -> bool:
-        """Whether the lock can admit one more hold in this mode now, apart from the queue."""
+        """Return whether another hold in this mode is possible now, ignoring the queue."""
         if self.free_at_ms > now_ms:
             return False
         if self._held is None:
@@ -200,7 +202,7 @@ class LockEntry:
 
     @property
     def upgrading(self) -> Wait | None:
-        """The wait of the holder that wants to upgrade, if there is one."""
+        """The wait of the holder that is upgrading, if any."""
         first = self.next
         return None if first is None or first.hold is None else first
 

@@ -1,17 +1,16 @@
-"""The replicated state of one shard's locks: their holders, their queues, and the leases.
+"""The replicated state machine for one shard's locks: holders, wait queues and leases.
 
-    free --acquire--> held --release, or its lease ends--> a delay? --> free
-                       |                                                  ^
-                       +--> others wait; the first of them has it next ---+
+    free --acquire--> held --release or lease expiry--> optional delay --> free
+                       |                                                    ^
+                       +--> others wait; the first waiter is granted next --+
 
-Locks are fair: requests get a lock in the order in which they came. So a request waits if another
-one waits already, even if the lock could admit both. Only an upgrade of a shared hold goes to the
-front. The module `transitions` has the state table of an owner, and `deadlocks` finds cycles of
-waits.
+Locks are fair: requests are granted in arrival order, so a request waits behind existing waiters
+even if the lock could admit it. Only an upgrade of a shared hold goes to the front. `transitions`
+has the state table for an owner, and `deadlocks` detects cycles.
 
-A session holds locks under leases. If the client does not renew a lease, the leader of the shard
-ends the lease (`LeaseExpire`). The end of a session alone frees no lock that the session holds,
-because its client may not know of that end.
+A session holds locks under leases. If the client doesn't renew a lease, the shard's leader expires
+it (`LeaseExpire`). Ending a session doesn't release its locks, because the client may not know yet
+that the session has ended.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ from broker.wire import commands as c
 from broker.wire.base import Command
 
 DUE_MAX = 10_000
-"""Most waits and delays that one log entry ends because their time is over."""
+"""Maximum number of waits and lock delays that one log entry times out."""
 
 _decoder = msgspec.msgpack.Decoder(LocksState)
 
 
 class LockMachine(Machine):
-    """The state machine for locks: applies the lock commands in one shard's log."""
+    """The state machine that applies the lock commands in one shard's log."""
 
     for_clients = (
         *(c.LockAcquire, c.LockRelease, c.LockConvert, c.LockCancel),
@@ -72,42 +71,45 @@ class LockMachine(Machine):
         return {**dict.fromkeys(self._operations, self._do), c.LeaseExpire: self._expire}
 
     def __len__(self) -> int:
-        """How many locks are in use: held, waited for, or blocked by a delay."""
+        """Return the number of locks that are held, waited for or delayed."""
         return self._grants.registry.locks
 
     # --- views ----------------------------------------------------------------------------
 
     @property
     def registry(self) -> LockRegistry:
-        """All locks as they are now: only look at them."""
+        """The current state of all locks. Callers must not modify it."""
         return self._grants.registry
 
     def leases(self) -> Iterator[SessionLease]:
-        """All leases, in the order of opening. Use the iterator before the next entry."""
+        """Yield all leases in the order they were opened. Consume before the next entry is
+        applied.
+        """
         for tenant in self._grants.registry.tenants.values():
             yield from tenant.leases.values()
 
     def lease(self, session: int, lease: int) -> SessionLease | None:
-        """A lease as it is now: only look at it."""
+        """Return a lease, or None if it doesn't exist. Callers must not modify it."""
         return self._grants.registry.lease(session, lease)
 
     def request(self, session: int, request: int) -> Ended:
-        """The state of a request that had to wait: (outcome, token, cycle).
+        """Return (outcome, token, cycle) for a request that had to wait.
 
-        The outcome is GRANTED while the lock is held, WAITING, how the request ended, or UNKNOWN.
+        The outcome is GRANTED while the lock is held, WAITING, the request's final outcome, or
+        UNKNOWN.
         """
         return self._grants.standing(session, request)
 
     def deadlocks(self) -> list[DeadlockRecord]:
-        """The last hundred deadlocks, oldest first."""
+        """Return the last 100 deadlocks, oldest first."""
         return list(self._grants.deadlocks)
 
     def due_ms(self) -> int | None:
-        """When the next wait or delay ends by time, in Unix ms; None: there is no such one."""
+        """Return the Unix time in ms at which the next wait or delay times out, or None."""
         return self._grants.times.next_ms
 
     def take_counts(self) -> LockCounts:
-        """The counts since the last call of this method."""
+        """Return the counters accumulated since the last call, and reset them."""
         counts, self._grants.tally = self._grants.tally, LockCounts()
         return counts
 
@@ -118,7 +120,7 @@ class LockMachine(Machine):
     # --- time and sessions ----------------------------------------------------------------
 
     def pass_time(self) -> None:
-        """A log entry begins: end the waits and delays that are due, up to `DUE_MAX`."""
+        """Time out up to `DUE_MAX` waits and delays. Called at the start of each log entry."""
         grants, now_ms, left = self._grants, self._context.now_ms, DUE_MAX
         while left > 0 and (due := grants.times.next_ms) is not None and due <= now_ms:
             ended = grants.times.take()
@@ -132,7 +134,9 @@ class LockMachine(Machine):
             left -= 1
 
     def end_session(self, session: int) -> None:
-        """A session has ended: end its waits. Its holds end with their leases."""
+        """Cancel the waits of a session that has ended. Its holds last until their leases
+        expire.
+        """
         tenant = self._grants.registry.tenants.get(session)
         if tenant is None:
             return
@@ -148,7 +152,7 @@ class LockMachine(Machine):
             self._grants.advance(lock)
 
     def _expire(self, command: c.LeaseExpire) -> None:
-        """End a lease, unless an entry has renewed the lease since the leader proposed its end."""
+        """Expire a lease, unless it was renewed after the leader proposed the expiry."""
         lease = self._grants.registry.lease(command.session, command.lease)
         if lease is not None and lease.renewals == command.renewals:
             self._grants.tally.expirations += 1
@@ -157,13 +161,13 @@ class LockMachine(Machine):
     # --- commands -------------------------------------------------------------------------
 
     def _do(self, command: c.LockOperation) -> Answer:
-        """Do what a client asks, unless its session has ended.
+        """Execute a client's command, unless its session has ended.
 
-        An operation that is refused changes nothing, except that it may renew a lease.
+        A rejected command changes nothing, except that it may renew a lease.
         """
         tenant = self._grants.registry.tenants.get(command.session)
         if tenant is not None and tenant.over:
-            return Refusal(Code.SESSION_EXPIRED, "the session is over")  # the command came late
+            return Refusal(Code.SESSION_EXPIRED, "the session is over")  # a late command
         return self._operations[type(command)](command)
 
     def _close(self, command: c.LeaseClose) -> None:
@@ -188,9 +192,9 @@ class LockMachine(Machine):
         return None
 
     def _end_lease(self, lease: SessionLease, event: OwnerEvent) -> None:
-        """End a lease with all its waits and holds.
+        """End a lease together with its waits and holds.
 
-        The waits end first; otherwise they could get the locks that the holds release.
+        The waits end first, or they could be granted the locks that the holds release.
         """
         grants = self._grants
         tenant = grants.registry.tenants[lease.session]
@@ -207,7 +211,7 @@ class LockMachine(Machine):
     def _end_waits(
         self, lease: SessionLease, event: OwnerEvent, left: dict[LockEntry, None]
     ) -> None:
-        """left: the method adds each lock that has changed."""
+        """End all waits of a lease, adding the affected locks to `left`."""
         for _, wait in sorted(lease.waits.items()):
             left[wait.lock] = None
             self._grants.leave(wait.lock, wait.owner, event)
@@ -220,7 +224,7 @@ class LockMachine(Machine):
     # --- checkpoints ----------------------------------------------------------------------
 
     def state(self) -> LocksState:
-        """The state for a checkpoint. Locks that behave alike have the same state."""
+        """Return the checkpoint state, which is identical for machines that behave identically."""
         grants = self._grants
         return LocksState(
             grants.last_token,
@@ -236,9 +240,9 @@ class LockMachine(Machine):
         self.restore(_decoder.decode(saved.locks))
 
     def restore(self, state: LocksState) -> None:
-        """Restore the locks from a checkpoint; the counters keep their values."""
+        """Restore the locks from a checkpoint. The counters are not reset."""
         self._grants.load(state.last_token, registry_from(state), state.deadlocks)
 
     def check(self) -> None:
-        """Assert the invariants that hold between two commands."""
+        """Assert the invariants that hold between commands."""
         self._grants.check()

@@ -1,6 +1,6 @@
-"""Prometheus metrics of locks: sizes and counts of the shards that a node leads.
+"""Prometheus metrics for the locks in the shards that a node leads.
 
-So the sum over all nodes is right for the cluster, except for a moment after a change of leaders.
+The sum over all nodes is the cluster total, except briefly after a leader change.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from broker.structures.metrics import Durations, filled
 from broker.wire.status import ShardStatus
 
 WAIT_BOUNDS_MS: Final = (10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000)
-"""Upper bounds of the histogram buckets for the durations of waits."""
+"""Upper bounds of the histogram buckets for wait durations."""
 
 _TEXTS: Final = {
     "grants": "Locks granted by this node as leader, including upgrades.",
@@ -39,15 +39,15 @@ _SIZES: Final = {
 
 @dataclass(slots=True)
 class LockCounts:
-    """What has happened to locks during some time. It is not part of the replicated state."""
+    """Counters of lock events. They are not part of the replicated state."""
 
-    grants: int = 0  #: upgrades too
+    grants: int = 0  #: including upgrades
     deadlocks: int = 0
-    expirations: int = 0  #: of leases
-    lost: int = 0  #: holds and waits that ended with their lease
-    broken: int = 0  #: holds that an operator ended
+    expirations: int = 0  #: expired leases
+    lost: int = 0  #: holds and waits lost to lease expiry
+    broken: int = 0  #: holds that an operator force-released
     waits: Durations = field(default_factory=partial(Durations, WAIT_BOUNDS_MS))
-    """Waits that have ended, whatever their outcome."""
+    """Durations of finished waits, regardless of their outcome."""
 
     def add(self, more: LockCounts) -> None:
         for name in _TEXTS:
@@ -56,7 +56,7 @@ class LockCounts:
 
 
 def lock_families(counts: LockCounts, shards: list[ShardStatus]) -> Iterator[Metric]:
-    """Metrics from the node's counters, and from the shards in service that this node leads."""
+    """Yield the lock metrics for the node's counters and the shards that it serves as leader."""
     for name, text in _TEXTS.items():
         value = float(getattr(counts, name))
         yield CounterMetricFamily(f"raftmq_lock_{name}", text, value=value)

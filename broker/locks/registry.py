@@ -1,17 +1,17 @@
-"""The holds and waits of one shard's locks, with the indexes by which they are found.
+"""Stores the holds and waits of one shard's locks and maintains their indexes.
 
-Each method that changes a hold or a wait also updates the indexes:
+Every method that changes a hold or a wait also updates these indexes:
 
-    tenants   session -> its leases, their holds and waits by request
+    tenants   session -> its leases, with their holds and waits by request
     domains   (vhost, domain) -> its locks by name
-    order     the keys of `domains` in their order; each has that of its locks' names
+    order     the sorted keys of `domains`; each domain also sorts its lock names
     waits     owner -> its waits
-    awaited   owner -> how many of the locks that it holds have waits; crowded locks do not count
-    crowded   locks that had many holders when the first wait came. `awaited` does not count their
-              holders one by one; instead, `is_awaited` looks into each of these locks
+    awaited   owner -> number of its held locks that have waiters, excluding crowded locks
+    crowded   locks that had many holders when their first waiter arrived. `is_awaited` checks
+              these locks directly, to avoid updating `awaited` for every holder
 
-For nearly all owners, `is_awaited` finds at low cost that no other owner can be waiting for them.
-Then a new wait of such an owner cannot close a cycle, and no search for deadlocks is needed.
+For almost all owners, `is_awaited` cheaply proves that no other owner is waiting for them. A new
+wait by such an owner cannot create a cycle, so the deadlock search is skipped.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from broker.structures.sorted_ids import SortedKeys
 from broker.wire.locks import Mode
 
 CROWD = 64
-"""Most holders of a lock that are counted one by one; a lock with more is *crowded*."""
+"""Maximum number of holders that are indexed individually. A lock with more is *crowded*."""
 
 
 class LockRegistry:
-    """All locks, holds, waits and leases of one shard, and the indexes over them."""
+    """The locks, holds, waits and leases of one shard, with their indexes."""
 
     def __init__(self) -> None:
         self.tenants: dict[int, LockSession] = {}
         self.domains: dict[tuple[str, str], Domain] = {}
         self.order: SortedKeys[tuple[str, str]] = SortedKeys()
         self.waits: dict[Owner, dict[int, Wait]] = {}
-        self.locks = 0  #: in use
+        self.locks = 0  #: number of locks in use
         self.holds = 0
         self.waiters = 0
         self._awaited: dict[Owner, int] = {}
@@ -46,18 +46,18 @@ class LockRegistry:
         return None if found is None else found.locks.get(name)
 
     def in_use(self) -> Iterator[LockEntry]:
-        """All locks in use. No lock may be added or removed during the iteration."""
+        """Yield all locks in use. Locks must not be added or removed during the iteration."""
         for domain in self.domains.values():
             yield from domain.locks.values()
 
     def enter(self, vhost: str, domain: str, name: str, mode: Mode, limit: int) -> LockEntry:
-        """Add a lock that comes into use."""
+        """Create and return a lock that was not in use."""
         place = self.place(vhost, domain)
         place.order.add(name)
         return self.put(place, name, mode, limit)
 
     def place(self, vhost: str, domain: str) -> Domain:
-        """The domain, created if there is none. The caller must then add a lock to the domain."""
+        """Return a domain, creating it if necessary. The caller must then add a lock to it."""
         found = self.domains.get((vhost, domain))
         if found is None:
             found = self.domains[vhost, domain] = Domain(vhost, domain)
@@ -65,7 +65,7 @@ class LockRegistry:
         return found
 
     def put(self, place: Domain, name: str, mode: Mode, limit: int) -> LockEntry:
-        """Add a lock whose name is already in the domain's order."""
+        """Create a lock without adding its name to the domain's sorted index."""
         lock = place.locks[name] = LockEntry(place, name, mode, limit)
         self.locks += 1
         return lock
@@ -76,7 +76,7 @@ class LockRegistry:
             return
         domain = lock.domain
         if domain.locks.get(lock.name) is not lock:
-            return  # the lock was removed before
+            return  # already removed
         del domain.locks[lock.name]
         domain.order.discard(lock.name)
         self.locks -= 1
@@ -105,7 +105,7 @@ class LockRegistry:
             self._count(hold.owner, -1)
 
     def rename(self, hold: LockHold, request: int) -> None:
-        """Note that another request gave the hold its present token."""
+        """Reindex a hold under the request that gave it its current token."""
         holds = hold.lease.holds
         del holds[hold.request]
         hold.request = request
@@ -141,7 +141,7 @@ class LockRegistry:
         self.waiters -= 1
 
     def is_awaited(self, owner: Owner) -> bool:
-        """Whether another owner may be waiting for this one.
+        """Return whether another owner may be waiting for this owner.
 
         The owner's newest wait must be the last in its queue.
         """
@@ -166,21 +166,21 @@ class LockRegistry:
         else:
             del self._awaited[owner]
 
-    # --- tenants --------------------------------------------------------------------------
+    # --- sessions -------------------------------------------------------------------------
 
     def lease(self, session: int, lease: int) -> SessionLease | None:
         tenant = self.tenants.get(session)
         return None if tenant is None else tenant.leases.get(lease)
 
     def tenant(self, session: int) -> LockSession:
-        """The session's record, created if there is none."""
+        """Return a session's record, creating it if necessary."""
         found = self.tenants.get(session)
         if found is None:
             found = self.tenants[session] = LockSession(session)
         return found
 
     def request(self, session: int, request: int) -> LockHold | Wait | None:
-        """The hold or the wait that belongs to a request, if there is one."""
+        """Return the hold or wait that belongs to a request, or None."""
         tenant = self.tenants.get(session)
         for lease in tenant.leases.values() if tenant is not None else ():
             found = lease.waits.get(request) or lease.holds.get(request)
@@ -188,10 +188,10 @@ class LockRegistry:
                 return found
         return None
 
-    # --- between two entries --------------------------------------------------------------
+    # --- invariants -----------------------------------------------------------------------
 
     def check(self) -> None:
-        """Assert the invariants that hold between two commands."""
+        """Assert the invariants that hold between commands."""
         locks = list(self.in_use())
         assert self.locks == len(locks)
         assert all(domain.locks for domain in self.domains.values())

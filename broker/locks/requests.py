@@ -1,4 +1,4 @@
-"""Carries out the requests of sessions for locks: acquire, convert, release, cancel and break."""
+"""Executes lock commands: acquire, convert, release, cancel and break."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from broker.wire.locks import Cycle, LockOutcome, Mode
 
 _ACQUIRE = (OwnerEvent.ACQUIRE_SHARED, OwnerEvent.ACQUIRE_EXCLUSIVE, OwnerEvent.ACQUIRE_PERMIT)
 _AWAIT = (OwnerEvent.AWAIT_SHARED, OwnerEvent.AWAIT_EXCLUSIVE, OwnerEvent.AWAIT_PERMIT)
-"""The events of a request to acquire a lock, by mode."""
+"""The events for an acquire request, indexed by mode."""
 FOR_EVER_MS = 1 << 52
-"""Longest wait or delay. A longer one is cut to this, so that times stay numbers of 64 bits."""
+"""Maximum wait or delay. Longer values are clamped so that timestamps fit in 64 bits."""
 _MODES = {int(mode): mode for mode in Mode}
 
 Answer: TypeAlias = "tuple[int, int, int, Cycle | None]"
@@ -36,7 +36,7 @@ def acquire(grants: LockGrants, command: LockAcquire) -> Answer | Refusal:
         return Refusal(Code.NOT_FOUND, text)
     lease.renewals += 1
     if ended := registry.tenants[command.session].ended.get(request):
-        return _answer(ended, 0)  # the request was cancelled before it came
+        return _answer(ended, 0)  # the cancel arrived before the request
     mode = _MODES.get(command.mode)
     if mode is None or (mode is Mode.PERMIT) != (command.limit > 0):
         text = f"mode {command.mode} with limit {command.limit} is no way to hold a lock"
@@ -71,9 +71,9 @@ def acquire(grants: LockGrants, command: LockAcquire) -> Answer | Refusal:
 
 
 def _again(hold: LockHold, lease: SessionLease) -> Answer | Refusal:
-    """The owner acquires a lock that it holds already: count one more turn."""
+    """Handle a reentrant acquire by incrementing the hold's count."""
     if hold.lease is not lease:
-        # Otherwise the hold would end with the first lease, while the caller relies on the second.
+        # Otherwise the hold would end with the first lease while the caller relies on the second.
         text = f"{hold.lock.name!r} is held by you under lease {hold.lease.id}: use that one"
         return Refusal(Code.PRECONDITION_FAILED, text)
     hold.count += 1
@@ -90,7 +90,7 @@ def convert(grants: LockGrants, command: LockConvert) -> Answer | Refusal:
     if lock is None or hold is None:
         return _not_yours(command, lock, event)
     if ended := grants.registry.tenants[command.session].ended.get(command.seq):
-        return _answer(ended, hold.count)  # the request was cancelled before it came
+        return _answer(ended, hold.count)  # the cancel arrived before the request
     state = lock.state_of(hold.owner)
     if state is OwnerState.SHARED and event is OwnerEvent.UPGRADE:
         event = _way_up(grants, lock, command.wait_ms)
@@ -161,7 +161,7 @@ def cancel(grants: LockGrants, command: LockCancel) -> Answer:
             return _answer((LockOutcome.GRANTED, found.token, None), found.count)
     ended = grants.standing(session, request)
     if ended[0] is LockOutcome.UNKNOWN:
-        # The request may still come; then it would wait without any client that knows of it.
+        # The request may still arrive, and would then wait although its client has given up.
         grants.remember(session, request, (LockOutcome.CANCELLED, 0, None))
     return _answer(ended, 0)
 
@@ -208,7 +208,7 @@ def _refused(name: str, move: Transition) -> Refusal:
 def _not_yours(
     command: LockConvert | LockRelease, lock: LockEntry | None, event: OwnerEvent
 ) -> Refusal:
-    """The refusal for an owner that does not hold the lock; it names the holders."""
+    """Return the rejection for an owner that doesn't hold the lock, naming the actual holder."""
     owner = (command.session, command.agent)
     state = OwnerState.FREE if lock is None else lock.state_of(owner)
     refusal = _refused(command.name, MOVES[state, event])
@@ -230,7 +230,7 @@ def _used_otherwise(lock: LockEntry) -> Refusal:
 
 
 def _full(grants: LockGrants, move: Transition) -> Refusal | None:
-    """Why the shard accepts no further hold or wait; None: it has room."""
+    """Return a rejection if the shard is at its limit of locks or waiters, otherwise None."""
     registry = grants.registry
     if move.to in WAITING and registry.waiters >= grants.context.limits.lock_waiters_per_shard_max:
         text = (

@@ -1,16 +1,15 @@
-"""Checks operations on locks, and sends each one to the shard of its domain.
+"""Validates lock operations and routes each to the shard of its domain.
 
 All locks of a domain are on one shard.
 
-OpenLease                        a saga of one step: its answer is the shard
-what changes a lock              one command
-RenewLeases, AskLocks            a question to the leader, see `service.py`
-ListLocks, ListWaits             questions to all shards, or to the domain's
+    OpenLease                       a one-step saga that responds with the shard number
+    operations that change a lock   one command
+    RenewLeases, AskLocks           a query to the leader; see `service.py`
+    ListLocks, ListWaits            queries to all shards, or to the domain's shard
 
-A page of locks is in the order of (domain, name). So most of the page comes from one shard: the
-shard of the domain in which the page begins. The node asks this shard for a whole page, and the
-other shards for a part. If a shard has more locks than it was asked for, the page ends at that
-point.
+Locks are listed in (domain, name) order, so most of a page usually comes from the shard of the
+domain in which it starts. The node requests a full page from that shard and a smaller share from
+each of the others. If a shard has more locks than were requested, the page ends at that point.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from broker.wire.base import converted
 from broker.wire.placement import shard_of
 
 SHARE_MIN: Final = 8
-"""Fewest locks for which each shard is asked."""
+"""Minimum number of locks requested from each shard."""
 
 _page = msgspec.msgpack.Decoder(wire.LockPage)
 _waits = msgspec.msgpack.Decoder(wire.Waits)
@@ -57,9 +56,9 @@ def _list_plan(caller: plans.Caller, operation: p.ListLocks, config: Config) -> 
 
 
 def _joined(pages: list[wire.LockPage], limit: int) -> wire.LockPage:
-    """Join the shards' pages into one, up to the first point where a shard had more locks.
+    """Merge the shards' pages, stopping at the first point where a shard was truncated.
 
-    Behind that point, the next lock is not known.
+    Beyond that point, the next lock in order is unknown.
     """
     ends = min((page.next for page in pages if page.next is not None), default=None)
     locks = sorted(
@@ -82,7 +81,7 @@ def _waits_plan(caller: plans.Caller, operation: p.ListWaits, config: Config) ->
     def join(answers: list[msgspec.Raw]) -> p.AnyAnswer:
         parts = [_waits.decode(answer) for answer in answers]
         deadlocks = [deadlock for part in parts for deadlock in part.deadlocks]
-        # A stable sort: deadlocks of one shard at the same moment keep their order.
+        # The sort is stable, so a shard's simultaneous deadlocks keep their order.
         deadlocks.sort(key=lambda deadlock: deadlock.at_ms, reverse=True)
         joined = wire.Waits(
             edges=[edge for part in parts for edge in part.edges],
@@ -101,24 +100,24 @@ def _shards(caller: plans.Caller, domain: str | None, config: Config) -> list[in
 
 
 NUMBER_MAX: Final = (1 << 63) - 1
-"""Largest number that clients may choose for leases and agents, and for requests and tokens."""
+"""Maximum value of a lease, agent, request or token number."""
 BOUNDS: Final = tuple((field, 0, NUMBER_MAX) for field in ("lease", "agent", "token", "request"))
 PERMITS_MAX: Final = 1_000_000
-"""Most permits of a semaphore."""
+"""Maximum number of permits of a semaphore."""
 WAIT_MS_MAX: Final = 1 << 40
-"""Some 35 years."""
+"""Maximum wait timeout, about 35 years."""
 
 RENEW: Final = "lease.renew"
-"""The kind of `LeasesQuestion`."""
+"""The query type of `LeasesQuestion`."""
 ASK: Final = "lock.ask"
-"""The kind of `RequestsQuestion`."""
+"""The query type of `RequestsQuestion`."""
 
 
 class LeasesQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`RenewLeases`, as a question to the shard's leader.
+    """The query that a `RenewLeases` operation sends to the shard's leader.
 
-    The answer has one value for each lease. True: renewed; False: there is no such lease; None: not
-    decided yet.
+    The response has one value per lease: True if it was renewed, False if it doesn't exist, or None
+    if that is not decided yet.
     """
 
     session: int
@@ -126,9 +125,9 @@ class LeasesQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RequestsQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`AskLocks`, as a question to the shard's leader.
+    """The query that an `AskLocks` operation sends to the shard's leader.
 
-    The answer has (outcome, token, cycle) for each request.
+    The response has one (outcome, token, cycle) per request.
     """
 
     session: int
@@ -136,12 +135,12 @@ class RequestsQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 def lock_shard(vhost: str, domain: str, config: Config) -> int:
-    """The shard that has all locks of a domain. Shard 0 has no locks."""
+    """Return the shard that holds a domain's locks. Shard 0 never holds locks."""
     return 1 + shard_of(vhost, domain, config.shards - 1)
 
 
 def lock_fault(operation: wire.LocksOperation, config: Config) -> str:
-    """The first value in an operation that exceeds a limit; "": all are valid."""
+    """Return an error for the first invalid field of an operation, or "" if it is valid."""
     return (
         _texts_fault(operation, config)
         or _numbers_fault(operation, config)
@@ -151,7 +150,7 @@ def lock_fault(operation: wire.LocksOperation, config: Config) -> str:
 
 
 def lock_plan(caller: plans.Caller, operation: wire.LocksOperation, config: Config) -> plans.Plan:
-    """The commands or questions that carry out a valid operation."""
+    """Return the commands or queries that execute a valid operation."""
     if isinstance(operation, p.ListWaits):
         return _waits_plan(caller, operation, config)
     if isinstance(operation, p.ListLocks):
@@ -171,12 +170,12 @@ def lock_plan(caller: plans.Caller, operation: wire.LocksOperation, config: Conf
 
 
 def _opened(seq: int, send: plans.Send) -> plans.Saga:
-    """Open a lease. The answer is the shard."""
+    """Open a lease and respond with its shard number."""
     yield send
     return p.Replied(seq, send.place)
 
 
-# --- checks -------------------------------------------------------------------------------
+# --- validation ---------------------------------------------------------------------------
 
 
 def _texts_fault(operation: wire.LocksOperation, config: Config) -> str:

@@ -1,4 +1,4 @@
-"""The lock service of a node: connects locks and leases to the node's clients, shards and turns."""
+"""The lock service, which connects locks and leases to a node's clients, shards and event loop."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from broker.wire.plans import Caller, Plan, refuse_if
 
 
 class LockService(Service):
-    """Grants locks to clients for as long as the clients renew their leases."""
+    """Grants locks to clients for as long as they renew their leases."""
 
     machine = LockMachine
     operations = get_args(LocksOperation)
     effects = (LockTold,)
     commands = (LockAcquire, LeaseOpen, LeaseClose, LeaseExpire)
-    """Commands that may begin, renew or end a lease."""
+    """Commands that may open, renew or close a lease."""
 
     def __init__(self, host: Host) -> None:
         self._cluster, self._relay = host.cluster, host.relay
         self.leases = LeaseRenewals(host.cluster, host.clock)
         self._views = LockViews(host.cluster)
-        self._counted: dict[int, int] = {}  #: shard -> the last entry whose counts were taken
+        self._counted: dict[int, int] = {}  #: shard -> last log index included in the counters
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         config = self._cluster.config
@@ -53,12 +53,12 @@ class LockService(Service):
         self.leases.touched(entry.shard, command.session, command.lease)
 
     def lead(self, shard: Shard) -> None:
-        shard.machine[LockMachine].take_counts()  # earlier leaders have counted these
+        shard.machine[LockMachine].take_counts()  # discard: earlier leaders counted these
 
     def follow(self, number: int) -> None:
         shard = self._cluster.shards.get(number)
         if shard is not None:
-            self._count(shard)  # add what happened here since the last tick
+            self._count(shard)  # include the events since the last tick
 
     def tick(self) -> None:
         self.leases.tick()

@@ -1,11 +1,11 @@
-"""Timers of locks: the deadlines of waits, and the ends of delays.
+"""Timers for lock wait deadlines and lock delays.
 
-waits    (deadline_ms, session, request, wait)    the earliest first
+    waits    (deadline_ms, session, request, wait)    earliest first
     delays   (free_at_ms, vhost, domain, name, number, lock)
 
-Both are heaps. If a wait or a delay ends early, its heap entry stays until its time comes, or
-until such entries are the larger part. The heaps follow from the waits and locks, so they are not
-part of the replicated state.
+Both are heaps with lazy deletion: if a wait or delay ends early, its entry stays until it is due or
+until stale entries are the majority. The heaps are derived from the waits and locks, so they are
+not part of the replicated state.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ _SLACK = 64
 
 
 class LockTimes:
-    """Finds the wait or the delay of a lock that ends next because its time is over."""
+    """Finds the next lock wait or delay to time out."""
 
     def __init__(self) -> None:
         self._waits: list[tuple[int, int, int, Wait]] = []
         self._delays: list[tuple[int, str, str, str, int, LockEntry]] = []
-        self._open = 0  #: waits with a deadline
-        self._number = 0  #: numbers the delays: two of one lock may end at the same time
+        self._open = 0  #: number of active waits with a deadline
+        self._number = 0  #: tie-breaker, since two delays of a lock may end at the same time
 
     def watch(self, wait: Wait) -> None:
         """Add the deadline of a new wait, if it has one."""
@@ -34,7 +34,7 @@ class LockTimes:
             heappush(self._waits, (wait.deadline_ms, wait.lease.session, wait.request, wait))
 
     def unwatch(self, wait: Wait) -> None:
-        """Note that a wait has ended."""
+        """Record that a wait has ended, and compact the heap if necessary."""
         if wait.deadline_ms:
             self._open -= 1
             if len(self._waits) > 2 * self._open + _SLACK:
@@ -42,7 +42,7 @@ class LockTimes:
                 heapify(self._waits)
 
     def delay(self, lock: LockEntry) -> None:
-        """Add the delay of a lock: no owner gets the lock until the delay ends."""
+        """Add the timer for a lock's delay, during which the lock cannot be granted."""
         domain = lock.domain
         self._number += 1
         entry = (lock.free_at_ms, domain.vhost, domain.name, lock.name, self._number, lock)
@@ -50,7 +50,7 @@ class LockTimes:
 
     @property
     def next_ms(self) -> int | None:
-        """When the next wait or delay ends."""
+        """The time at which the next wait or delay ends, or None if there is none."""
         while self._waits and not self._waits[0][-1].open:
             heappop(self._waits)
         while self._delays and self._delays[0][-1].free_at_ms != self._delays[0][0]:
@@ -62,10 +62,9 @@ class LockTimes:
         return min(self._waits[0][0], self._delays[0][0])
 
     def take(self) -> Wait | LockEntry:
-        """Remove and return the wait or lock that is due next.
+        """Remove and return the next wait or delayed lock that is due.
 
-        If a delay and a wait end at the same time, the delay comes first, because a wait for that
-        lock can then still get it.
+        On a tie the delay comes first, so that a wait for that lock can still succeed.
         """
         at = self.next_ms
         if self._delays and self._delays[0][0] == at:

@@ -1,17 +1,16 @@
-"""The state table of an owner at a lock: state and event -> next state and answer.
+"""The state table for an owner's relationship to a lock: (state, event) -> (state, outcome).
 
-The table is the complete specification. The code looks up the next state and the answer in the
-table, and a test walks through it. `test_drawing` makes the drawing in the manual
-from the table. A pair of state and event that is not in the table cannot happen.
+The table is the complete specification. The code looks up every transition in it, a test covers
+every entry, and `test_drawing` generates the manual's diagram from it. Combinations that are not in
+the table cannot occur.
 
-The state of the lock decides which event a request is:
+The lock's state determines which event a request becomes:
 
-- `ACQUIRE`: the owner can get the lock now, or already holds it or waits for it;
-- `AWAIT`: the owner cannot get the lock now, and waits;
-- `TRY`: the owner cannot get the lock now, and does not wait.
+- `ACQUIRE`: the lock can be granted now, or the owner already holds it or waits for it.
+- `AWAIT`: the lock cannot be granted now, and the owner waits.
+- `TRY`: the lock cannot be granted now, and the owner doesn't wait.
 
-Earlier checks refuse a request for permits if other owners use the lock without permits, and the
-reverse.
+Using one name as both a semaphore and an ordinary lock is rejected before the table is consulted.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from broker.wire.locks import LockOutcome
 
 
 class OwnerState(IntEnum):
-    """The state of an owner at a lock."""
+    """An owner's state with respect to one lock."""
 
     FREE = 0  #: the owner neither holds the lock nor waits for it
     WAITS_SHARED = 1
@@ -32,11 +31,11 @@ class OwnerState(IntEnum):
     SHARED = 4
     EXCLUSIVE = 5
     PERMIT = 6
-    UPGRADES = 7  #: the owner has a shared hold, and waits for an exclusive one
+    UPGRADES = 7  #: the owner has a shared hold and is waiting to make it exclusive
 
 
 class OwnerEvent(IntEnum):
-    """What happens to an owner at a lock."""
+    """An event that affects an owner's state with respect to one lock."""
 
     ACQUIRE_SHARED = 0
     ACQUIRE_EXCLUSIVE = 1
@@ -44,29 +43,29 @@ class OwnerEvent(IntEnum):
     AWAIT_SHARED = 3
     AWAIT_EXCLUSIVE = 4
     AWAIT_PERMIT = 5
-    TRY = 6  #: a request in any mode, or an upgrade, that cannot succeed now and does not wait
+    TRY = 6  #: a nonblocking acquire or upgrade that cannot succeed now
     UPGRADE = 7
     AWAIT_UPGRADE = 8
-    MEET = 9  #: an upgrade while another holder waits to upgrade: a deadlock
+    MEET = 9  #: an upgrade while another holder is waiting to upgrade, which is a deadlock
     DOWNGRADE = 10
-    RELEASE = 11  #: of the last turn
-    RELEASE_ONE = 12  #: of one of several turns
+    RELEASE = 11  #: releases the last acquisition
+    RELEASE_ONE = 12  #: releases one of several reentrant acquisitions
     CANCEL = 13  #: the client cancels the wait
-    GRANT = 14  #: the wait is first in the queue, and the lock is free for it
+    GRANT = 14  #: the wait is first in the queue and the lock is available
     TIMEOUT = 15
-    DEADLOCK = 16  #: the owner's wait is ended to resolve a deadlock
-    LOSE = 17  #: the lease ran out
+    DEADLOCK = 16  #: the owner's wait is aborted to resolve a deadlock
+    LOSE = 17  #: the lease expired
     CLOSE = 18  #: the client closed the lease
-    END = 19  #: the session has ended; holds end with their leases
-    BREAK = 20  #: an operator takes the lock from the owner
+    END = 19  #: the session has ended; holds last until their leases expire
+    BREAK = 20  #: an operator force-releases the lock
 
 
 class Transition(NamedTuple):
-    """The state after an event, and the outcome of the request that the event concerns."""
+    """The state after an event, and the outcome of the affected request."""
 
     to: OwnerState
-    outcome: LockOutcome | None = None  #: None: the client is told nothing
-    refusal: str = ""  #: why the request is refused; the text follows the lock's name
+    outcome: LockOutcome | None = None  #: None if the client is not notified
+    refusal: str = ""  #: the reason for a rejection, worded to follow the lock's name
 
 
 HOLDING = (OwnerState.SHARED, OwnerState.EXCLUSIVE, OwnerState.PERMIT, OwnerState.UPGRADES)
@@ -102,7 +101,7 @@ def _moves() -> dict[tuple[OwnerState, OwnerEvent], Transition]:
         for state in states:
             moves[state, event] = Transition(state, refusal=text)
 
-    # The owner asks for a lock that it neither holds nor waits for.
+    # The owner requests a lock that it neither holds nor waits for.
     for held, waits, acquire, wait in (
         (s.SHARED, s.WAITS_SHARED, e.ACQUIRE_SHARED, e.AWAIT_SHARED),
         (s.EXCLUSIVE, s.WAITS_EXCLUSIVE, e.ACQUIRE_EXCLUSIVE, e.AWAIT_EXCLUSIVE),
@@ -115,7 +114,7 @@ def _moves() -> dict[tuple[OwnerState, OwnerEvent], Transition]:
         refuse(asked_alike, acquire, _ALREADY)
     put((s.FREE,), e.TRY, Transition(s.FREE, out.BUSY))
 
-    # The owner acquires a lock that it holds already.
+    # The owner acquires a lock that it already holds.
     put((s.SHARED, s.EXCLUSIVE, s.UPGRADES), e.ACQUIRE_SHARED)
     put((s.EXCLUSIVE,), e.ACQUIRE_EXCLUSIVE)
     put((s.PERMIT,), e.ACQUIRE_PERMIT)
@@ -143,7 +142,7 @@ def _moves() -> dict[tuple[OwnerState, OwnerEvent], Transition]:
         refuse((s.FREE,), event, _NOT_YOURS)
         refuse(_QUEUED, event, _AWAITED)
 
-    # A wait ends; a hold that the owner had before stays.
+    # The wait ends, but an existing hold is kept.
     for event, outcome in (
         (e.CANCEL, out.CANCELLED),
         (e.TIMEOUT, out.TIMEOUT),

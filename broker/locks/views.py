@@ -1,7 +1,6 @@
-"""Answers to people who inspect locks; the leader of the locks' shard makes them.
+"""Read-only queries for inspecting locks, served by the leader of their shard.
 
-A page ends at the first of three limits: the locks on the page, the locks examined, and the length
-of the texts to show.
+A page ends when it reaches any of three limits: locks returned, locks examined, or total text size.
 """
 
 from __future__ import annotations
@@ -19,21 +18,21 @@ from broker.wire import locks as wire
 from broker.wire.base import converted
 
 PAGE_CHARACTERS: Final = 256 << 10
-"""Approximate limit for the characters of names and notes on one page."""
+"""Approximate limit on the characters of names and notes in one page."""
 
 STEPS_MAX: Final = 1000
-"""Approximate limit for the cycles of deadlocks in one answer."""
+"""Approximate limit on the total deadlock cycle steps in one response."""
 
 
 class ViewContext(NamedTuple):
-    """What a view needs besides the locks."""
+    """The context needed to build lock views."""
 
     shard: int
     now_ms: int
-    party: Callable[[int, int], wire.Party]  #: (session, agent) -> who that is
+    party: Callable[[int, int], wire.Party]  #: (session, agent) -> client details
 
     def ago(self, ms: int) -> int:
-        """How long ago that was. An entry's time may be ahead of this clock."""
+        """Return the time elapsed since `ms`, or 0 if that timestamp is ahead of this clock."""
         return max(0, self.now_ms - ms)
 
 
@@ -41,29 +40,29 @@ UNNAMED: Final = ViewContext(0, 0, lambda session, agent: wire.Party(session=ses
 
 
 class LockViews:
-    """Answers `LocksQuestion`, `LockQuestion` and `WaitsQuestion`: a page, a lock, the graph."""
+    """Serves the queries for a page of locks, a single lock and the wait-for graph."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def register(self, questions: Questions) -> None:
-        """Register the questions. Each may take some milliseconds, so a turn answers only one."""
+        """Register the queries. Each can take milliseconds, so only one runs per loop iteration."""
         questions.register(wire.LIST, wire.LocksQuestion, self.page, WEIGHT_PER_TURN)
         questions.register(wire.SHOW, wire.LockQuestion, self.show, WEIGHT_PER_TURN)
         questions.register(wire.WAITS, wire.WaitsQuestion, self.waits, WEIGHT_PER_TURN)
 
     def page(self, view: View, question: wire.LocksQuestion) -> wire.LockPage:
-        """A page of locks."""
+        """Return a page of locks."""
         return page_of(view.machine[LockMachine].registry, question, self._look(view))
 
     def show(self, view: View, question: wire.LockQuestion) -> wire.LockView | None:
-        """One lock; None: the lock is not in use."""
+        """Return one lock, or None if it is not in use."""
         registry = view.machine[LockMachine].registry
         lock = registry.lock(question.vhost, question.domain, question.name)
         return None if lock is None else lock_view(lock, wire.SHOWN_MAX, self._look(view))
 
     def waits(self, view: View, question: wire.WaitsQuestion) -> wire.Waits:
-        """The shard's part of the wait-for graph, and its latest deadlocks."""
+        """Return the shard's part of the wait-for graph and its recent deadlocks."""
         registry = view.machine[LockMachine].registry
         found = waits_of(registry, question.vhost, question.domain, self._look(view))
         return wire.Waits(
@@ -109,7 +108,7 @@ class LockViews:
 def lock_view(
     lock: LockEntry, most: int | None = None, look: ViewContext = UNNAMED
 ) -> wire.LockView:
-    """The view of a lock. most: how many holders, and how many waiters, to show; None: all."""
+    """Return a lock's view with at most `most` holders and `most` waiters, or all if None."""
     first, waits = lock.next, lock.waits()
     return converted(
         wire.LockView,
@@ -151,9 +150,9 @@ def page_of(
     look: ViewContext = UNNAMED,
     looks: int = wire.LOCKS_LOOKED_MAX,
 ) -> wire.LockPage:
-    """The first locks behind `question.after`, by domain and name.
+    """Return the page of locks after `question.after`, ordered by domain and name.
 
-    looks: most locks to examine; if there is a filter, a page may be empty.
+    At most `looks` locks are examined, so a filtered page may be empty.
     """
     found: list[wire.LockView] = []
     room = PAGE_CHARACTERS
@@ -169,9 +168,9 @@ def page_of(
 
 
 def _keys(registry: LockRegistry, question: wire.LocksQuestion) -> Iterator[tuple[str, str]]:
-    """The locks to examine, in order, without those that cannot have the prefix.
+    """Yield the (domain, name) pairs to examine, in order, skipping those without the prefix.
 
-    If no lock of a domain has the prefix, the name "" stands for the cost of examining the domain.
+    A domain without any match yields the name "", so that examining it counts toward the limit.
     """
     vhost = question.vhost
     begins, behind = ("", None) if question.after is None else question.after
@@ -200,10 +199,10 @@ def _keys(registry: LockRegistry, question: wire.LocksQuestion) -> Iterator[tupl
 def waits_of(
     registry: LockRegistry, vhost: str, domain: str | None = None, look: ViewContext = UNNAMED
 ) -> Iterator[wire.WaitEdge]:
-    """Which owner waits for which other; domain: None: in all domains.
+    """Yield the edges of the wait-for graph in one domain, or in all if `domain` is None.
 
-    For each wait there is one edge for each holder that blocks it, and one for the last earlier
-    wait that blocks it. There may be very many edges, so take only some.
+    Each wait has an edge to every holder that blocks it and to the nearest blocking wait ahead of
+    it. There can be very many edges, so callers should limit them.
     """
     seen: dict[LockEntry, None] = {}
     for waits in registry.waits.values():
@@ -217,7 +216,7 @@ def waits_of(
 
 
 def _edges(lock: LockEntry, look: ViewContext) -> Iterator[wire.WaitEdge]:
-    last: Wait | None = None  # the wait before this one; `last_writer` blocks readers
+    last: Wait | None = None  # the previous wait; readers are only blocked by `last_writer`
     last_writer: Wait | None = None
     for wait in lock.waits():
         reads = wait.mode is wire.Mode.SHARED
@@ -248,7 +247,7 @@ def _edge(look: ViewContext, wait: Wait, blocker: LockHold | Wait, token: int) -
 
 
 def mode_word(mode: int) -> str:
-    """The name of a mode: shared, exclusive or permit."""
+    """Return the name of a mode: shared, exclusive or permit."""
     return wire.Mode(mode).name.lower()
 
 
