@@ -1,11 +1,11 @@
-"""Match the headers of a message with the arguments of a binding to a headers exchange.
+"""Matches message headers against the arguments of a binding to a headers exchange.
 
-x-match       all (the default)          any              all-with-x     any-with-x
-    asks for      every field                one or more      as without `-with-x`, and fields
-                  but those that begin with `x-`              that begin with `x-` count too
+    x-match     all (the default)       any                all-with-x, any-with-x
+    requires    every field             at least one       the same, but fields starting
+                (fields starting with `x-` are ignored)    with `x-` are included
 
-If a field is None in the binding, the message must have this field, with any value. Otherwise
-type and value must be the same, as AMQP compares them.
+If a field is None in the binding, the message must have that header with any value. Otherwise the
+type and value must be equal by AMQP's rules.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ MATCHES = ("all", "any", "all-with-x", "any-with-x")
 
 
 class Condition(NamedTuple):
-    """The headers that one binding asks for."""
+    """The headers that a binding requires."""
 
     every: bool
     fields: tuple[tuple[str, object], ...]
 
     def holds(self, headers: Mapping[str, object]) -> bool:
-        """Whether a message with these headers meets the condition."""
+        """Return whether the given message headers satisfy the condition."""
         found = (_has(headers, name, value) for name, value in self.fields)
         return all(found) if self.every else any(found)
 
 
 def condition_of(arguments: Arguments | None) -> Condition:
-    """Return the condition in a binding's arguments, which `condition_fault` has checked."""
+    """Parse a binding's arguments, which must have passed `condition_fault`."""
     arguments = arguments or {}
     match = arguments.get("x-match", "all")
     return Condition(
@@ -46,7 +46,7 @@ def condition_of(arguments: Arguments | None) -> Condition:
 
 
 def condition_fault(arguments: Arguments | None) -> str:
-    """Return what is wrong with a binding's arguments; "" if nothing is."""
+    """Return an error for invalid binding arguments, or "" if they are valid."""
     match = (arguments or {}).get("x-match", "all")
     if type(match) is not str:
         return f"argument 'x-match' must be a string, not {word_for(match)}"
@@ -54,7 +54,7 @@ def condition_fault(arguments: Arguments | None) -> str:
 
 
 def no_headers() -> Mapping[str, object]:
-    """Return the headers of a message that has none."""
+    """Return an empty mapping, for messages without headers."""
     return {}
 
 

@@ -1,4 +1,4 @@
-"""Lists of exchanges, bindings and policies for the operation `Inspect`."""
+"""Lists exchanges, bindings and policies for the `Inspect` operation."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ FILTERS = {
     "policies": ("vhost",),
     "arguments": ("vhost",),
 }
-"""What can be listed, and by which fields a list can be filtered."""
+"""The available listings and the fields by which each can be filtered."""
 
 
 def filter_fault(what: str, arguments: c.Arguments | None) -> str:
-    """Return what is wrong with a request for a list; "" if nothing is."""
+    """Return an error for an invalid listing filter, or "" if it is valid."""
     for name, value in (arguments or {}).items():
         if name not in FILTERS[what]:
             return f"argument '{name}' is none of {', '.join(FILTERS[what])}"
@@ -32,8 +32,7 @@ def filter_fault(what: str, arguments: c.Arguments | None) -> str:
 
 
 def listed(topology: Topology, what: str, arguments: c.Arguments | None) -> list[Any]:
-    """Return the list as plain data, filtered by these arguments. `filter_fault` has checked
-    them."""
+    """Return a listing as plain data, filtered by `arguments`, which must pass `filter_fault`."""
     wanted = arguments or {}
     vhosts = [wanted["vhost"]] if "vhost" in wanted else topology.vhosts()
     rows: list[Any] = []
@@ -65,7 +64,7 @@ def _bindings(topology: Topology, vhost: str) -> Iterator[BindingStatus]:
 
 
 def _whole_arguments(topology: Topology, vhost: str) -> Iterator[WholeArguments]:
-    """Yield those that the other lists cannot show whole."""
+    """Yield the complete arguments of declarations that the other listings show only in part."""
     declared: list[tuple[str, tuple[str, ...], c.Arguments | None]] = [
         ("exchange", (each.name,), each.arguments) for each in topology.exchanges(vhost)
     ]

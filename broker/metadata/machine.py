@@ -1,23 +1,25 @@
-"""The state machine for cluster metadata: exchanges, queues, policies, sessions, users, nodes.
+"""The state machine for cluster metadata: exchanges, queues, policies, sessions, users and nodes.
+
+Nodes:
 
            add              promote                remove
     (new) -----> JOINING ------------> MEMBER ---------------> LEAVING ---settled---> REMOVED
-                    |     disk known   (founders begin here)     ^
+                    |     disk known   (founders start here)     ^
                     +-------------------- remove ----------------+
 
-`version` counts the changes. All Raft groups follow the newest version. `settled` is the version
-that all of them have reached. The next change waits until both are equal. Only a removal need not
-wait: otherwise a node that dies while it joins could never be removed.
+`version` counts membership changes, and `settled` is the version that all Raft groups have reached.
+A new change must wait until the two are equal. Removals are exempt, because otherwise a node that
+dies while joining could never be removed. Node names are never reused, since a node's votes are
+tied to its name.
 
-A node's name is never used again, because the votes of that node belong to the name.
+Sessions:
 
-    open ------> epoch 1 --- resume, anywhere ---> epoch 2 --- ... --- close ---> (gone)
+    open ------> epoch 1 --- resume on any node ---> epoch 2 --- ... --- close ---> (deleted)
 
-The epoch grows with each resume. So an expiry that was proposed before a resume has an older epoch,
-and is ignored.
+Each resume increments the epoch, so an expiry that was proposed before the resume is ignored.
 
-All metadata is on shard 0, and every node has a copy of that shard. On other shards this machine is
-empty.
+All metadata is stored in shard 0, which is replicated to every node. In other shards this machine
+is empty.
 """
 
 from __future__ import annotations
@@ -48,10 +50,10 @@ _access = msgspec.msgpack.Decoder(AccessState)
 
 
 class MetadataMachine(Machine):
-    """The metadata of the cluster, on shard 0.
+    """The cluster's metadata, stored in shard 0.
 
-    `topology`, `registry`, `members` and `access` stay the same objects as long as this machine
-    exists.
+    `topology`, `registry`, `members` and `access` are never replaced, so callers may keep
+    references to them.
     """
 
     def __init__(self, context: Context) -> None:
@@ -107,8 +109,7 @@ class MetadataMachine(Machine):
     # --- sessions -------------------------------------------------------------------------
 
     def admits(self, session: int) -> bool:
-        """Whether this session exists. Other shards learn from `SessionDown` that a session has
-        ended."""
+        """Return whether a session exists. Always true in other shards, which use `SessionDown`."""
         return self._context.shard != 0 or session in self.registry
 
     def _open_session(self, command: c.SessionOpen) -> None:
@@ -139,7 +140,7 @@ class MetadataMachine(Machine):
     # --- users and topology ---------------------------------------------------------------
 
     def _permit(self, command: Command) -> Refusal | None:
-        """Change the users, or whether clients must log in."""
+        """Apply a command that changes users or turns security on or off."""
         changed = self.access.changed
         refusal = self._permissions[type(command)](command)
         if self.access.changed != changed:
@@ -147,10 +148,9 @@ class MetadataMachine(Machine):
         return refusal
 
     def answer_again(self, command: Any, answer: Remembered) -> Remembered | None:
-        """Return None if a queue declaration has to be done again, else the remembered answer.
+        """Return the remembered response to a repeated command, or None to execute it again.
 
-        The queue of a `QueueDeclare` may be removed before the client has used it. Then the
-        declaration is void.
+        A `QueueDeclare` is executed again if its queue was removed before the client could use it.
         """
         if not (
             isinstance(command, c.QueueDeclare) and command.gone and isinstance(answer, fx.Reply)
@@ -167,10 +167,10 @@ class MetadataMachine(Machine):
         return done
 
     def _declare(self, command: c.ClientCommand) -> Answer:
-        """Declare, bind, delete, pause or govern something in the virtual host of the session."""
+        """Apply a topology command in the virtual host of the command's session."""
         caller = self.registry.get(command.session)
         if caller is None:
-            return None  # session 0: the broker declares nothing
+            return None  # session 0 is the broker itself, which never declares anything
         version = self.topology.version
         done = self._declarations[type(command)](caller.vhost, command)
         if self.topology.version != version:

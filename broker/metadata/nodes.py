@@ -1,4 +1,4 @@
-"""The list of nodes on shard 0: who belongs to the cluster, who joins and who leaves."""
+"""The node list in shard 0: the cluster's members and the nodes that are joining or leaving."""
 
 from __future__ import annotations
 
@@ -10,81 +10,80 @@ import msgspec
 from broker.wire import commands as c
 
 NODES_MAX = 64
-"""Most nodes of a cluster, without removed ones. This must be the same on every replica, for
-ever."""
+"""Maximum number of nodes, excluding removed ones. Never change it: all replicas must agree."""
 
 
 class NodeState(str, Enum):
     """The state of a node in the cluster."""
 
-    JOINING = "joining"  #: has a copy of shard 0, and no vote
-    MEMBER = "member"  #: votes on shard 0, and keeps its share of the other shards
-    LEAVING = "leaving"  #: hands its shards over to others
-    REMOVED = "removed"  #: has no part in the cluster any more
+    JOINING = "joining"  #: has a nonvoting replica of shard 0
+    MEMBER = "member"  #: votes in shard 0 and holds its share of the other shards
+    LEAVING = "leaving"  #: its replicas are moving to other nodes
+    REMOVED = "removed"  #: no longer part of the cluster
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A node in the list."""
+    """An entry in the node list."""
 
     name: str
     host: str
-    port: int  #: for peers
+    port: int  #: the peer port
     state: NodeState
-    disk: bytes = b""  #: id of the disk at the first contact; b"" before that
+    disk: bytes = b""  #: disk ID at first contact; b"" until then
     founder: bool = False
-    changed: int = 0  #: the version that brought the node into its state
-    drained: bool = False  #: the node leads no shards while others can
-    zone: str = ""  #: what may fail together with the node; "": nothing else
+    changed: int = 0  #: the list version at which the node entered its state
+    drained: bool = False  #: the node leads no shards as long as others can
+    zone: str = ""  #: failure domain; "" if the node fails independently
 
 
 class MembersState(msgspec.Struct, frozen=True, array_like=True):
-    """The list in a checkpoint."""
+    """The checkpoint form of the node list."""
 
     version: int = 0
     settled: int = 0
     nodes: list[NodeRecord] = []
-    leaders: tuple[tuple[int, str], ...] = ()  #: (shard, node), as operators chose them
+    leaders: tuple[tuple[int, str], ...] = ()  #: (shard, node) pairs chosen by operators
     even: bool = False  #: see `Members.even`
 
 
 class Members:
-    """The list of nodes. A command that does not fit the list any more changes nothing."""
+    """The node list. Commands that no longer apply to its current state are ignored."""
 
     def __init__(self) -> None:
-        self.version = 0  #: 0 until the cluster is founded
+        self.version = 0  #: 0 until the cluster has been created
         self.settled = 0
-        self.revision = 0  #: grows with every change of this object; not part of the state
+        self.revision = 0  #: incremented on every change; not replicated
         self._nodes: dict[str, NodeRecord] = {}
         self.leaders: dict[int, str] = {}
-        """By shard: the node that an operator chose to lead it, if it is well."""
-        self.even = False  #: copies are placed as evenly as those of nodes in zones
+        """For each shard, the node that an operator chose as its preferred leader."""
+        self.even = False  #: replicas use the even placement that clusters with zones use
 
     # --- views ----------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[NodeRecord]:
-        """Yield all nodes that ever were in the list, the oldest first."""
+        """Yield all current and former nodes, oldest first."""
         return iter(self._nodes.values())
 
     def get(self, name: str) -> NodeRecord | None:
         return self._nodes.get(name)
 
     def in_state(self, *states: NodeState) -> list[NodeRecord]:
-        """Return the nodes in one of these states, the oldest first."""
+        """Return the nodes in any of the given states, oldest first."""
         return [node for node in self._nodes.values() if node.state in states]
 
     @property
     def present(self) -> list[NodeRecord]:
-        """All nodes that are not removed."""
+        """All nodes that have not been removed."""
         return [node for node in self._nodes.values() if node.state is not NodeState.REMOVED]
 
     def is_settled(self) -> bool:
-        """Whether all Raft groups have reached the newest version."""
+        """Return whether all Raft groups have reached the current version."""
         return self.settled == self.version
 
     # --- commands -------------------------------------------------------------------------
 
     def found(self, command: c.ClusterFound) -> None:
-        """Begin the list with the founding nodes, once."""
+        """Initialize the list with the founding nodes, unless it already exists."""
         if self.version:
             return
         for name, host, port in command.nodes:
@@ -130,9 +129,9 @@ class Members:
             self._turn(node, NodeState.LEAVING)
 
     def seen(self, command: c.NodeSeen) -> None:
-        """Record a contact: the first one fixes the disk, later ones may change the address.
+        """Record a node's disk ID on first contact, and update its address on later contacts.
 
-        A contact with another disk changes nothing.
+        A contact with a different disk ID is ignored.
         """
         node = self._nodes.get(command.name)
         if node is None or node.state is NodeState.REMOVED or not command.disk:
@@ -145,8 +144,7 @@ class Members:
         self.revision += 1
 
     def settle(self, command: c.ClusterSettle) -> None:
-        """Note that all groups have reached this version. Nodes that were leaving are removed
-        now."""
+        """Record that all groups have reached this version, and mark leaving nodes as removed."""
         if command.version != self.version:
             return
         self.settled = self.version
@@ -155,14 +153,14 @@ class Members:
         self.revision += 1
 
     def drain(self, command: c.NodeDrain) -> None:
-        """Let a node lead nothing, or its share again. Its copies stay, and so does the version."""
+        """Drain or undrain a node. This moves no replicas and doesn't change the version."""
         node = self._nodes.get(command.name)
         if node is not None:
             self._nodes[node.name] = msgspec.structs.replace(node, drained=command.drained)
             self.revision += 1
 
     def choose_leaders(self, command: c.LeadersChoose) -> None:
-        """Note who should lead these shards."""
+        """Set or clear the preferred leader of the given shards."""
         for shard in command.shards:
             self.leaders.pop(shard, None)
             if command.name in self._nodes:
@@ -170,7 +168,7 @@ class Members:
         self.revision += 1
 
     def set_zones(self, command: c.ZonesSet) -> None:
-        """Note the zones of some nodes."""
+        """Record the zones of the given nodes."""
         if command.version != self.version or not self.is_settled():
             return
         for name, zone in command.zones:
@@ -180,7 +178,7 @@ class Members:
         self._next()
 
     def spread_copies(self, command: c.CopiesSpread) -> None:
-        """Place copies evenly from now on."""
+        """Switch to even replica placement."""
         if command.version == self.version and (self.is_settled() or self.version == 1):
             self.even = True
             self._next()
@@ -192,13 +190,13 @@ class Members:
         return MembersState(self.version, self.settled, nodes, leaders, self.even)
 
     def load(self, state: MembersState) -> None:
-        """Replace the list by that of a checkpoint."""
+        """Restore the node list from a checkpoint."""
         self.version, self.settled = state.version, state.settled
         self._nodes = {node.name: node for node in state.nodes}
         self.leaders, self.even = dict(state.leaders), state.even
         self.revision += 1
 
-    # --- indexes --------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------
 
     def _turn(self, node: NodeRecord, state: NodeState) -> None:
         self._nodes[node.name] = msgspec.structs.replace(

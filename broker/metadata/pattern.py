@@ -1,18 +1,18 @@
-r"""Regular expressions for the names in policies, with the same result on every replica.
+r"""A deterministic regular expression engine for the name patterns of policies.
 
-A pattern matches a name if it matches any part of the name. `^` and `$` fix the beginning and the
-end. This part of the usual notation is supported, with its usual meaning:
+A pattern matches if it matches any part of the name; use `^` and `$` to anchor it. This subset of
+the usual syntax is supported:
 
-    a  .  [a-z_]  [^0-9]  \\.           one character
-    \\d \\w \\s \\D \\W \\S               one of a class; digits, letters and spaces are ASCII's
+    a  .  [a-z_]  [^0-9]  \.          one character
+    \d \w \s \D \W \S                 character classes, ASCII only
     x*  x+  x?  x*?  x+?  x??
     (x|y)  (?:x)  x|y
-    ^  $                              at the ends of a pattern or of its alternatives x|y
+    ^  $                              only at the ends of a top-level alternative
 
-Python's own regular expressions are not used, because some patterns take exponential time, and
-because they differ between versions of Python. Here a pattern becomes a nondeterministic
-automaton (Glushkov's, with one bit for each character of the pattern). So a match takes at most
-the length of the name times the length of the pattern.
+Python's `re` is not used because some patterns take exponential time and because its behavior
+differs between Python versions, which could make replicas diverge. A pattern is compiled to a
+Glushkov automaton with one bit per character position, so matching takes time proportional to the
+name's length times the pattern's length.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 PATTERN_BYTES_MAX = 255
-"""Most bytes of a pattern, in UTF-8."""
+"""Maximum size of a pattern in UTF-8."""
 
 GROUPS_MAX = 20
-"""Most groups within one another. Each level takes some of the parser's stack."""
+"""Maximum nesting depth of groups, which bounds the parser's recursion."""
 
 REMEMBERED_MAX = 1024
-"""Most steps that an automaton remembers. At this limit it forgets all of them."""
+"""Maximum number of cached transitions per automaton. At the limit, the cache is cleared."""
 
 _LAST = 0x10FFFF
 _CLASSES = {
@@ -42,7 +42,7 @@ _SPECIAL = frozenset("\\.[]()*+?{}|^$")
 
 
 class PatternFault(ValueError):
-    """A pattern is not valid. The text says what is wrong, and where."""
+    """A pattern is invalid. The message gives the reason and the position."""
 
 
 class _Set(NamedTuple):
@@ -56,15 +56,15 @@ class _Set(NamedTuple):
         return any(low <= code <= high for low, high in self.ranges) != self.negated
 
     def example(self) -> str:
-        """Return a character of the set, preferably a readable one; "" if none is found."""
+        """Return a character in the set, preferably a readable one, or "" if none is found."""
         candidates = ("x", "0", "-", *(chr(low) for low, _ in self.ranges))
         return next(filter(self.has, candidates), "")
 
 
 class _PatternPart(NamedTuple):
-    """A part of a pattern: the positions at which it may begin and end, as bits."""
+    """A subexpression, as bit masks of the positions at which it can start and end."""
 
-    empty: bool  #: whether the part matches the empty text
+    empty: bool  #: whether it matches the empty string
     first: int
     last: int
 
@@ -74,16 +74,16 @@ _NOTHING = _PatternPart(True, 0, 0)
 
 @dataclass(slots=True)
 class _Alternative:
-    """One alternative between the outermost bars of a pattern, with its own automaton."""
+    """One top-level alternative of a pattern, with its own automaton."""
 
     part: _PatternPart
     sets: list[_Set]
     follow: list[int]  #: position -> positions that may come next
     from_start: bool
     to_end: bool
-    prefix: str = ""  #: every matching name begins with this, so most other names fail at once
+    prefix: str = ""  #: required literal prefix, which rejects most names quickly
     steps: dict[int, dict[str, int]] = field(default_factory=dict)
-    """State -> character -> state."""
+    """Transition cache: state -> character -> next state."""
     remembered: int = 0
 
     def __post_init__(self) -> None:
@@ -91,7 +91,7 @@ class _Alternative:
             self.prefix = self._prefix()
 
     def _prefix(self) -> str:
-        """Return the characters with which every match must begin."""
+        """Return the literal prefix that every match must start with."""
         found, reach = "", self.part.first
         while reach and not reach & (reach - 1):
             at = reach.bit_length() - 1
@@ -105,7 +105,7 @@ class _Alternative:
         return found
 
     def example(self) -> str:
-        """Return a short, non-empty text for this alternative, by a breadth-first search."""
+        """Return a short nonempty string that matches, found by breadth-first search."""
         visited, paths = 0, deque([("", self.part.first)])
         while paths:
             text, reach = paths.popleft()
@@ -118,7 +118,7 @@ class _Alternative:
         return ""
 
     def is_in(self, name: str) -> bool:
-        """Whether this alternative matches a part of the name."""
+        """Return whether this alternative matches any part of the name."""
         first, last = self.part.first, self.part.last
         if self.part.empty and not (self.from_start and self.to_end and name):
             return True
@@ -138,8 +138,7 @@ class _Alternative:
         return bool(at & last)
 
     def _step(self, state: int, character: str) -> int:
-        """Return the positions after one more character. The high bits of `state` begin a match
-        here."""
+        """Compute and cache the next state. The high bits of `state` start a new match here."""
         if self.remembered >= REMEMBERED_MAX:
             self.steps.clear()
             self.remembered = 0
@@ -157,27 +156,27 @@ class _Alternative:
 
 
 class Pattern:
-    """A compiled pattern, to match many names."""
+    """A compiled pattern."""
 
     def __init__(self, text: str) -> None:
-        """Raise `PatternFault` if the text is not a valid pattern."""
+        """Compile a pattern. Raise `PatternFault` if it is invalid."""
         length = len(text.encode("utf-8", "surrogatepass"))
         if length > PATTERN_BYTES_MAX:
             raise PatternFault(f"has {length} bytes; {PATTERN_BYTES_MAX} are allowed")
         self._alternatives = _PatternParser(text).alternatives()
 
     def matches(self, name: str) -> bool:
-        """Whether the pattern matches the name or any part of it."""
+        """Return whether the pattern matches any part of the name."""
         return any(alternative.is_in(name) for alternative in self._alternatives)
 
     def example(self) -> str:
-        """Return a short name that the pattern matches; "" if none is found."""
+        """Return a short name that the pattern matches, or "" if none is found."""
         names = (alternative.example() for alternative in self._alternatives)
         return next((name for name in names if name and self.matches(name)), "")
 
 
 class _PatternParser:
-    """A parser that reads a pattern from left to right. Each method reads one kind of element."""
+    """A recursive descent parser for patterns."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -223,7 +222,7 @@ class _PatternParser:
         self._at += 1
         if sign != "?":
             self._lead(part.last, part.first)
-        self._take("?")  # lazy or not, the same names match
+        self._take("?")  # lazy and greedy quantifiers match the same names
         return part if sign == "+" else part._replace(empty=True)
 
     def _lead(self, sources: int, targets: int) -> None:
@@ -289,7 +288,7 @@ class _PatternParser:
         return _Set(((first, last),))
 
     def _of_bracket(self) -> _Set:
-        """Read one character or class between brackets."""
+        """Parse one character or class inside brackets."""
         sign = self._peek()
         if not sign:
             raise self._fault("stands where the brackets must end with ']'")

@@ -1,7 +1,7 @@
-"""The policies of one virtual host: settings for queues and exchanges, chosen by their names.
+"""The policies of one virtual host, which apply settings to queues and exchanges by name.
 
-At most one policy applies to a queue or an exchange. It is the policy with the highest priority of
-those whose pattern matches the name. Of equal priorities the first by name applies.
+At most one policy applies to a queue or exchange: the matching policy with the highest priority.
+Ties are broken by policy name.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from broker.wire.status import PolicyStatus
 QUEUES, EXCHANGES, ALL = "queues", "exchanges", "all"
 APPLY_TO = (QUEUES, EXCHANGES, ALL)
 ALTERNATE = "alternate-exchange"
-"""The only setting of exchanges, as an argument and in a policy.
+"""The only exchange setting, available both as an argument and in a policy.
 
-It names the exchange that gets the messages that match no binding.
+It names the exchange that receives messages that match no binding.
 """
 
 
 @dataclass(slots=True)
 class Policies:
-    """All policies of a virtual host, and their order of precedence."""
+    """The policies of a virtual host, ranked by precedence."""
 
     _records: dict[str, PolicyRecord] = field(default_factory=dict)
     _ranked: list[tuple[Pattern, PolicyRecord]] = field(default_factory=list)
@@ -40,36 +40,36 @@ class Policies:
         return len(self._records)
 
     def __iter__(self) -> Iterator[PolicyRecord]:
-        """Yield the policies by name."""
+        """Yield the policies sorted by name."""
         return map(itemgetter(1), sorted(self._records.items()))
 
     def get(self, name: str) -> PolicyRecord | None:
         return self._records.get(name)
 
     def put(self, record: PolicyRecord) -> None:
-        """Add a policy, or replace the one with this name. Its pattern must be valid."""
+        """Add a policy or replace the one with the same name. Its pattern must be valid."""
         self.remove(record.name)
         self._records[record.name] = record
         self._ranked.append((Pattern(record.pattern), record))
         self._ranked.sort(key=lambda each: precedence(each[1]))
 
     def remove(self, name: str) -> bool:
-        """Remove a policy; return whether there was one."""
+        """Remove a policy and return whether it existed."""
         if self._records.pop(name, None) is None:
             return False
         self._ranked = [each for each in self._ranked if each[1].name != name]
         return True
 
     def matches(self, policy: str, name: str) -> bool:
-        """Whether the pattern of an existing policy matches a name."""
+        """Return whether the named policy's pattern matches `name`."""
         return any(each.name == policy and pattern.matches(name) for pattern, each in self._ranked)
 
     def of_queue(self, name: str) -> PolicyRecord | None:
-        """Return the policy that applies to a queue with this name; None if none does."""
+        """Return the policy that applies to the named queue, or None."""
         return self._first(name, EXCHANGES)
 
     def of_exchange(self, name: str) -> PolicyRecord | None:
-        """Return the policy that applies to an exchange with this name; None if none does."""
+        """Return the policy that applies to the named exchange, or None."""
         return self._first(name, QUEUES)
 
     def _first(self, name: str, but: str) -> PolicyRecord | None:
@@ -80,12 +80,12 @@ class Policies:
 
 
 def precedence(policy: PolicyRecord | PolicyStatus) -> tuple[int, str]:
-    """Return the sort key of a policy. Of the policies that match a name, the first applies."""
+    """Return a policy's sort key. Among matching policies, the first in this order applies."""
     return -policy.priority, policy.name
 
 
 def policy_fault(command: PolicySet) -> str:
-    """Return what is wrong with a policy, with the name of the field; "" if nothing is."""
+    """Return an error that names a policy's invalid field, or "" if the policy is valid."""
     if not command.name:
         return "name of a policy is empty"
     if command.apply_to not in APPLY_TO:
@@ -96,7 +96,7 @@ def policy_fault(command: PolicySet) -> str:
         return "settings of a policy are empty: name at least one"
     for name, value in command.settings.items():
         if command.has_limits and name in KEY_SETTINGS:
-            continue  # the client's node has checked it
+            continue  # already validated by the client's node
         if fault := _setting_fault(command.apply_to, name, value):
             return fault
     try:
@@ -107,16 +107,17 @@ def policy_fault(command: PolicySet) -> str:
 
 
 def alternate_fault(value: object) -> str:
-    """Return what is wrong with the name of an alternate exchange; "" if nothing is."""
+    """Return an error for an invalid alternate exchange name, or "" if it is valid."""
     return "" if type(value) is str else f"must be a string, not {word_for(value)}"
 
 
 def settings_under(
     arguments: Arguments | None, policy: PolicyRecord | None, *, has_limits: bool
 ) -> QueueSettings:
-    """Return the settings of a queue from its arguments and its policy. Both were checked before.
+    """Combine a queue's arguments and policy, both already validated, into its settings.
 
-    has_limits: all nodes know the limits of `key_limits.py`. Until then they have no effect.
+    The limits in `key_limits.py` take effect only if `has_limits` is true, which means that all
+    nodes support them.
     """
     settings = {} if policy is None else policy.settings
     others = (ALTERNATE, *KEY_SETTINGS)
@@ -129,7 +130,7 @@ def settings_under(
 
 
 def alternate_under(arguments: Arguments | None, policy: PolicyRecord | None) -> str | None:
-    """Return the name of an exchange's alternate exchange; None if it has none."""
+    """Return the alternate exchange set by an exchange's arguments or policy, or None."""
     for settings in (arguments, policy and policy.settings):
         alternate = (settings or {}).get(ALTERNATE)
         if isinstance(alternate, str):

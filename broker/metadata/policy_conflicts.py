@@ -37,14 +37,15 @@ class PolicyConflict(msgspec.Struct, frozen=True, kw_only=True):
 
     vhost: str
     policy: str
-    shadowed_by: str  #: the policy that applies instead; "": declared arguments take precedence
+    shadowed_by: str  #: the policy that applies instead; "" if declared arguments do
     settings: dict[str, Any]  #: the settings of `policy` that have no effect
     kind: Kind
     names: list[str]  #: all affected queues or exchanges
-    exists: bool = True  #: false: the policy matches nothing yet, and `names` has examples
+    exists: bool = True  #: false if nothing matches yet, in which case `names` has examples
     is_override: bool = False
-    """A higher priority or an argument gives each of the settings another value, which is usually
-    intended. False: a setting is lost, or the order of the policy names decides."""
+    """True if a higher priority or an argument replaces every setting, which is usually intended.
+    False if a setting is lost or the order of the policy names decides.
+    """
 
     def __str__(self) -> str:
         names = ", ".join(f"'{name}'" for name in self.names)
@@ -78,7 +79,7 @@ class PolicyResolver:
         return [resource for resource, policies in self._matches if policies[:1] == [policy]]
 
     def conflicts(self) -> list[PolicyConflict]:
-        """Return all conflicts. Resources with the same conflict are listed together."""
+        """Return all conflicts, grouping the resources that have the same conflict."""
         examples = [(each, self._matching(each)) for each in self._examples()]
         grouped: dict[tuple[object, ...], PolicyConflict] = {}
         for resource, policies in (*self._matches, *examples):
@@ -101,7 +102,7 @@ class PolicyResolver:
         ]
 
     def _examples(self) -> Iterator[Resource]:
-        """Yield a resource for each policy that matches none.
+        """Yield an example resource for each policy that matches no existing resource.
 
         Policies are often set before the first worker has declared its queues.
         """
@@ -142,7 +143,7 @@ def _conflicts_on(resource: Resource, policies: Sequence[PolicyStatus]) -> Itera
 
 
 def _argument_wins(resource: Resource, name: str, value: object) -> bool:
-    """Whether a declared argument gives a setting another value than the policy does."""
+    """Return whether a declared argument overrides a policy's value for a setting."""
     if name == ALTERNATE:
         return bool(resource.arguments.get(name, value) != value)
     argument = f"x-{name}"

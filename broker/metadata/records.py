@@ -1,4 +1,4 @@
-"""The records of declared exchanges, queues, bindings and policies, and their checkpoint."""
+"""Records for declared exchanges, queues, bindings and policies, and their checkpoint format."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ class QueueRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BindingState(msgspec.Struct, frozen=True, array_like=True):
-    """A binding in a checkpoint: from an exchange to a queue or to another exchange."""
+    """The checkpoint form of a binding from an exchange to a queue or another exchange."""
 
     vhost: str
     exchange: str
     routing_key: str
-    queue: int  #: 0 if the binding leads to an exchange
+    queue: int  #: 0 if the destination is an exchange
     arguments: Arguments | None
-    destination: str = ""  #: the name of that exchange
+    destination: str = ""  #: the name of the destination exchange
 
 
 class PolicyRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -51,12 +51,12 @@ class PolicyRecord(msgspec.Struct, frozen=True, array_like=True):
     name: str
     pattern: str  #: see `Pattern`
     apply_to: str  #: queues, exchanges, all
-    priority: int  #: the highest that matches applies; of equal ones the first by name
-    settings: dict[str, Any]  #: by argument name, without `x-`
+    priority: int  #: the highest matching priority applies; ties are broken by name
+    settings: dict[str, Any]  #: keyed by argument name without the `x-` prefix
 
 
 class TopologyState(msgspec.Struct, frozen=True, array_like=True):
-    """The topology in a checkpoint, without the predeclared exchanges."""
+    """The checkpoint form of the topology, excluding the predeclared exchanges."""
 
     version: int
     exchanges: list[ExchangeRecord]
@@ -65,5 +65,5 @@ class TopologyState(msgspec.Struct, frozen=True, array_like=True):
     policies: list[PolicyRecord] = []
     policies_index: int = 0
     paused: list[int] | None = None
-    """The queues that are paused by name, ascending; None: no version that pauses was needed yet"""
-    has_limits: bool = False  #: limits among the arguments of queues count
+    """Sorted IDs of the individually paused queues, or None if pausing has never been used."""
+    has_limits: bool = False  #: limits in queue arguments are in effect

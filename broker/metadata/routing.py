@@ -1,10 +1,10 @@
-"""One virtual host: its exchanges, queues and policies, and the routes of messages to queues.
+"""A virtual host's exchanges, queues and policies, and the routing of messages to queues.
 
-    exchange --own bindings--> queues
-        |   \\---------------> exchanges, which go on in the same way, each once
-        +--nothing matched---> its alternate exchange, if it has one
+    exchange --bindings--> queues
+        |   \\------------> other exchanges, each visited at most once
+        +--no match------> its alternate exchange, if any
 
-`bound` has the same bindings, by destination.
+`bound` indexes the same bindings by destination.
 """
 
 from __future__ import annotations
@@ -24,28 +24,30 @@ from broker.wire.commands import Arguments
 from broker.wire.settings import QueueSettings
 
 Headers: TypeAlias = Callable[[], Mapping[str, object]]
-"""Returns a message's headers. They are decoded only if they are needed."""
+"""A function that returns a message's headers, so that they are decoded only when needed."""
 
-# --- One exchange: its bindings, and the routes from routing keys to queues and other exchanges ---
+# --- Exchanges: bindings and routing ---
 #
-# Bindings are stored by routing key (or by pattern, for a topic exchange), then by destination,
-# then by arguments. So a direct exchange finds its destinations without a look at the others.
+# Bindings are indexed by routing key (or pattern, for a topic exchange), then by destination, then
+# by arguments, so a direct exchange finds its destinations with a single lookup.
 #
-# The route of a routing key is remembered until a binding changes. A headers exchange cannot do
-# that: it reads the headers of each message and checks each binding.
+# Routes are cached by routing key until a binding changes. A headers exchange cannot cache them and
+# checks every binding against each message's headers.
 
 
 KINDS = ("direct", "fanout", "topic", "headers")
 Target: TypeAlias = tuple[int, int]
-"""A queue and its place: (shard, queue id)."""
+"""A queue's address: (shard, queue ID)."""
 Destination: TypeAlias = Target | str
 """A queue, or the name of an exchange."""
 
-ROUTES_MAX = 4096  #: remembered routes of one exchange; at the limit all are forgotten
+ROUTES_MAX = 4096  #: maximum cached routes per exchange; at the limit the cache is cleared
 
 
 class Route(NamedTuple):
-    """The destinations of a message by an exchange's own bindings: each once, in binding order."""
+    """The destinations that an exchange's own bindings select, deduplicated and in binding
+    order.
+    """
 
     queues: tuple[Target, ...]
     exchanges: tuple[str, ...]
@@ -60,13 +62,13 @@ class Exchange:
         default_factory=dict
     )
     """Routing key -> destination -> encoded arguments -> arguments. No level is ever empty."""
-    patterns: dict[str, Words] = field(default_factory=dict)  #: of a topic exchange
+    patterns: dict[str, Words] = field(default_factory=dict)  #: topic exchanges only
     conditions: dict[tuple[str, Destination, bytes], Condition] = field(default_factory=dict)
-    """The conditions of a headers exchange, by binding."""
+    """The condition of each binding of a headers exchange."""
     routes: dict[str, Route] = field(default_factory=dict)
 
     def bind(self, key: str, destination: Destination, arguments: Arguments | None) -> bool:
-        """Add a binding; return whether it is new. Its arguments must be valid."""
+        """Add a binding and return whether it is new. Its arguments must be valid."""
         found = self.bindings.setdefault(key, {}).setdefault(destination, {})
         tag = _tag(arguments)
         if tag in found:
@@ -80,11 +82,11 @@ class Exchange:
         return True
 
     def has(self, key: str, destination: Destination, arguments: Arguments | None) -> bool:
-        """Return whether there is such a binding."""
+        """Return whether the binding exists."""
         return _tag(arguments) in self.bindings.get(key, {}).get(destination, {})
 
     def unbind(self, key: str, destination: Destination, arguments: Arguments | None) -> bool:
-        """Remove a binding; return whether there was one."""
+        """Remove a binding and return whether it existed."""
         found = self.bindings.get(key, {}).get(destination, {})
         tag = _tag(arguments)
         if tag not in found:
@@ -97,7 +99,7 @@ class Exchange:
         return True
 
     def unbind_all(self, key: str, destination: Destination) -> int:
-        """Remove all bindings with this key and destination; return how many there were."""
+        """Remove all bindings with this key and destination, and return their number."""
         destinations = self.bindings[key]
         tags = destinations.pop(destination)
         for tag in tags:
@@ -112,14 +114,14 @@ class Exchange:
         return destination in self.bindings.get(key, {})
 
     def all_bindings(self) -> Iterator[tuple[str, Destination, Arguments | None]]:
-        """Yield (routing key, destination, arguments) of each binding."""
+        """Yield (routing key, destination, arguments) for each binding."""
         for key, destinations in self.bindings.items():
             for destination, found in destinations.items():
                 for arguments in found.values():
                     yield key, destination, arguments
 
     def route(self, key: str, headers: Headers) -> Route:
-        """Return the route of a message by this exchange's own bindings."""
+        """Return the destinations that this exchange's own bindings select for a message."""
         if self.conditions:
             return _sorted_out(self._find_by_headers(headers))
         route = self.routes.get(key)
@@ -152,7 +154,7 @@ class Exchange:
 
 
 def _sorted_out(destinations: dict[Destination, None]) -> Route:
-    """Separate queues from exchanges, and keep their order."""
+    """Split destinations into queues and exchanges, preserving their order."""
     return Route(
         tuple(each for each in destinations if not isinstance(each, str)),
         tuple(each for each in destinations if isinstance(each, str)),
@@ -160,8 +162,8 @@ def _sorted_out(destinations: dict[Destination, None]) -> Route:
 
 
 def _tag(arguments: Arguments | None) -> bytes:
-    """Return the arguments as a key. Equal arguments give the same bytes, in any order."""
-    # Nested tables keep their order, because their keys need not be strings or comparable.
+    """Encode arguments as a dictionary key that doesn't depend on their order."""
+    # Nested tables are not sorted, because their keys may not be comparable.
     return (
         msgspec.msgpack.encode(sorted(arguments.items(), key=itemgetter(0))) if arguments else b""
     )
@@ -178,9 +180,9 @@ PREDECLARED = {
 
 
 class Governed(NamedTuple):
-    """The settings that a queue gets from its arguments and policies."""
+    """A queue's effective settings, from its arguments and its policy."""
 
-    policy: str  #: the name of the policy that applies; "" if none does
+    policy: str  #: name of the policy that applies, or ""
     settings: QueueSettings
 
 
@@ -192,24 +194,25 @@ class VirtualHost:
     queues: dict[str, QueueRecord] = field(default_factory=dict)
     policies: Policies = field(default_factory=Policies)
     bound: dict[Destination, dict[tuple[str, str], None]] = field(default_factory=dict)
-    """Destination -> (exchange, key). Only destinations with bindings are here."""
-    governed: dict[str, Governed] = field(default_factory=dict)  #: by queue, as far as asked
-    alternates: dict[str, str | None] = field(default_factory=dict)  #: results of `alternate`
-    paused: set[str] = field(default_factory=set)  #: queues; for lookups, never iterated
+    """Reverse index of the bindings: destination -> (exchange, key). Has no empty entries."""
+    governed: dict[str, Governed] = field(default_factory=dict)  #: cached results of `govern`
+    #: cached results of `alternate`
+    alternates: dict[str, str | None] = field(default_factory=dict)
+    paused: set[str] = field(default_factory=set)  #: queue names; for lookups, never iterated
 
     @property
     def declared(self) -> int:
-        """The number of exchanges, without the predeclared ones."""
+        """The number of exchanges, excluding the predeclared ones."""
         return len(self.exchanges) - len(PREDECLARED)
 
     def is_empty(self) -> bool:
-        """Whether there is nothing here but the predeclared exchanges."""
+        """Return whether the virtual host contains only the predeclared exchanges."""
         return not (self.queues or self.policies or self.bound or self.declared)
 
     # --- routes ---------------------------------------------------------------------------
 
     def route(self, exchange: str, key: str, headers: Headers) -> tuple[Target, ...] | None:
-        """Return each queue that takes the message, once; None if there is no such exchange."""
+        """Return the distinct queues that receive a message, or None if the exchange is missing."""
         if exchange == "":
             return self._queue(key)
         source = self.exchanges.get(exchange)
@@ -239,14 +242,14 @@ class VirtualHost:
         return tuple(found)
 
     def _queue(self, name: str) -> tuple[Target, ...]:
-        """Return the queue to which the default exchange leads this name."""
+        """Return the queue that the default exchange routes a name to, if it exists."""
         record = self.queues.get(name)
         return () if record is None else ((record.shard, record.id),)
 
     # --- bindings -------------------------------------------------------------------------
 
     def bind(self, source: str, target: Destination, key: str, arguments: Arguments | None) -> bool:
-        """Add a binding; return whether it is new. Both ends must exist."""
+        """Add a binding and return whether it is new. Its source and target must exist."""
         if not self.exchanges[source].bind(key, target, arguments):
             return False
         self.bound.setdefault(target, {})[source, key] = None
@@ -255,7 +258,9 @@ class VirtualHost:
     def unbind(
         self, source: str, target: Destination, key: str, arguments: Arguments | None
     ) -> int:
-        """Remove a binding; return how many bindings went with it; 0 if there was none."""
+        """Remove a binding. Return the number removed, including those of auto-deleted
+        exchanges.
+        """
         exchange = self.exchanges[source]
         if not exchange.unbind(key, target, arguments):
             return 0
@@ -266,9 +271,9 @@ class VirtualHost:
         return 1
 
     def remove(self, target: Destination) -> int:
-        """Remove an exchange, or the bindings of a queue; return how many bindings were removed.
+        """Remove an exchange, or a queue's bindings. Return the number of bindings removed.
 
-        This also removes auto-delete exchanges that lose their last binding.
+        Auto-delete exchanges that lose their last binding are removed too.
         """
         bindings = 0
         waiting = [target]
@@ -277,7 +282,7 @@ class VirtualHost:
                 exchange = self.exchanges.pop(each)
                 self.alternates.pop(each, None)
                 for key, to, _ in exchange.all_bindings():
-                    self._unbound(to, each, key)  # one key may stand for several bindings
+                    self._unbound(to, each, key)  # several bindings may share this key
                     bindings += 1
             for name, key in self.bound.pop(each, ()):
                 source = self.exchanges[name]
@@ -296,7 +301,7 @@ class VirtualHost:
     # --- policies -------------------------------------------------------------------------
 
     def govern(self, record: QueueRecord, *, has_limits: bool) -> Governed:
-        """Return the settings that a queue gets from its arguments and policies."""
+        """Return a queue's effective settings, from its arguments and its policy."""
         governed = self.governed.get(record.name)
         if governed is None:
             policy = self.policies.of_queue(record.name)
@@ -316,14 +321,14 @@ class VirtualHost:
         return self.alternates[record.name]
 
     def put_policy(self, record: PolicyRecord) -> None:
-        """Add or replace a policy. Forget results that depend on it."""
+        """Add or replace a policy, and invalidate the cached results that it affects."""
         self.remove_policy(record.name)
         self.policies.put(record)
         for name in [name for name in self.governed if self.policies.matches(record.name, name)]:
             del self.governed[name]
 
     def remove_policy(self, policy: str) -> bool:
-        """Remove a policy; return whether there was one. Forget results that depended on it."""
+        """Remove a policy and the cached results that depend on it. Return whether it existed."""
         self.alternates.clear()
         for name in [name for name, each in self.governed.items() if each.policy == policy]:
             del self.governed[name]
@@ -331,7 +336,7 @@ class VirtualHost:
 
 
 def new_vhost(name: str) -> VirtualHost:
-    """Return a virtual host with only the predeclared exchanges."""
+    """Return a new virtual host with only the predeclared exchanges."""
     return VirtualHost(
         {
             exchange: Exchange(ExchangeRecord(name, exchange, kind, True, False, False, None))

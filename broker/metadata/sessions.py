@@ -1,4 +1,4 @@
-"""The registry of sessions on shard 0: which node serves each session, and until when."""
+"""The session registry in shard 0, which records each session and the node that serves it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from broker.wire.base import converted
 
 
 class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A session: its client, and its node, which is the one that the client is connected to."""
+    """A session, its client, and the node that the client is connected to."""
 
     id: int
     token: bytes
@@ -27,26 +27,26 @@ class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
     epoch: int
     grace_ms: int
     client: dict[str, str]
-    opened_ms: int  #: entry time
-    resumed: bool = False  #: whether the client has come back since it was welcomed
-    turn: int = 0  #: the number of the client's link that brought the session here
+    opened_ms: int  #: timestamp of the log entry
+    resumed: bool = False  #: the client has reconnected since the session was opened
+    turn: int = 0  #: sequence number of the client's connection to this node
 
 
 class Registry:
-    """The sessions of the cluster, on shard 0."""
+    """The cluster's sessions, stored in shard 0."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._records: dict[int, SessionRecord] = {}
         self._by_token: dict[bytes, int] = {}
         self._by_node: dict[str, dict[int, None]] = {}
-        self._by_user: dict[str, int] = {}  #: how many sessions each user has
+        self._by_user: dict[str, int] = {}  #: number of sessions per user
 
     def __len__(self) -> int:
         return len(self._records)
 
     def __iter__(self) -> Iterator[SessionRecord]:
-        """Yield all records, the oldest session first."""
+        """Yield all sessions, oldest first."""
         return iter(self._records.values())
 
     def __contains__(self, session: int) -> bool:
@@ -56,23 +56,23 @@ class Registry:
         return self._records.get(session)
 
     def nodes(self) -> Iterable[str]:
-        """Return the nodes that serve sessions, or did."""
+        """Return the nodes that serve or have served sessions."""
         return self._by_node.keys()
 
     def at(self, node: str) -> KeysView[int]:
-        """Return the sessions that this node serves."""
+        """Return the IDs of the sessions that a node serves."""
         return self._by_node.get(node, {}).keys()
 
     def count_of(self, user: str) -> int:
-        """Return how many sessions a user has."""
+        """Return the number of sessions that a user has."""
         return self._by_user.get(user, 0)
 
     def open(self, command: c.SessionOpen) -> fx.SessionMoved | fx.SessionRefused:
-        """Open a session, or return the one that this client opened before.
+        """Open a session, or return the one that this client has already opened.
 
-        If a client's node fails before it welcomes the client, the client opens the session again
-        at another node. Its own token identifies the session. If the session has been resumed,
-        another opening is late and is refused.
+        If a node fails before it welcomes a client, the client repeats the request on another node,
+        and its token identifies the session. Once the session has been resumed, a further open
+        request is stale and is rejected.
         """
         record = self._records.get(self._by_token.get(command.token, 0))
         if record is not None:
@@ -91,7 +91,7 @@ class Registry:
         return _moved(record)
 
     def resume(self, command: c.SessionResume) -> fx.SessionMoved | fx.SessionRefused:
-        """Move the session to the node where its client is now."""
+        """Move a session to the node that its client has reconnected to."""
         record = self._records.get(command.session)
         if record is None or not compare_digest(record.token, command.token):
             text = "there is no such session (any more), or its token is another"
@@ -99,11 +99,11 @@ class Registry:
         if _is_late(record, command):
             text = "the client has gone to another node since it asked this one"
             return _refused(command, command.session, Code.COMMAND_INVALID, text)
-        # A repeated resume raises the epoch twice. An expiry proposed in between has no effect.
+        # A duplicate resume increments the epoch again, which voids an expiry proposed in between.
         return _moved(self._at(record, command))
 
     def _at(self, record: SessionRecord, command: c.SessionOpen | c.SessionResume) -> SessionRecord:
-        """Return the session at its new node."""
+        """Move a session to the command's node with a new epoch, and return the updated record."""
         record = msgspec.structs.replace(
             record,
             node=command.node,
@@ -117,7 +117,7 @@ class Registry:
         return record
 
     def close(self, session: int, epoch: int) -> bool:
-        """End a session; return whether it was there and at this epoch. Epoch 0 means any epoch."""
+        """Close a session if it is at `epoch` (0 matches any). Return whether it was closed."""
         record = self._records.get(session)
         if record is None or epoch not in (0, record.epoch):
             return False
@@ -132,7 +132,7 @@ class Registry:
         return list(self._records.values())
 
     def load(self, records: list[SessionRecord]) -> None:
-        """Replace all sessions by those of a checkpoint."""
+        """Restore the sessions from a checkpoint."""
         self._records.clear()
         self._by_token.clear()
         self._by_node.clear()
@@ -151,9 +151,9 @@ class Registry:
 
 
 def _is_late(record: SessionRecord, command: c.SessionOpen | c.SessionResume) -> bool:
-    """Whether the command belongs to a link that the client has given up.
+    """Return whether the command came from a connection that the client has since abandoned.
 
-    The session must not move back to that link from where it is now.
+    The session must not move back to that connection.
     """
     return 0 < command.turn < record.turn
 

@@ -1,7 +1,7 @@
-"""Match routing keys with the patterns of topic bindings.
+"""Matches routing keys against the patterns of topic bindings.
 
-A key consists of words between dots; the empty key has no words. In a pattern, `*` stands for
-exactly one word and `#` for any number of words, including none.
+A routing key is a sequence of words separated by dots; the empty key has no words. In a pattern,
+`*` matches exactly one word and `#` matches zero or more words.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ def words_of(key: str) -> Words:
 
 
 def matches(pattern: Words, key: Words) -> bool:
-    """Whether the pattern matches the whole key. Takes at most len(pattern) * len(key) steps.
+    """Return whether a pattern matches the whole key, in at most len(pattern) * len(key) steps.
 
-    If a match fails, only the last `#` is tried again with one more word. An earlier `#` need not
-    be tried, because the last one could take the same words. So patterns with many `#` stay cheap.
+    On a mismatch, only the most recent `#` backtracks. Earlier ones don't need to, because it can
+    consume the same words. This keeps patterns with many `#` fast.
     """
     at = word = 0
     retry_at = retry_word = -1

@@ -1,15 +1,15 @@
-"""The exchanges, queues, bindings and policies of all virtual hosts. The topology is on shard 0.
+"""The topology in shard 0: the exchanges, queues, bindings and policies of all virtual hosts.
 
-    vhost --- exchange name --> Exchange --- bindings --> queue id or exchange name
+    vhost --- exchange name --> Exchange --- bindings --> queue ID or exchange name
       |                                                       |
       +------ queue name -----------------> QueueRecord <-----+
       +------ policy name ----------------> PolicyRecord
 
-A virtual host exists as soon as something is declared in it. Each has the default exchange "",
-which leads a routing key to the queue with that name. Each also has amq.direct, amq.fanout,
-amq.topic, amq.headers and amq.match.
+A virtual host is created by its first declaration. Each has the default exchange "", which routes a
+message to the queue named by its routing key, as well as amq.direct, amq.fanout, amq.topic,
+amq.headers and amq.match.
 
-A name is looked up only once. After that a queue is known by its id.
+A queue's name is resolved once; after that, the queue is identified by its ID.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ _FLAGS = c.QueueFlag.DURABLE | c.QueueFlag.EXCLUSIVE | c.QueueFlag.AUTO_DELETE
 
 
 class Topology:
-    """All declarations of the cluster.
+    """All declarations in the cluster.
 
-    `version` grows with every change that may change a route.
+    `version` is incremented by every change that may affect routing.
     """
 
     def __init__(self, context: Context) -> None:
         self.version = 0
-        self.policies_index = 0  #: index of the entry that changed a policy last; 0 if none has
-        self.has_limits = False  #: a queue or a policy has had limits
+        self.policies_index = 0  #: log index of the last policy change, or 0
+        self.has_limits = False  #: a queue or policy has used limits at some point
         self._context = context
         self._vhosts: dict[str, routing.VirtualHost] = {}
         self._queues: dict[int, QueueRecord] = {}
@@ -63,7 +63,7 @@ class Topology:
         return self._queues.get(queue)
 
     def queues(self) -> Iterator[QueueRecord]:
-        """Return all queues, the oldest first."""
+        """Return all queues, oldest first."""
         return iter(self._queues.values())
 
     def owned_by(self, session: int) -> tuple[QueueRecord, ...]:
@@ -75,13 +75,13 @@ class Topology:
         return None if exchange is None else exchange.record
 
     def exchanges(self, vhost: str) -> list[ExchangeRecord]:
-        """Return the exchanges of a virtual host, the predeclared ones first."""
+        """Return a virtual host's exchanges, starting with the predeclared ones."""
         found = self._vhosts.get(vhost)
         exchanges = (found or routing.new_vhost(vhost)).exchanges
         return [exchange.record for exchange in exchanges.values()]
 
     def bindings(self, vhost: str) -> Iterator[BindingState]:
-        """Yield all bindings, except those that each queue has with the default exchange."""
+        """Yield a virtual host's bindings, excluding the implicit ones of the default exchange."""
         found = self._vhosts.get(vhost)
         for name, exchange in found.exchanges.items() if found is not None else ():
             for key, target, arguments in exchange.all_bindings():
@@ -91,31 +91,31 @@ class Topology:
                     yield BindingState(vhost, name, key, target[1], arguments)
 
     def policies(self, vhost: str) -> list[PolicyRecord]:
-        """Return the policies of a virtual host, by name."""
+        """Return a virtual host's policies, sorted by name."""
         found = self._vhosts.get(vhost)
         return [] if found is None else list(found.policies)
 
     def governed(self, record: QueueRecord) -> routing.Governed:
-        """Return the settings that an existing queue gets from its arguments and policies."""
+        """Return an existing queue's effective settings, from its arguments and its policy."""
         return self._vhosts[record.vhost].govern(record, has_limits=self.has_limits)
 
     @property
     def has_paused(self) -> bool:
-        """Whether a queue was ever paused, so that every node must know what that is."""
+        """Whether pausing has ever been used, in which case every node must support it."""
         return self._paused is not None
 
     def is_paused(self, record: QueueRecord) -> bool:
-        """Whether a queue is paused by its name. A policy may pause it, too."""
+        """Return whether a queue is paused individually, as opposed to by a policy."""
         return self._paused is not None and record.id in self._paused
 
     def policy_of(self, record: ExchangeRecord) -> str:
-        """Return the name of the policy that applies to an exchange; "" if none does."""
+        """Return the name of the policy that applies to an exchange, or ""."""
         found = self._vhosts.get(record.vhost)
         policy = None if found is None else found.policies.of_exchange(record.name)
         return "" if policy is None else policy.name
 
     def vhosts(self) -> list[str]:
-        """Return the virtual hosts in which something is declared, sorted."""
+        """Return the sorted names of the virtual hosts that have declarations."""
         return sorted(self._vhosts)
 
     def route(
@@ -125,10 +125,9 @@ class Topology:
         routing_key: str,
         headers: routing.Headers = metadata_headers.no_headers,
     ) -> tuple[routing.Target, ...] | None:
-        """Return (shard, queue id) of each queue that takes the message; None if there is no
-        exchange.
+        """Return (shard, queue ID) for each receiving queue, or None if the exchange is missing.
 
-        headers: returns the message's headers. It is called only if a headers exchange is reached.
+        `headers` returns the message's headers and is called only if a headers exchange is reached.
         """
         found = self._vhosts.get(vhost)
         if found is None:
@@ -138,7 +137,7 @@ class Topology:
     def has(
         self, vhost: str, command: c.ExchangeDeclare | c.QueueDeclare | c.Bind | c.ExchangeBind
     ) -> bool:
-        """Return whether a declaration would be accepted and change nothing."""
+        """Return whether a declaration would succeed without changing anything."""
         match command:
             case c.ExchangeDeclare(name=name):
                 exchange = self._exchange(vhost, name)
@@ -190,7 +189,7 @@ class Topology:
         return None
 
     def delete_exchange(self, vhost: str, command: c.ExchangeDelete) -> Refusal | None:
-        """Delete an exchange. It is no error if there is none."""
+        """Delete an exchange. Deleting a missing exchange is not an error."""
         name = command.name
         if name in routing.PREDECLARED:
             return Refusal(Code.ACCESS_REFUSED, f"the predeclared exchange '{name}' stays")
@@ -239,9 +238,10 @@ class Topology:
         return record
 
     def remove_queue(self, queue: int, session: int) -> QueueRecord | Refusal | None:
-        """Remove a queue and its bindings; return its record, or None if there was no such queue.
+        """Remove a queue and its bindings. Return its record, or None if it didn't exist.
 
-        session: the session that asks. 0 is the broker itself, which may remove any queue.
+        `session` is the requesting session. Session 0 is the broker itself and may remove any
+        queue.
         """
         record = self._queues.get(queue)
         if record is None:
@@ -285,8 +285,7 @@ class Topology:
         return None
 
     def unbind(self, vhost: str, command: c.Unbind | c.ExchangeUnbind) -> Refusal | None:
-        """Remove a binding. It is no error if the binding, or anything that it names, does not
-        exist."""
+        """Remove a binding. A missing binding, exchange or queue is not an error."""
         found = self._ends(vhost, command)
         if isinstance(found, Refusal):
             return None if found.code == Code.NOT_FOUND else found
@@ -334,7 +333,7 @@ class Topology:
         return None
 
     def pause_queue(self, vhost: str, command: c.QueuePause) -> Refusal | None:
-        """Pause a queue, or end its pause."""
+        """Pause or resume a queue."""
         record = self.queue_named(vhost, command.name)
         if record is None:
             return _no_queue(vhost, command.name)
@@ -346,7 +345,7 @@ class Topology:
         return None
 
     def enable_limits(self) -> None:
-        """Let limits among the arguments of queues count from now on: all nodes know them."""
+        """Put the limits in queue arguments into effect, now that all nodes support them."""
         if not self.has_limits:
             self.has_limits = True
             for vhost in self._vhosts.values():
@@ -374,7 +373,7 @@ class Topology:
         )
 
     def load(self, state: TopologyState) -> None:
-        """Replace the topology by that of a checkpoint."""
+        """Restore the topology from a checkpoint."""
         for each in (self._vhosts, self._queues, self._owned):
             each.clear()
         self._binding_count = 0
@@ -401,7 +400,7 @@ class Topology:
     # --- indexes --------------------------------------------------------------------------
 
     def _exchange(self, vhost: str, name: str) -> routing.Exchange | None:
-        """Return an exchange. A virtual host without declarations is not created for that."""
+        """Return an exchange or None, without creating its virtual host."""
         found = self._vhosts.get(vhost)
         return (found or routing.new_vhost(vhost)).exchanges.get(name)
 
@@ -419,7 +418,7 @@ class Topology:
         self._vhost(record.vhost).exchanges[record.name] = routing.Exchange(record)
 
     def _gone(self, vhost: str, bindings: int) -> None:
-        """Note that so many bindings were removed in this virtual host."""
+        """Account for removed bindings, and drop the virtual host if it is now empty."""
         self._binding_count -= bindings
         self._forget_if_empty(vhost)
 
@@ -430,7 +429,7 @@ class Topology:
             self._owned.setdefault(record.owner, {})[record.id] = None
 
     def _mark(self, record: QueueRecord, *, paused: bool) -> None:
-        """Note whether a queue is paused by its name."""
+        """Set whether a queue is paused individually."""
         vhost, marked = self._vhosts[record.vhost], self._paused or set()
         (marked.add if paused else marked.discard)(record.id)
         (vhost.paused.add if paused else vhost.paused.discard)(record.name)
@@ -474,7 +473,7 @@ class Topology:
                 return _no_bindings()
             return name if self._exchange(vhost, name) else _no_exchange(vhost, name)
         if command.exchange == "":
-            return _no_bindings()  # checked before anything that may be wrong with the queue
+            return _no_bindings()  # takes precedence over errors about the queue
         queue = self.queue_named(vhost, command.queue)
         if queue is None:
             return _no_queue(vhost, command.queue)
@@ -501,7 +500,7 @@ _FLAG_NAMES = (
 
 
 def _difference(record: ExchangeRecord, command: c.ExchangeDeclare) -> Refusal | None:
-    """Return why an exchange cannot be declared again; None if it is declared as it exists."""
+    """Return a rejection if a redeclaration differs from the existing exchange, otherwise None."""
     for name, has, wants in (
         ("kind", record.kind, command.kind),
         ("durable", record.durable, command.durable),
@@ -513,8 +512,8 @@ def _difference(record: ExchangeRecord, command: c.ExchangeDeclare) -> Refusal |
     return _other_arguments("exchange", record, command)
 
 
-# The text of a refusal is part of the state, so it must be the same on every replica. Therefore it
-# must not contain a repr, which may include addresses and depends on the version of Python.
+# Rejection messages are replicated state and must be identical on every replica. They must not
+# contain a repr, which may include memory addresses and depends on the Python version.
 def _inequivalent(
     what: str, name: str, field_name: str, has: str | bool, wants: str | bool
 ) -> Refusal:

@@ -1,9 +1,9 @@
-"""The users of the cluster, and whether clients must log in. All nodes have a copy.
+"""The cluster's users and its security switch, replicated to every node.
 
     no users --- AccessFound, UserPut ---> users --- SecuritySet ---> clients must log in
                                                  <------------------
 
-As long as clients need not log in, everybody may do everything.
+While security is off, every client has full access.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from broker.shard.contract import Context, Refusal
 from broker.wire import access as wire
 
 USERS_MAX: Final = 1000
-"""Most users of a cluster. This must be the same on every replica, for ever."""
+"""Maximum number of users. Never change it: all replicas must agree."""
 
 
 class UserRecord(msgspec.Struct, frozen=True, array_like=True):
     """A user."""
 
     name: str
-    passwords: list[wire.PasswordHash]  #: the newest first, at most two
+    passwords: list[wire.PasswordHash]  #: newest first, at most two
     grants: dict[str, int]  #: virtual host or `*` -> `Role`
-    changed: int  #: the entry that has changed the user last
+    changed: int  #: log index of the user's last change
 
 
 class AccessState(msgspec.Struct, frozen=True, array_like=True):
-    """The users in a checkpoint."""
+    """The checkpoint form of the users."""
 
     users: list[UserRecord] = []
     on: bool = False
@@ -39,32 +39,32 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Access:
-    """The users, by their names."""
+    """The cluster's users, keyed by name, and whether security is on."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._users: dict[str, UserRecord] = {}
         self.on = False  #: clients must log in
-        self.changed = 0  #: the entry with the last change; 0: there has been none
+        self.changed = 0  #: log index of the last change, or 0
 
     # --- views ----------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[UserRecord]:
-        """Yield all users, the oldest first."""
+        """Yield all users, oldest first."""
         return iter(self._users.values())
 
     def get(self, name: str) -> UserRecord | None:
         return self._users.get(name)
 
     def role(self, name: str, vhost: str) -> wire.Role:
-        """Return what a user may do in a virtual host. `*`: what he may do in all of them."""
+        """Return a user's role in a virtual host. Pass `*` for the role that applies in all."""
         if not self.on:
             return wire.Role.ADMIN
         user = self._users.get(name)
         return wire.Role.NOBODY if user is None else role_in(user.grants, vhost)
 
     def views(self) -> list[wire.UserView]:
-        """Return all users, as people see them."""
+        """Return all users in the form shown to operators."""
         return [_view(user, self._context.now_ms) for user in self._users.values()]
 
     # --- commands -------------------------------------------------------------------------
@@ -99,7 +99,7 @@ class Access:
         return None
 
     def set_security(self, command: wire.SecuritySet) -> Refusal | None:
-        """Say whether clients must log in."""
+        """Turn security on or off. Turning it on requires an admin with a password."""
         if command.on and not self._admins():
             text = "there is no user with a password and the role admin in all virtual hosts"
             return Refusal(Code.PRECONDITION_FAILED, text)
@@ -108,12 +108,12 @@ class Access:
         return None
 
     def found(self, command: wire.AccessFound) -> None:
-        """Begin with the user `admin`, or replace the admin's lost password."""
+        """Create the initial `admin` user, or reset its lost password."""
         if self.changed and not command.again:
             return
         user = self._users.get(wire.ADMIN_NAME)
         if user is not None and user.passwords[:1] == [command.password]:
-            return  # the command was repeated
+            return  # a duplicate command
         grants = {
             **(user.grants if user is not None else {}),
             wire.EVERYWHERE: int(wire.Role.ADMIN),
@@ -127,7 +127,7 @@ class Access:
         return AccessState(list(self._users.values()), self.on, self.changed)
 
     def load(self, state: AccessState) -> None:
-        """Replace everything by the state of a checkpoint."""
+        """Restore the users from a checkpoint."""
         self._users = {user.name: user for user in state.users}
         self.on, self.changed = state.on, state.changed
 
@@ -151,7 +151,7 @@ class Access:
         return [user.name for user in self if user.passwords and _is_admin(user.grants)]
 
     def _last_admin(self, name: str, grants: Mapping[str, int]) -> Refusal | None:
-        """Refuse to take the role from the only admin, while clients must log in."""
+        """Return a rejection if this change would remove the last admin while security is on."""
         if not self.on or _is_admin(grants) or self._admins() != [name]:
             return None
         text = f"'{name}' is the only admin: give another user this role first"
@@ -159,12 +159,12 @@ class Access:
 
 
 def role_in(grants: Mapping[str, int], vhost: str) -> wire.Role:
-    """Return the role that a user with these grants has in a virtual host."""
+    """Return the role that the given grants confer in a virtual host."""
     return wire.Role(max(grants.get(wire.EVERYWHERE, 0), grants.get(vhost, 0)))
 
 
 def _known(vhost: str, role: int) -> int:
-    """Return a role as it counts: admins are those of all virtual hosts."""
+    """Cap a role at operator unless it is granted for all virtual hosts."""
     return min(role, wire.Role.ADMIN if vhost == wire.EVERYWHERE else wire.Role.OPERATOR)
 
 
