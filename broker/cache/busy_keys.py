@@ -1,4 +1,4 @@
-"""Queues for cached keys that are busy: the write under way, and the reads and writes that wait."""
+"""Tracks busy cache keys: the write in progress and the reads and writes queued behind it."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ Name: TypeAlias = tuple[int, int]
 
 @dataclass(slots=True, frozen=True)
 class PendingWrite:
-    """A write that waits for its turn or is on its way through the log."""
+    """A write that is queued or is being replicated."""
 
-    session: int  #: 0: the leader's own
+    session: int  #: 0 for the leader's own writes
     seq: int
     data: bytes
-    topology: int  #: the applied index of shard 0 by which it was routed
+    topology: int  #: the applied index of shard 0 when the write was routed
     command: CacheWrite | CacheExpire
 
     @property
     def name(self) -> Name:
-        """Identifies the write: a repeat of the write has the same name."""
+        """The write's identity, which stays the same when the client retries it."""
         return self.session, self.seq
 
 
 @dataclass(slots=True, frozen=True)
 class PendingRead:
-    """A read that waits because one of its keys is not quiet."""
+    """A read that is queued because one of its keys is busy."""
 
     later: DeferredAnswer
     question: ReadQuestion
@@ -47,9 +47,9 @@ Waiting: TypeAlias = PendingWrite | PendingRead
 
 
 class WaitQueue:
-    """The queue of reads and writes for one key, first in, first out.
+    """A FIFO queue of the reads and writes for one key.
 
-    A write that the client repeats is in the queue once.
+    A write that the client retries is queued only once.
     """
 
     __slots__ = ("_items", "_names")
@@ -72,7 +72,7 @@ class WaitQueue:
         self._items.append(item)
 
     def next(self) -> Waiting:
-        """Remove and return the read or write that has waited longest."""
+        """Remove and return the oldest read or write."""
         item = self._items.popleft()
         if isinstance(item, PendingWrite):
             self._names.discard(item.name)
@@ -81,7 +81,7 @@ class WaitQueue:
     def take_changes(self, room: int) -> list[PendingWrite]:
         """Remove and return the first writes that only change the value, up to `room` bytes.
 
-        Each write counts for at least `CHANGE_BYTES`.
+        Each write counts as at least `CHANGE_BYTES`.
         """
         taken: list[PendingWrite] = []
         items, self._items, self._names = self._items, deque(), set()
@@ -100,7 +100,7 @@ class WaitQueue:
 
     @property
     def has_changes(self) -> bool:
-        """Whether a write that only changes the value is in the queue."""
+        """Whether the queue contains a write that only changes the value."""
         return any(
             isinstance(item, PendingWrite) and isinstance(item.command, CacheChange)
             for item in self._items
@@ -109,25 +109,28 @@ class WaitQueue:
 
 @dataclass(slots=True, eq=False)
 class BusyKey:
-    """A key that is not quiet, or a flush of all keys with the prefix `key`.
+    """A key with an operation in progress, or a flush of all keys with the prefix `key`.
 
-    Further reads and writes of the key wait until the key is quiet again.
+    Further reads and writes of the key wait until it is quiet again.
     """
 
     key: bytes
     state: KeyState = KeyState.QUIET
-    write: PendingWrite | None = None  #: the write to be done; None: a read recalls the key
+    write: PendingWrite | None = None  #: the pending write; None if a read is recalling the key
     beside: dict[Name, int] = field(default_factory=dict)
-    """Writes on their way through the log, with `write` among them, and a log index for each. If
-    the session of a write has ended, the write can only be in an entry up to this index. After that
-    entry the write will never be applied. 0: the session is not known to have ended."""
+    """The writes being replicated, including `write`, each mapped to a log index.
+
+    The index is 0 while the write's session is open. After the session has ended, it is the last
+    entry that could contain the write; beyond that, the write will never be applied.
+    """
     awaits: dict[int, int] = field(default_factory=dict)
-    """Sessions that have not confirmed the invalidation, and until when each may read an old copy,
-    in ms of the leader's `AwakeClock`. 0: the next tick sets the time."""
+    """Sessions that have not acknowledged the invalidation, each mapped to the `AwakeClock` time
+    until which it may read its stale copy. A time of 0 is set by the next tick.
+    """
     owner: int = 0  #: the session that must return the key
     waiting: WaitQueue = field(default_factory=WaitQueue)
-    since_ms: int = 0  #: when `state` last changed, by the clock of that turn
+    since_ms: int = 0  #: when `state` last changed, by the loop iteration's clock
 
     def is_about(self, name: Name) -> bool:
-        """Whether the write with this name is on its way through the log, or will be next."""
+        """Return whether the given write is being replicated or is the next to be proposed."""
         return name in self.beside or (self.write is not None and self.write.name == name)

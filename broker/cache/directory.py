@@ -1,16 +1,15 @@
-"""Coherence of one shard's cached keys: the leader tracks copies and orders reads and writes.
+"""Cache coherence for one shard: the leader tracks cached copies and orders reads and writes.
 
-The leader of a shard keeps the *directory* of the shard's keys: which sessions have copies. A key
-is *quiet* if no write of the key waits or is on its way, and the leader does not recall the key
-from a session that owns the key.
+The shard's leader keeps a *directory* of which sessions have copies of which keys. A key is *quiet*
+if no write to it is pending and it is not being recalled from a session that owns it.
 
-    read  --> quiet? the answer, and from now on the session has a copy
-    write --> invalidate all copies --all confirmed, or their leases ran out ----> the log --> quiet
+    read  --> if quiet, respond and record that the session has a copy
+    write --> invalidate all copies --all acknowledged, or leases expired--> the log --> quiet
                                                                                           |
-              reads and writes of that key wait, in their order <-------------------------+
-              (writes that wait by then go into the log together)
+              other reads and writes of the key wait in order <---------------------------+
+              (writes that are queued by then are proposed together)
 
-The table `KEY_STEPS` in `broker.wire.cache` lists the states of a key in the directory. The module
+`KEY_STEPS` in `broker.wire.cache` lists the states of a key in the directory, and
 `broker.cache.service` explains why the protocol is safe.
 """
 
@@ -37,63 +36,64 @@ from broker.wire.cache import KEY_STEPS, CacheLease, KeyAction, KeyEvent, KeySta
 from broker.wire.commands import encode
 
 TELL_AGAIN_MS: Final = 200
-"""The leader repeats an invalidation after this time if the session has not confirmed it."""
+"""Interval after which the leader resends an unacknowledged invalidation."""
 EXPIRED_PER_TICK: Final = 1_000
-"""Most expired keys of a shard that one tick begins to remove."""
+"""Maximum number of expired keys whose removal starts per shard and tick."""
 RETURNED_WITHIN: Final = 4
-"""A live session must return a recalled key within this many times the ttl of its lease."""
+"""Time that a live session has to return a recalled key, as a multiple of its lease TTL."""
 LOOKED_AFTER_TICKS: Final = 20
-"""Ticks between two searches for writes that will never be in the log."""
+"""Interval, in ticks, between scans for writes that will never reach the log."""
 ANSWER_BYTES: Final = 256 << 10
-"""Approximate limit for the values in one answer; a single value may be longer."""
+"""Approximate limit on the size of the values in one response. A single value may exceed it."""
 CROWD_BYTES: Final = 256 << 10
-"""Limit for the writes that are proposed together with the first write of a key. In the inbox, each
-write counts for its own session."""
+"""Maximum size of the writes that are batched with a key's first write.
+
+In the shard's inbox, each write still counts against its own session.
+"""
 OWN: Final[Name] = (0, 0)
-"""The name of the leader's own writes, which remove expired keys."""
+"""The identity of the leader's own writes, which remove expired keys."""
 NO_ROOM: Final = 0
-"""Replaces a `Read` if the answer has no room for the value: the client must ask again."""
+"""Sent instead of a `Read` if the value doesn't fit in the response. The client must retry."""
 
 
 class KeyActivity(NamedTuple):
-    """The state of one key in the directory, for people who inspect a cache."""
+    """A key's state in the directory, for inspecting a cache."""
 
     state: KeyState
     for_ms: int  #: how long the key has been in this state
     waiters: list[tuple[int, bool]]
-    """(session, whether the session writes), in order of arrival; session 0: the key has expired
-    and the leader removes the key."""
-    sharers: list[int]  #: sessions that may have a copy; a key that is CLEARING waits for them
+    """(session, is a write) in arrival order. Session 0 is the leader removing the expired key."""
+    sharers: list[int]  #: sessions that may have a copy; a CLEARING key is waiting for them
 
 
 class KeyDirectory:
-    """The directory of one shard's copies, and the queues of reads and writes for busy keys.
+    """The directory of one shard's cached copies, and the wait queues of its busy keys.
 
-    A `KeyDirectory` lives in the memory of the shard's leader for one Raft term. A new leader, or
-    the same leader in a new term, begins with a new `KeyDirectory`.
+    It exists only in the leader's memory and lasts for one Raft term. Every new term starts with a
+    new `KeyDirectory`.
     """
 
     def __init__(
         self, shard: Shard, cluster: Cluster, clock: AwakeClock, tell: Callable[[], None]
     ) -> None:
-        """clock: a clock that leaves out the pauses of this node.
+        """Start a directory for the current term.
 
-        tell: sends the sessions their `news`.
+        `clock` excludes this node's pauses. `tell` sends the result of `news` to the sessions.
         """
         self.term = shard.raft.term
         self.copies = Copies()
         self.sharers: dict[int, Sharer] = {}
-        self.untold: dict[int, None] = {}  #: sessions that must be told of an invalidation
+        self.untold: dict[int, None] = {}  #: sessions with invalidations to send
         self._shard, self._cluster, self._clock, self._tell = shard, cluster, clock, tell
         self._cache = shard.machine[CacheMachine]
         self._counts = cluster.counters.of(CacheCounts)
-        self._busy: dict[bytes, BusyKey] = {}  #: by key; a key that is not here is quiet
-        self._flushes: deque[BusyKey] = deque()  #: only the first flush runs
+        self._busy: dict[bytes, BusyKey] = {}  #: keys that are not in here are quiet
+        self._flushes: deque[BusyKey] = deque()  #: only the first one is running
         self._unclear: dict[int, None] = {}
-        """Sessions that may have copies that only an earlier leader knew of."""
+        """Sessions that may have copies known only to an earlier leader."""
         self._fresh: list[Sharer] = []
-        self._behind: dict[int, None] = {}  #: sessions that each tick checks
-        self._expiring: list[bytes] = []  #: expired keys; the next tick proposes their removal
+        self._behind: dict[int, None] = {}  #: sessions to check on every tick
+        self._expiring: list[bytes] = []  #: expired keys whose removal the next tick proposes
         for node in self._cache.nodes():
             sharer = Sharer(node.session, node.ttl_ms, cleared=False, fresh=True)
             self.sharers[node.session] = sharer
@@ -103,11 +103,11 @@ class KeyDirectory:
     # --- writes ---------------------------------------------------------------------------
 
     def offer(self, item: Waiting, others: WaitQueue | None = None) -> None:
-        """Begin a new write, or a read or write that has waited.
+        """Start a new write, or resume a queued read or write.
 
-        A write goes to the shard's inbox if no other session has a copy of the key. If the key is
-        not quiet, the write waits.
-        others: the reads and writes that wait for the same key behind this item.
+        A write goes to the shard's inbox once no other session has a copy of the key. It is queued
+        if the key is busy. `others` holds the reads and writes that are queued behind this item for
+        the same key.
         """
         if isinstance(item, PendingRead):
             answer = self.read(item.question, item.later, keep=item.keep)
@@ -121,7 +121,7 @@ class KeyDirectory:
             self._offer_flush(item, command.prefix)
             return
         if isinstance(command, c.CacheReturn):
-            # No other session has a copy; if one has, the state machine rejects the return.
+            # No other session has a copy. If one does, the state machine rejects the return.
             self._send(item)
             return
         key = command.keys[0] if isinstance(command, c.CacheExpire) else command.key
@@ -141,7 +141,7 @@ class KeyDirectory:
         if owner is not None and owner != write.session:
             self._turn(busy, KeyEvent.WRITE_OWNED)
             return
-        # The writer keeps its copy, unless other writes are proposed with this one: see `_propose`.
+        # The writer keeps its copy unless its write is batched with others; see `_propose`.
         is_crowd = isinstance(write.command, c.CacheChange) and busy.waiting.has_changes
         for session in self.copies.take(busy.key, 0 if is_crowd else write.session):
             sharer = self.sharers[session]
@@ -151,7 +151,7 @@ class KeyDirectory:
         self._turn(busy, KeyEvent.WRITE_SHARED if busy.awaits else KeyEvent.WRITE)
 
     def _turn(self, busy: BusyKey, want: KeyEvent) -> None:
-        """Look up the next state and the action in `KEY_STEPS`, and carry out the action."""
+        """Apply the transition in `KEY_STEPS` for an event and perform its action."""
         state, action = KEY_STEPS[busy.state, want]
         self._enter(busy, state)
         match action:
@@ -162,7 +162,7 @@ class KeyDirectory:
             case KeyAction.NEXT:
                 self._close(busy)
             case KeyAction.INVALIDATE | KeyAction.WAIT | KeyAction.ANSWER:
-                pass  # the end of the turn sends invalidations; the caller answers or waits
+                pass  # invalidations are sent later in the iteration; the caller does the rest
 
     def _enter(self, busy: BusyKey, state: KeyState) -> None:
         if state is not busy.state:
@@ -171,11 +171,11 @@ class KeyDirectory:
             busy.state, busy.since_ms = state, clock_ms
 
     def _propose(self, busy: BusyKey) -> None:
-        """Propose the write of a key, together with the other writes that wait to change the key.
+        """Propose a key's write, batched with the queued writes that only change its value.
 
-        The order in which these writes are applied is open. So no writer has a copy afterwards. No
-        writer may have a copy now either: a writer that has one and repeats a write that was
-        applied long ago would go on reading that copy.
+        The order of a batch is undefined, so none of its writers keeps a copy. Writes are batched
+        only if no session has a copy now: a writer that retried a write applied long ago would
+        otherwise keep reading its stale copy.
         """
         write = busy.write
         assert write is not None
@@ -202,11 +202,12 @@ class KeyDirectory:
         self._shard.inbox.add(write.session, data, write.topology)
 
     def _close(self, busy: BusyKey) -> None:
-        """The key is quiet again: begin the reads and writes that wait for the key, in order."""
+        """Mark a key as quiet and resume its queued reads and writes in order."""
         del self._busy[busy.key]
         waiting = busy.waiting
         if busy.write is not None:
-            self.offer(busy.write, waiting)  # the owner has returned the key, so the write begins
+            # the owner has returned the key, so the write can start
+            self.offer(busy.write, waiting)
         while waiting and busy.key not in self._busy:
             self.offer(waiting.next(), waiting)
         following = self._busy.get(busy.key)
@@ -224,9 +225,9 @@ class KeyDirectory:
             self._start_flush()
 
     def _start_flush(self) -> None:
-        """Start the first flush as soon as no key with its prefix is busy.
+        """Start the first flush if no key with its prefix is busy.
 
-        Reads and writes that are under way for such keys end first. Later writes wait for the
+        Operations already in progress on those keys finish first, and later writes wait for the
         flush.
         """
         flush = self._flushes[0]
@@ -247,9 +248,9 @@ class KeyDirectory:
         self._turn(flush, KeyEvent.WRITE_SHARED if flush.awaits else KeyEvent.WRITE)
 
     def _is_wanted(self, flush: BusyKey) -> bool:
-        """Whether the session that asked for the flush is open.
+        """Return whether the session that requested a flush is still open.
 
-        The log never accepts the flush of a session that has ended.
+        The log never accepts a flush from a session that has ended.
         """
         return flush.write is not None and self._cluster.is_open(flush.write.session)
 
@@ -261,14 +262,14 @@ class KeyDirectory:
             self._start_flush()
 
     def _end_flush(self) -> None:
-        """Remove the first flush, and process the reads and writes that the flush blocked."""
+        """Remove the first flush and resume the reads and writes that it blocked."""
         flush = self._flushes.popleft()
         self._enter(flush, KeyState.QUIET)
         for item in flush.waiting:
             self.offer(item)
 
     def _flush_under_way(self, key: bytes) -> BusyKey | None:
-        """The running flush that covers this key; a flush that has not begun blocks no reads."""
+        """Return the running flush that covers a key, or None. Queued flushes don't block reads."""
         if not self._flushes or self._flushes[0].state is KeyState.QUIET:
             return None
         return self._flushes[0] if key.startswith(self._flushes[0].key) else None
@@ -278,9 +279,9 @@ class KeyDirectory:
     def read(
         self, question: ReadQuestion, later: DeferredAnswer, *, keep: bool
     ) -> list[Read | int] | DeferredAnswer:
-        """The values of these keys; or `later`, if one of the keys is not quiet.
+        """Return the values of the requested keys, or `later` if any of them is busy.
 
-        keep: the session that asks may keep copies of the values.
+        `keep` allows the requesting session to cache the values.
         """
         for key in question.keys:
             owner = self._cache.owner(key)
@@ -311,11 +312,11 @@ class KeyDirectory:
                 left -= len(read.value)
             is_owned = (
                 self._cache.owner(key) is not None
-            )  # the owner is the session that asks: see `read`
+            )  # if so, the requester is the owner; see `read`
             if (
                 sharer is not None
                 and read.ttl_ms
-                and not is_owned  # an owner has a copy anyway, and the key is recalled
+                and not is_owned  # an owner already has a copy, which is recalled instead
                 and self.copies.count < copies_max
             ):
                 self._note(sharer, key)
@@ -325,9 +326,9 @@ class KeyDirectory:
         return answers
 
     def _value(self, key: bytes) -> Read:
-        """The value of a key, without the right to keep a copy.
+        """Return a key's value, without permission to cache it.
 
-        ttl_ms 0: the key has expired, and the leader will remove the key soon.
+        A `ttl_ms` of 0 means that the key has expired and will soon be removed.
         """
         shard = self._shard
         found = shard.machine[CacheMachine].look(key)
@@ -346,9 +347,9 @@ class KeyDirectory:
     # --- sessions -------------------------------------------------------------------------
 
     def renew(self, question: RenewQuestion) -> Renewed | None:
-        """The state of a session's lease.
+        """Renew a session's lease and return its status.
 
-        None: an entry that ends the session's rights is on its way, so the client must ask again.
+        Return None if the session is being fenced, in which case the client must retry.
         """
         as_of = self._shard.applied
         node = self._cache.node(question.session)
@@ -366,7 +367,7 @@ class KeyDirectory:
             self._unclear.pop(sharer.session, None)
             if (
                 node.lost_keys
-            ):  # only an earlier leader knew whether the session was told of the loss
+            ):  # only an earlier leader knew whether the session was notified of the loss
                 sharer.invalidate_all()
         self._seen(sharer, question.seen)
         if not sharer.fresh:
@@ -376,13 +377,13 @@ class KeyDirectory:
         return Renewed(CacheLease.LIVE, self.term, unseen.number, as_of, *unseen[1:])
 
     def see(self, session: int, number: int) -> None:
-        """A session has confirmed all invalidations of this term up to this number."""
+        """Record that a session has acknowledged this term's invalidations up to `number`."""
         sharer = self.sharers.get(session)
         if sharer is not None and sharer.cleared:
             self._seen(sharer, number)
 
     def leave(self, session: int) -> None:
-        """A session gives up its copies and its lease: treat the lease as expired."""
+        """Release a session's copies and treat its lease as expired."""
         sharer = self.sharers.get(session)
         if sharer is not None:
             sharer.fresh, sharer.expires_ms = False, 0
@@ -390,9 +391,9 @@ class KeyDirectory:
             self._lapse(sharer)
 
     def ended(self, session: int) -> None:
-        """A log entry has ended a session.
+        """Record that a log entry has ended a session.
 
-        Its client may not know of the end, and may still read copies until the lease expires.
+        Its client may not know that yet and may keep reading its copies until the lease expires.
         """
         if session in self.sharers:
             self._behind[session] = None
@@ -405,16 +406,16 @@ class KeyDirectory:
         self._release(sharer, sharer.seen)
 
     def _release(self, sharer: Sharer, number: int) -> None:
-        """Let the writes go on that wait for the session to confirm this number or a lower one."""
+        """Unblock the writes that wait for the session's acknowledgement of `number` or lower."""
         for busy in [busy for busy, at in sharer.awaited.items() if at <= number]:
             self._pass(busy, sharer)
 
     def _release_late(self, sharer: Sharer, awake_ms: int) -> None:
-        """Let writes go on if the session renews its lease but does not confirm invalidations.
+        """Unblock writes that wait for a session that renews its lease but doesn't acknowledge.
 
-        Perhaps the session receives no invalidations at all. But each renewal of the lease also
-        names the invalid copies. So once the lease that the session had at the time of the
-        invalidation has expired, the session has dropped the copies or has no lease.
+        The session may not be receiving invalidations at all. However, every renewal response also
+        lists the invalid copies. So once the lease that was current at the time of the invalidation
+        has expired, the session has either dropped the copies or lost its lease.
         """
         for busy in list(sharer.awaited):
             if 0 < busy.awaits[sharer.session] <= awake_ms:
@@ -422,16 +423,16 @@ class KeyDirectory:
                 self._pass(busy, sharer)
 
     def _pass(self, busy: BusyKey, sharer: Sharer) -> None:
-        """The write or flush of this key no longer waits for this session."""
+        """Stop a write or flush from waiting for this session, and proceed if it was the last."""
         del sharer.awaited[busy]
         busy.awaits.pop(sharer.session, None)
         if not busy.awaits and busy.state is KeyState.CLEARING:
             self._turn(busy, KeyEvent.CLEARED)
 
     def _lapse(self, sharer: Sharer) -> None:
-        """The session's lease has expired: no write waits for the session any more.
+        """Handle the expiry of a session's lease.
 
-        Other sessions can get the keys that the session owns.
+        Writes stop waiting for the session, and other sessions can take over the keys that it owns.
         """
         self._unclear.pop(sharer.session, None)
         if sharer.awaited:
@@ -450,10 +451,10 @@ class KeyDirectory:
             self._shard.submit(c.CacheFence(sharer.session, epoch))
 
     def _fence_late(self, sharer: Sharer, epoch: int, awake_ms: int) -> None:
-        """End the rights of a session that renews its lease but does not return a recalled key.
+        """Fence a session that keeps renewing its lease but doesn't return a recalled key.
 
-        The session no longer uses the key, for the reason given in `_release_late`. But its changes
-        may still be on their way, so the session gets some time to return the key.
+        The session no longer uses the key, for the reason given in `_release_late`. Its changes may
+        still be in transit, though, so it gets some time to return the key.
         """
         since_ms = min(sharer.recalled.values(), default=awake_ms)
         if awake_ms - since_ms > RETURNED_WITHIN * sharer.ttl_ms:
@@ -466,10 +467,10 @@ class KeyDirectory:
         self._behind.pop(sharer.session, None)
 
     def _invalidate(self, busy: BusyKey, sharer: Sharer, number: int) -> None:
-        """Count an invalidation, tell the session, and wait until the session confirms this number.
+        """Notify a session of an invalidation and make the write wait for its acknowledgement.
 
-        A session without a live lease learns of the invalidation when it renews. No write waits for
-        such a session.
+        Writes don't wait for a session without a live lease, which receives the invalidation when
+        it renews.
         """
         self._counts.invalidations += 1
         if sharer.is_live(self._clock.awake_ms):
@@ -482,10 +483,10 @@ class KeyDirectory:
         self._behind[sharer.session] = None
 
     def _await_unclear(self, busy: BusyKey) -> None:
-        """Wait for every session whose copies this leader does not know.
+        """Make a write wait for every session whose copies are unknown to this leader.
 
-        The writer is no exception. Until the writer has confirmed the new term, it may read at the
-        former leader, which does not know of the write.
+        That includes the writer: until it has acknowledged the new term, it may still read from the
+        former leader, which doesn't have the write.
         """
         for session in self._unclear:
             self._await(busy, self.sharers[session], 0)
@@ -503,7 +504,7 @@ class KeyDirectory:
     # --- applied entries ------------------------------------------------------------------
 
     def touched(self, command: c.CacheCommand) -> None:
-        """The shard has applied a log entry with this command."""
+        """Update the directory after the shard has applied a cache command."""
         match command:
             case c.CacheJoin(session=session):
                 node = self._cache.node(session)
@@ -528,14 +529,14 @@ class KeyDirectory:
         sharer = self.sharers.get(command.session)
         is_alone = isinstance(command, c.CacheChange) and not command.crowded
         if is_alone and sharer is not None and sharer.cleared:
-            self._note(sharer, key)  # the writer has a copy: the value that it wrote
+            self._note(sharer, key)  # the writer caches the value that it wrote
         self._look_at_owner(key)
         busy = self._busy.get(key)
         if busy is not None:
             self._applied(busy, (command.session, command.seq))
 
     def _look_at_owner(self, key: bytes) -> None:
-        """Go on with a recalled key if its owner has returned the key."""
+        """Proceed with a recalled key if its owner has returned it."""
         busy = self._busy.get(key)
         if busy is None or busy.state is not KeyState.RECALLING:
             return
@@ -545,9 +546,9 @@ class KeyDirectory:
             self._turn(busy, KeyEvent.RETURNED)
 
     def _applied(self, busy: BusyKey, name: Name) -> None:
-        """A write was applied, or never will be. The key is quiet after the last such write.
+        """Record that a write was applied or abandoned. After the last one, the key is quiet.
 
-        Writes of the key that were not proposed are ignored.
+        Writes that this directory did not propose are ignored.
         """
         if busy.beside.pop(name, None) is not None and not busy.beside:
             busy.write = None
@@ -564,10 +565,10 @@ class KeyDirectory:
         for key in recalled:
             self._look_at_owner(key)
 
-    # --- time -----------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Update leases, repeat unconfirmed invalidations, and begin to remove expired keys."""
+        """Update leases, resend unacknowledged invalidations and start removing expired keys."""
         self._count_leases()
         self._look_after_sessions()
         self._expire()
@@ -575,7 +576,9 @@ class KeyDirectory:
             self._look_after_writes()
 
     def _count_leases(self) -> None:
-        """Date each renewal at the first tick after the renewal, and never earlier."""
+        """Start each renewed lease at the first tick after its renewal, so it never expires
+        early.
+        """
         fresh, self._fresh = self._fresh, []
         for sharer in fresh:
             if sharer.fresh:
@@ -592,7 +595,7 @@ class KeyDirectory:
             if not sharer.is_live(awake_ms):
                 self._lapse(sharer)
                 if not sharer.fencing:
-                    self._behind.pop(session, None)  # a renewal will tell the rest
+                    self._behind.pop(session, None)  # it catches up when it renews
                 continue
             self._release_late(sharer, awake_ms)
             node = self._cache.node(session)
@@ -614,7 +617,7 @@ class KeyDirectory:
             self._shard.submit(c.CacheExpire(tuple(keys), unix_ms))
 
     def _look_after_writes(self) -> None:
-        """Give up writes whose session ended before they reached the log.
+        """Abandon writes whose session ended before they reached the log.
 
         The log never accepts such writes.
         """
@@ -632,14 +635,14 @@ class KeyDirectory:
                 else:
                     self._applied(busy, name)
 
-    # --- telling --------------------------------------------------------------------------
+    # --- notifications --------------------------------------------------------------------
 
     def _news(self, sharer: Sharer) -> None:
         self._behind[sharer.session] = self.untold[sharer.session] = None
         self._cluster.defer(self._tell)
 
     def news(self) -> Iterator[tuple[int, Invalidated]]:
-        """For each session to be told: all invalidations that it has not confirmed."""
+        """Yield (session, unacknowledged invalidations) for each session that must be notified."""
         untold, self.untold = self.untold, {}
         for session in untold:
             sharer = self.sharers.get(session)
@@ -651,10 +654,10 @@ class KeyDirectory:
             lists = map(list, names)
             yield session, Invalidated(shard, self.term, number, as_of, everything, *lists)
 
-    # --- looking --------------------------------------------------------------------------
+    # --- inspection -----------------------------------------------------------------------
 
     def look(self, key: bytes) -> KeyActivity:
-        """The state of a key, the sessions that wait for it, and those that may have a copy."""
+        """Return a key's state, its waiting sessions and the sessions that may have a copy."""
         sharers = dict.fromkeys(self.copies.of(key))
         busy = self._busy.get(key) or self._flush_under_way(key)
         if busy is None:
@@ -667,7 +670,7 @@ class KeyDirectory:
         return KeyActivity(busy.state, for_ms, waiters, list(sharers | busy.awaits))
 
     def lives_ms(self, session: int) -> int:
-        """How long the session's lease still lasts; 0: the lease has expired."""
+        """Return the remaining time of a session's lease, or 0 if it has expired."""
         sharer = self.sharers.get(session)
         if sharer is None:
             return 0

@@ -1,13 +1,13 @@
-"""The replicated state of one shard's cached keys: their values, expiry times and owners.
+"""The replicated state machine for one shard's cache keys: values, expiry times and owners.
 
-    table     key -> version, the value if the value is a number, and the expiry time. Other values
-              are bytes: they are in the log under the version, and nowhere in memory. Version 0:
-              the key has an owner but no value
-    alive     the versions whose bytes are needed
-    rights    which sessions have joined, and which keys they own
+    table     key -> version, numeric value and expiry time. Byte values are not kept in memory;
+              they are read from the log, with the version as their ID. Version 0 means that the
+              key has an owner but no value
+    alive     the versions whose bytes are still needed
+    rights    the sessions that have joined, and the keys that they own
 
-The state machine removes no key because of time alone. The leader first makes all sessions drop
-their copies of an expired key; then the command `CacheExpire` removes the key.
+Keys never expire through the passage of time alone. The leader first invalidates all copies of an
+expired key and then removes it with a `CacheExpire` command.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ _NOTHING: Final = KeyEntry(0, None, 0)
 
 
 class StoredValue(NamedTuple):
-    """The value of a key, or where its bytes are, with its version and expiry time."""
+    """A key's value or the location of its bytes, with its version and expiry time."""
 
-    id: int  #: of the command that carried the bytes; 0: the value is a number
+    id: int  #: ID of the command that holds the bytes; 0 if the value is a number
     number: int | None
     version: int
-    expires_ms: int  #: in Unix ms; 0: never
+    expires_ms: int  #: Unix time; 0 means no expiry
 
 
 class CacheState(msgspec.Struct, frozen=True, array_like=True):
-    """A checkpoint of everything but the values' bytes: the table's columns and joined sessions."""
+    """The checkpoint form of the key table and the joined sessions, excluding byte values."""
 
     keys: list[bytes] = []
     versions: bytes = b""
@@ -56,7 +56,7 @@ _decoder = msgspec.msgpack.Decoder(CacheState)
 
 
 class CacheMachine(Machine):
-    """The state machine for cached keys: applies the cache commands in one shard's log."""
+    """The state machine that applies the cache commands in one shard's log."""
 
     for_clients = (c.CacheJoin, *get_args(c.CacheWrite))
 
@@ -86,29 +86,29 @@ class CacheMachine(Machine):
     # --- views ----------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        """How many keys there are, including keys that have an owner but no value."""
+        """Return the number of keys, including those that have an owner but no value."""
         return len(self._table)
 
     @property
     def is_used(self) -> bool:
-        """Whether there is a key, or a session that has joined."""
+        """Whether the shard has any keys or joined sessions."""
         return bool(self._table or self._rights)
 
     def look(self, key: bytes) -> StoredValue | None:
-        """The key's value, if any; an expired value is returned too until it is removed."""
+        """Return a key's value or None. Expired values are returned until they are removed."""
         version, number, expires_ms = self._table.get(key) or _NOTHING
         if not version:
             return None
         return StoredValue(version if number is None else 0, number, version, expires_ms)
 
     def keys(self, prefix: bytes, after: bytes | None, limit: int) -> list[bytes]:
-        """The first keys with this prefix; with `after`, the first ones behind that key."""
+        """Return up to `limit` keys with the prefix, in order, starting after `after`."""
         start = prefix if after is None else max(prefix, after + b"\0")
         found = takewhile(lambda key: key.startswith(prefix), self._table.keys_from(start))
         return list(islice((key for key in found if self.look(key) is not None), limit))
 
     def counts(self, vhost: str) -> dict[str, int]:
-        """How many keys each cache of a virtual host has here, including keys without a value."""
+        """Return the number of keys in each cache of a virtual host, including valueless keys."""
         own, counts = f"{vhost}\0".encode(), self._table.count_by(_cache_of)
         return {
             name[len(own) :].decode(): count
@@ -117,27 +117,27 @@ class CacheMachine(Machine):
         }
 
     def owner(self, key: bytes) -> int | None:
-        """The session that owns the key, and so may change the key in its client's memory."""
+        """Return the session that owns a key and may change it in its client's memory, or None."""
         return self._rights.owner(key)
 
     def node(self, session: int) -> JoinedSession | None:
-        """A session that has joined, as it is now: only look at it."""
+        """Return a joined session, or None. Callers must not modify it."""
         return self._rights.node(session)
 
     def nodes(self) -> Iterator[JoinedSession]:
-        """All joined sessions. The caller must use the iterator before the next entry."""
+        """Yield all joined sessions. Consume the iterator before the next entry is applied."""
         return self._rights.nodes()
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
-        """At most `limit` keys that have expired."""
+        """Return up to `limit` keys that have expired."""
         return self._table.due(now_ms, limit)
 
     def expiry_ms(self) -> int | None:
-        """When the next key expires, in Unix ms."""
+        """Return the Unix time in ms at which the next key expires, or None."""
         return self._table.next_ms()
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        """The ids of [low, high] whose bodies are needed, ascending."""
+        """Return the IDs in [low, high] whose bodies are still needed, in ascending order."""
         return self._alive.between(low, high)
 
     def owners(self) -> list[Owner]:
@@ -152,11 +152,11 @@ class CacheMachine(Machine):
     # --- commands -------------------------------------------------------------------------
 
     def end_session(self, session: int) -> None:
-        """Mark a session as ended. The session owns its keys until its lease has run out."""
+        """Mark a session as ended. It keeps its keys until its lease expires."""
         self._rights.end_session(session)
 
     def _expire(self, command: c.CacheExpire) -> None:
-        """Remove the named keys that had expired at the time in the command."""
+        """Remove the listed keys that had expired by the time given in the command."""
         for key in command.keys:
             entry = self._table.get(key) or _NOTHING
             if 0 < entry.expires_ms <= command.until_ms:
@@ -164,14 +164,14 @@ class CacheMachine(Machine):
                 self._remove(key, entry)
 
     def _fence(self, command: c.CacheFence) -> None:
-        """Take all keys from a session, unless the session is in a later epoch already."""
+        """Revoke all keys that a session owns, unless it is already in a later epoch."""
         for key in self._rights.fence(command.session, command.epoch):
             self._tidy(key)
 
     def _do(self, command: c.CacheJoin | c.CacheWrite) -> Answer:
-        """Do what a client asks, unless its session has ended."""
+        """Execute a client's command, unless its session has ended."""
         if self._rights.is_over(command.session):
-            return Refusal(Code.SESSION_EXPIRED, "the session is over")  # the command came late
+            return Refusal(Code.SESSION_EXPIRED, "the session is over")  # a late command
         done = self._operations[type(command)](command)
         if isinstance(command, c.CacheChange) and command.crowded and isinstance(done, Written):
             return done._replace(crowded=True)
@@ -243,9 +243,9 @@ class CacheMachine(Machine):
         return self._written(before or _NOTHING)
 
     def _take_back(self, command: c.CacheReturn) -> Written | Refusal:
-        """Store the value that an owner returns.
+        """Store the value that a key's owner returns.
 
-        The limit for keys does not apply, because an owned key is in the table already.
+        The key limit doesn't apply, because an owned key is already in the table.
         """
         key, value = command.key, command.value
         entry = self._table.get(key) or _NOTHING
@@ -279,26 +279,28 @@ class CacheMachine(Machine):
         return self._written(entry)
 
     def _remove(self, key: bytes, entry: KeyEntry) -> None:
-        """Remove the key's value, if any. The key itself stays while a session owns the key."""
+        """Remove a key's value. The key stays in the table while a session owns it."""
         if entry.version and entry.number is None:
             self._alive.discard(entry.version)
         self._table.put(key, _NOTHING)
         self._tidy(key)
 
     def _tidy(self, key: bytes) -> None:
-        """Remove a key from the table if the key has neither a value nor an owner."""
+        """Remove a key from the table if it has neither a value nor an owner."""
         if self._table.get(key) == _NOTHING and self._rights.owner(key) is None:
             self._table.remove(key)
 
     def _written(self, stands: KeyEntry, *, is_done: bool = True) -> Written:
-        """stands: the key's entry after this command."""
+        """Build the response to a write. `stands` is the key's entry after the command."""
         return Written(is_done, stands.version, self._context.index, stands.number)
 
     def _end_of(self, ttl_ms: int) -> int:
         return min(self._context.now_ms + ttl_ms, NUMBER_MAX) if ttl_ms > 0 else 0
 
     def _full(self, before: KeyEntry | None) -> Refusal | None:
-        """Why the shard has no room for a new key; None: the shard has room, or the key exists."""
+        """Return a rejection if the key is new and the shard is at its key limit, otherwise
+        None.
+        """
         if before is not None or len(self._table) < self._context.limits.cache_keys_per_shard_max:
             return None
         text = f"{len(self._table)} keys are cached in this shard, which is the limit"
@@ -308,7 +310,7 @@ class CacheMachine(Machine):
     # --- checkpoints ----------------------------------------------------------------------
 
     def save(self) -> dict[str, Any]:
-        """The state for a checkpoint. Caches that behave alike save the same state."""
+        """Return the checkpoint state, which is identical for machines that behave identically."""
         return {"cache": CacheState(*self._table.packed(), self._rights.state())}
 
     def load(self, saved: MachineState) -> None:
@@ -319,7 +321,7 @@ class CacheMachine(Machine):
         self._alive = _sorted_ids(self._table.plain_versions())
 
     def check(self) -> None:
-        """Assert the invariants that hold between two commands."""
+        """Assert the invariants that hold between commands."""
         self._table.check()
         self._alive.check()
         self._rights.check()
@@ -339,14 +341,14 @@ def _too_large(value: bytes | int) -> Refusal | None:
 
 
 def _cache_of(key: bytes) -> bytes:
-    """The part of a key that names its cache: virtual host, NUL, cache."""
+    """Return the key's prefix that identifies its cache: virtual host, NUL and cache name."""
     return key[: key.find(0, key.find(0) + 1)]
 
 
 def _without(ids: SortedIds, gone: array[int]) -> SortedIds:
-    """Remove ids from a sorted set.
+    """Remove IDs from a sorted set and return the result.
 
-    Each single removal costs a microsecond. So if many ids go, the function builds a new set.
+    A single removal takes about a microsecond, so the set is rebuilt if many IDs are removed.
     """
     if len(gone) * 8 < len(ids):
         for id in gone:

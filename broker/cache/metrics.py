@@ -1,7 +1,7 @@
-"""Prometheus metrics of caches: what a node has done and knows as the leader of the keys' shards.
+"""Prometheus metrics for the cache keys in the shards that a node leads.
 
-So the sum over all nodes is right for the cluster, except for a moment after a change of leaders.
-One exception: if a session has copies from several nodes, each of these nodes counts the session.
+The sum over all nodes is the cluster total, except briefly after a leader change. The session count
+is an exception: a session that has copies from several nodes is counted by each.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from broker.structures.metrics import Durations, filled
 from broker.wire.cache import KEY_STEPS, TOLD, KeyState
 from broker.wire.status import NodeStatus
 
-# --- Cache counters of a node since its start, for the cached keys whose shards the node leads ---
+# --- Cache counters since the node started, for the shards that it leads ---
 #
-# The leader of a key's shard keeps the key's *directory*: it knows which sessions have copies.
+# A shard's leader keeps the *directory*, which records the sessions that have copies of each key.
 
 
 BOUNDS_MS: Final = (1, 2, 3, 5, 10, 30, 100, 300, 1_000, 3_000, 10_000, 100_000)
@@ -32,9 +32,9 @@ BOUNDS_MS: Final = (1, 2, 3, 5, 10, 30, 100, 300, 1_000, 3_000, 10_000, 100_000)
 
 
 def _no_turns() -> Counter[tuple[KeyState, KeyState]]:
-    """A zero for each possible change of state.
+    """Return a zero count for every possible state transition.
 
-    A Prometheus series that begins only with the first event would hide this event from rates.
+    If a Prometheus series only appeared with its first event, `rate` would miss that event.
     """
     return Counter(
         {(was, turn.to): 0 for (was, _), turn in KEY_STEPS.items() if turn.to is not was}
@@ -47,35 +47,36 @@ def _no_rounds() -> dict[KeyState, Durations]:
 
 @dataclass(slots=True)
 class CacheCounts:
-    """Counters for the cached keys whose shards this node leads."""
+    """Cache counters for the shards that this node leads."""
 
-    reads: int = 0  #: answered by this node; only the client sees hits in its own copies
+    reads: int = 0  #: served by this node; excludes hits in the clients' local copies
     writes: int = 0
     expired: int = 0
-    invalidations: int = 0  #: of copies, counted once for each session
-    heeded: int = 0  #: invalidations that the session has confirmed
-    recalls: int = 0  #: of keys from their owners
-    lapses: int = 0  #: leases that ran out while a write waited for their session
-    fencings: int = 0  #: sessions whose rights ended because their lease ran out
+    invalidations: int = 0  #: counted once per session
+    heeded: int = 0  #: acknowledged invalidations
+    recalls: int = 0  #: keys recalled from their owners
+    lapses: int = 0  #: leases that expired while a write was waiting for their session
+    fencings: int = 0  #: sessions fenced after their lease expired
     turns: Counter[tuple[KeyState, KeyState]] = field(default_factory=_no_turns)
-    """Changes of a key's state in the directory: (old state, new state) -> count."""
+    """State transitions of keys in the directory: (old state, new state) -> count."""
     rounds: dict[KeyState, Durations] = field(default_factory=_no_rounds)
-    """How long keys were CLEARING and RECALLING, in whole ms, by the clock of a turn.
+    """Time that keys spent in CLEARING and RECALLING, in whole ms by the loop iteration's clock.
 
-    CLEARING begins when the first session must be told of an invalidation. CLEARING ends when the
-    last session has confirmed the invalidation, or that session's lease has run out."""
+    CLEARING starts with the first invalidation and ends when the last session has acknowledged it
+    or that session's lease has expired.
+    """
 
     clients: dict[str, int] = field(default_factory=lambda: dict.fromkeys(TOLD, 0))
-    """Counts that clients of this node report about their copies of all keys."""
+    """Counters that this node's clients report about their cached copies, across all shards."""
 
     def tell(self, counts: dict[str, int]) -> None:
-        """Add the counts that a client reports about its copies since its last report."""
+        """Add the counter increments from a client's report."""
         for name, count in counts.items():
             if name in self.clients and count > 0:
                 self.clients[name] += count
 
     def turn(self, was: KeyState, state: KeyState, ms: int) -> None:
-        """Count a change of a key's state; ms: how long the key was in the old state."""
+        """Count a key's state transition. `ms` is the time that it spent in the old state."""
         self.turns[was, state] += 1
         if was in self.rounds:
             self.rounds[was].add(ms)
@@ -100,7 +101,7 @@ _CLIENT_SUMS: Final = {
 
 
 def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
-    """Metrics from the node's counters, and from the shards in service that this node leads."""
+    """Yield the cache metrics for the node's counters and the shards that it serves as leader."""
     for name, text in SUMS.items():
         value = float(getattr(counts, name))
         yield CounterMetricFamily(f"raftmq_cache_{name}", text, value=value)
@@ -137,7 +138,7 @@ def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
 
 
 def _client_families(clients: dict[str, int]) -> Iterator[Metric]:
-    """Metrics from the counts that this node's clients report every few seconds."""
+    """Yield metrics for the counters that this node's clients report every few seconds."""
     for name, text in _CLIENT_SUMS.items():
         yield CounterMetricFamily(f"raftmq_cache_{name}", text, value=float(clients[name]))
     gone = CounterMetricFamily("raftmq_cache_gone", "Copies that ended, by reason.", labels=["why"])

@@ -1,14 +1,13 @@
-"""Which sessions may have copies of a shard's cached keys, and which keys each session owns.
+"""Tracks the sessions that may cache a shard's keys, and the keys that each session owns.
 
-A session *owns* a key if only this session may change the key, in its client's memory.
+A session that *owns* a key has the exclusive right to change it in its client's memory.
 
-    unknown --join--> joined (epoch 1) --its lease ran out--> joined (epoch 2), owns nothing
-                         |                                       |
-                         +--the session ends--> over --its lease ran out--> unknown
+    unknown --join--> joined (epoch 1) --lease expires--> joined (epoch 2), owns nothing
+                         |                                   |
+                         +--session ends--> over --lease expires--> unknown
 
-A session that has ended stays here, with the keys that it owns, until its lease has run out too.
-The reason: the client may not know that the session has ended, and may go on reading. A right
-from an earlier epoch is no longer valid.
+An ended session keeps its keys until its lease has expired too, because its client may not know
+that the session has ended and may keep reading. Ownership from an earlier epoch is invalid.
 """
 
 from __future__ import annotations
@@ -27,18 +26,18 @@ from broker.wire.base import converted
 
 @dataclass(slots=True)
 class JoinedSession:
-    """A session that has joined: it may have copies and own keys."""
+    """A session that has joined the shard and may cache and own keys."""
 
     session: int
-    epoch: int  #: grows each time the session's lease has run out
-    ttl_ms: int  #: of its lease
+    epoch: int  #: incremented each time the session is fenced
+    ttl_ms: int  #: the lease's TTL
     over: bool = False  #: the session has ended
     owned: dict[bytes, None] = field(default_factory=dict)  #: the keys that it owns
-    lost_keys: bool = False  #: it lost keys to a flush in this epoch, and may not know that
+    lost_keys: bool = False  #: it lost keys to a flush in this epoch and may not know yet
 
 
 class JoinedSessionState(msgspec.Struct, frozen=True, array_like=True):
-    """A joined session as a checkpoint stores it."""
+    """The checkpoint form of a joined session."""
 
     session: int
     epoch: int
@@ -49,7 +48,7 @@ class JoinedSessionState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KeyOwners:
-    """The joined sessions of one shard, and the owner of each key that has one."""
+    """The joined sessions of one shard and the owners of its keys."""
 
     def __init__(self) -> None:
         self._joined: dict[int, JoinedSession] = {}
@@ -67,7 +66,7 @@ class KeyOwners:
         return self._owners.get(key)
 
     def __len__(self) -> int:
-        """How many sessions have joined."""
+        """Return the number of joined sessions."""
         return len(self._joined)
 
     # --- changes --------------------------------------------------------------------------
@@ -84,7 +83,7 @@ class KeyOwners:
         return joined.epoch, joined.ttl_ms
 
     def fault(self, command: c.CacheOwn, limits: Limits) -> Refusal | None:
-        """Why a session cannot own one more key."""
+        """Return a rejection if the session cannot own another key, otherwise None."""
         joined = self._joined.get(command.session)
         if joined is None or joined.epoch != command.epoch:
             text = "the session's lease has run out, or there was none: join again"
@@ -102,23 +101,23 @@ class KeyOwners:
         self._owners[key] = session
 
     def end(self, key: bytes) -> None:
-        """Take the key from its owner, if the key has one."""
+        """Revoke a key from its owner, if it has one."""
         owner = self._owners.pop(key, None)
         if owner is not None:
             del self._joined[owner].owned[key]
 
     def end_all(self, keys: Iterable[bytes]) -> None:
-        """Take these keys from their owners, who may not know of that."""
+        """Revoke keys from their owners, and flag the owners as possibly unaware of it."""
         for key in [key for key in keys if key in self._owners]:
             self._joined[self._owners[key]].lost_keys = True
             self.end(key)
 
     def is_right(self, key: bytes, session: int, epoch: int) -> bool:
-        """Whether this session owns the key, and the epoch is the session's current one."""
+        """Return whether the session owns the key and `epoch` is its current epoch."""
         return self._owners.get(key) == session and self._joined[session].epoch == epoch
 
     def is_over(self, session: int) -> bool:
-        """Whether the session has ended but its lease may still be live."""
+        """Return whether the session has ended but its lease may still be live."""
         joined = self._joined.get(session)
         return joined is not None and joined.over
 
@@ -128,9 +127,9 @@ class KeyOwners:
             joined.over = True
 
     def fence(self, session: int, epoch: int) -> list[bytes]:
-        """End the rights of a session whose lease ran out in that epoch.
+        """Revoke all keys from a session whose lease expired in the given epoch.
 
-        Return the keys that the session owned until now.
+        Return the revoked keys.
         """
         joined = self._joined.get(session)
         if joined is None or joined.epoch != epoch:
@@ -151,7 +150,7 @@ class KeyOwners:
         return [converted(JoinedSessionState, each, owned=list(each.owned)) for each in joined]
 
     def load(self, state: list[JoinedSessionState]) -> None:
-        """Restore the rights from a checkpoint."""
+        """Restore the joined sessions and their keys from a checkpoint."""
         self._joined = {
             session: JoinedSession(session, epoch, ttl_ms, over, dict.fromkeys(owned), lost_keys)
             for session, epoch, ttl_ms, over, owned, lost_keys in map(
@@ -163,7 +162,7 @@ class KeyOwners:
         }
 
     def check(self) -> None:
-        """Assert the invariants that hold between two commands."""
+        """Assert the invariants that hold between commands."""
         owned = [(key, session) for session, each in self._joined.items() for key in each.owned]
         assert len(owned) == len(self._owners)
         assert dict(owned) == self._owners

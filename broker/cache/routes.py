@@ -1,10 +1,10 @@
-"""Checks operations on caches, and sends each one to the shard of its key.
+"""Validates cache operations and routes each to the shard of its key.
 
-ReadCache                         questions to the leaders of its keys, joined in their order
-PutCached and all that changes    one command; the leader holds it until no copy is left
-FlushCache                        a saga: one shard after the other
-JoinCache                         one command, for the shard that it names
-RenewCache, LeaveCache, SeeInvalidated, ShowCached, CountCaches   questions
+ReadCache                     queries to the keys' leaders, merged in key order
+PutCached and other writes    one command, which the leader delays until no copy remains
+FlushCache                    a saga that flushes one shard at a time
+JoinCache                     one command to the specified shard
+RenewCache, LeaveCache, SeeInvalidated, ShowCached, CountCaches   queries
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ CacheOperation: TypeAlias = (
 
 READ: Final = "cache.read"
 READ_NEWEST: Final = "cache.read_newest"
-"""The kinds of `ReadQuestion`."""
+"""The query types of `ReadQuestion`."""
 RENEW: Final = "cache.renew"
 LEAVE: Final = "cache.leave"
 SEE: Final = "cache.see"
@@ -43,7 +43,7 @@ COUNT: Final = "cache.count"
 
 NUMBER_MAX: Final = (1 << 63) - 1
 TTL_MS_MAX: Final = 1 << 40
-"""Some 35 years."""
+"""Maximum TTL, about 35 years."""
 BOUNDS: Final = (
     *((field, -NUMBER_MAX, NUMBER_MAX) for field in ("value", "by", "initial")),
     ("expected", -1, NUMBER_MAX),
@@ -51,15 +51,15 @@ BOUNDS: Final = (
     *((field, 0, NUMBER_MAX) for field in ("term", "epoch", "seen", "number")),
 )
 COUNTED_MAX: Final = 5_000
-"""Most keys of a shard that are counted one by one; each key takes a microsecond or two."""
+"""Maximum number of keys counted individually per shard, at one or two microseconds each."""
 
 _counts = msgspec.msgpack.Decoder(dict[str, int])
 
 
 class ReadQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a `ReadCache` for one shard.
+    """The part of a `ReadCache` operation for one shard.
 
-    The answer is a list with a `Read` for each key, or 0 if the answer had no room for the value.
+    The response has a `Read` for each key, or 0 if the value didn't fit.
     """
 
     session: int
@@ -67,7 +67,7 @@ class ReadQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RenewQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`RenewCache`, as a question to a leader. The answer is a `Renewed`, or None: ask again."""
+    """The query for `RenewCache`. The response is a `Renewed`, or None if the client must retry."""
 
     session: int
     term: int
@@ -76,13 +76,13 @@ class RenewQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaveQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`LeaveCache`, as a question to a leader. The answer is None."""
+    """The query for `LeaveCache`. The response is None."""
 
     session: int
 
 
 class SeeQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`SeeInvalidated`, as a question to a leader. The answer is None."""
+    """The query for `SeeInvalidated`. The response is None."""
 
     session: int
     term: int
@@ -90,7 +90,7 @@ class SeeQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShowQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`ShowCached`, as a question to a leader. The answer is a `CachedView`, or None."""
+    """The query for `ShowCached`. The response is a `CachedView` or None."""
 
     vhost: str
     cache: str
@@ -98,10 +98,10 @@ class ShowQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CountKeysQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a `CountCaches` for one shard. The answer is the number of keys of each cache.
+    """The part of a `CountCaches` operation for one shard. The response has a count per cache.
 
-    If the question names a cache, the shard counts at most `COUNTED_MAX` keys. The answer is one
-    more than `COUNTED_MAX` if there are more keys.
+    If the query names a cache, the shard counts at most `COUNTED_MAX` keys and responds with
+    `COUNTED_MAX` + 1 if there are more.
     """
 
     vhost: str
@@ -109,17 +109,17 @@ class CountKeysQuestion(msgspec.Struct, frozen=True, array_like=True):
     prefix: str = ""
 
 
-# --- checks -------------------------------------------------------------------------------
+# --- validation ---------------------------------------------------------------------------
 
 
 def check_fields(caller: plans.Caller, operation: CacheOperation, config: Config) -> None:
-    """Refuse an operation if a value in it exceeds a limit."""
+    """Raise `OperationRefused` if a field of the operation is invalid or exceeds a limit."""
     value = getattr(operation, "value", b"")
     if isinstance(value, bytes):
         for limit in (
             "cache_value_bytes_max",
             "body_bytes_max",
-        ):  # a value must fit a frame, as a body must
+        ):  # like a message body, a value must fit in a frame
             if len(value) > (most := getattr(config, limit)):
                 text = f"value has {len(value)} bytes; the limit is {most} ({limit})"
                 raise plans.OperationRefused(Code.CONTENT_TOO_LARGE, text)
@@ -162,7 +162,7 @@ def _numbers_fault(operation: CacheOperation, config: Config) -> str:
             limits = "(cache_lease_ms_min, cache_lease_ms_max)"
             return f"ttl_ms {ttl_ms} of the lease is not between {low} and {high} {limits}"
     elif ttl_ms == -1 and isinstance(operation, p.ReturnCached):
-        pass  # the ttl stays as it was
+        pass  # keep the current TTL
     elif not 0 <= ttl_ms <= TTL_MS_MAX:
         return f"ttl_ms {ttl_ms} is not between 0 and {TTL_MS_MAX}"
     return ""
@@ -172,7 +172,7 @@ def _numbers_fault(operation: CacheOperation, config: Config) -> str:
 
 
 def cache_plan(caller: plans.Caller, operation: CacheOperation, config: Config) -> plans.Plan:
-    """The commands or questions that carry out a valid operation."""
+    """Return the commands or queries that execute a valid operation."""
     match operation:
         case p.ReadCache():
             return _read_plan(caller, operation, config)
@@ -202,9 +202,9 @@ def cache_plan(caller: plans.Caller, operation: CacheOperation, config: Config) 
 
 
 def _flushed(caller: plans.Caller, seq: int, prefix: bytes, shards: int) -> plans.Saga:
-    """Flush one shard after the other, and answer with the sum of the removed keys.
+    """Flush the shards one at a time and respond with the total number of keys removed.
 
-    If the client repeats the operation, no shard flushes twice.
+    If the client retries the operation, no shard is flushed twice.
     """
     removed = 0
     command = c.encode(c.CacheFlush(caller.session, seq, caller.floor, prefix))
@@ -226,7 +226,7 @@ def _read_plan(caller: plans.Caller, operation: p.ReadCache, config: Config) -> 
         )
         queries.append(plans.ask(shard, plans.sized(kind, len(places)), question))
     if len(queries) == 1:
-        return queries[0]  # the client gets the answer of the only shard as it is
+        return queries[0]  # a single shard's response is forwarded unchanged
     seq, count = operation.seq, len(keys)
 
     def join(answers: list[msgspec.Raw]) -> p.AnyAnswer:

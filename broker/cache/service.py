@@ -1,21 +1,19 @@
-"""The cache service of a node, and its directory: which sessions have copies of cached keys.
+"""The cache service, which keeps the clients' cached copies coherent.
 
-The directory is in the leader's memory. It guarantees two things: a write enters the log only when
-no session can read the old value any more, and no session can read the new value before. While this
-node leads a shard, a `KeyDirectory` enforces this. The guarantee also holds across changes of
-leaders:
+Each leader keeps an in-memory directory (`KeyDirectory`) of the sessions that have copies. It
+guarantees that a write enters the log only once no session can read the old value, and that no
+session can read the new value earlier. The guarantee also holds across leader changes:
 
-- A new leader does not know which sessions have copies. So its writes wait for every session that
-  has joined. The wait for a session ends when the session confirms the new term, because the
-  session has dropped its old copies by then. The wait also ends when the session's full lease has
-  passed.
-- A leader renews a lease only after a round of heartbeats that began after the request had come. A
-  session accepts an answer only with a live lease of the same term. So no session believes a
-  deposed leader once its successor admits writes.
+- A new leader doesn't know which sessions have copies, so its writes wait for every joined session.
+  The wait ends when the session acknowledges the new term, by which time it has dropped its old
+  copies, or when its full lease has elapsed.
+- A leader renews a lease only after a round of heartbeats that started after the request arrived,
+  and a session accepts a response only while it has a live lease from the same term. So no session
+  trusts a deposed leader once its successor admits writes.
 
-The rights to change a key in a client's memory are in the state machine, so these rights survive a
-change of leaders. A session that is silent for longer than its lease loses its rights by a log
-entry (`CacheFence`). Only then can other sessions get them.
+Key ownership, the right to change a key in a client's memory, is replicated state and survives
+leader changes. A session that is silent for longer than its lease loses its keys through a
+`CacheFence` log entry, and only then can other sessions take them over.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ from broker.wire.plans import TOPOLOGY, Caller, Plan, many
 
 
 class CacheService(Service):
-    """Stores values that clients may copy, and makes clients drop their copies before a change."""
+    """Stores values that clients may cache, and invalidates their copies before each change."""
 
     machine = CacheMachine
     operations = get_args(CacheOperation)
@@ -50,7 +48,7 @@ class CacheService(Service):
 
     def __init__(self, host: Host) -> None:
         self._cluster, self._clock, self._relay = host.cluster, host.clock, host.relay
-        self._directories: dict[int, KeyDirectory] = {}  #: by shard, for those that this node leads
+        self._directories: dict[int, KeyDirectory] = {}  #: one per shard that this node leads
         self._views = CacheViews(host.cluster, self._directories, self._directory_in_service)
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
@@ -61,9 +59,10 @@ class CacheService(Service):
         return routes.cache_plan(caller, operation, self._cluster.config)
 
     def register(self, questions: Questions) -> None:
-        """Register the questions that clients ask.
+        """Register the cache queries.
 
-        Ordinary reads need no round of heartbeats, because the reader's lease replaces the round.
+        Ordinary reads don't need a round of heartbeats, because the reader's lease gives the same
+        guarantee.
         """
         for kind, weight in ((routes.READ, 1), (many(routes.READ), 16)):
             questions.register(kind, routes.ReadQuestion, self._read, weight, newest=False)
@@ -77,9 +76,9 @@ class CacheService(Service):
     # --- writes and applied entries -------------------------------------------------------
 
     def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
-        """Put a write into the shard's inbox once no other session has a copy of the key."""
+        """Queue a write, which enters the shard's inbox once no other session caches its key."""
         if not shard.in_service:
-            return  # the client repeats the write when the client learns who leads
+            return  # the client retries when it learns of the new leader
         write = decode(command)
         assert isinstance(write, CacheWrite), write
         self._directory(shard).offer(PendingWrite(session, write.seq, command, topology, write))
@@ -90,7 +89,7 @@ class CacheService(Service):
         elif (directory := self._directories.get(entry.shard)) is not None:
             directory.ended(command.session)
 
-    # --- questions ------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------
 
     def _read(self, view: View, question: routes.ReadQuestion) -> list[Read | int] | DeferredAnswer:
         return self._answer(view, question, keep=True)
@@ -125,7 +124,7 @@ class CacheService(Service):
     # --- directories ----------------------------------------------------------------------
 
     def _directory(self, shard: Shard) -> KeyDirectory:
-        """The `KeyDirectory` of a shard in service; a new Raft term gets a new `KeyDirectory`."""
+        """Return the directory of a shard in service, creating a new one for each Raft term."""
         assert shard.in_service, shard.number
         directory = self._directories.get(shard.number)
         if directory is None or directory.term != shard.raft.term:
@@ -134,15 +133,15 @@ class CacheService(Service):
         return directory
 
     def _directory_in_service(self, view: View) -> KeyDirectory | None:
-        """The shard's `KeyDirectory`; None: this node was deposed after the client asked.
+        """Return a shard's directory, or None if this node was deposed after the query arrived.
 
-        The client asks again.
+        In that case the client retries.
         """
         shard = self._cluster.shards[view.shard]
         return self._directory(shard) if shard.in_service else None
 
     def tick(self) -> None:
-        """Handle leases and expiry. A shard without a cache costs little."""
+        """Process leases and key expiry, skipping shards that have no cache."""
         shards = self._cluster.shards
         for number in [number for number in self._directories if number not in shards]:
             del self._directories[number]
@@ -155,7 +154,7 @@ class CacheService(Service):
                 self._directory(shard).tick()
 
     def _tell(self) -> None:
-        """Send each session all of its unconfirmed invalidations."""
+        """Send each session its unacknowledged invalidations."""
         for directory in self._directories.values():
             if directory.untold:
                 for session, news in directory.news():

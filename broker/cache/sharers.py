@@ -1,17 +1,19 @@
-"""Which sessions may have copies of which keys, in the memory of the shard's leader.
+"""Tracks, in the leader's memory, which sessions may have cached copies of which keys.
 
-A *sharer* is a session that may have copies. The leader numbers the invalidations of each session:
+A *sharer* is a session that may have copies. The leader numbers each session's invalidations:
 
-number    1   2   3   4   5      one more with each key that is invalidated for this session
-seen          ^                  the last number that the session has confirmed
-unseen            3   4   5      repeated in each message to the session until it confirms them
+    number    1   2   3   4   5      incremented for each key invalidated for the session
+    seen          ^                  the last number that the session has acknowledged
+    unseen            3   4   5      resent in every message until they are acknowledged
 
-    `Copies`, by key           the sessions that a write of the key must wait for
+Copies are indexed both ways:
+
+    `Copies`, by key           the sessions that a write to the key must wait for
     `Sharer.copies`            the keys to forget when the session ends
 
-A session does not report the copies that it drops because its memory is full. So a session may have
-fewer copies than the leader has noted, but never more. If the leader has noted too many, it tells
-the session to drop all copies. They stay noted until the session has confirmed that.
+Sessions don't report the copies that they evict, so a session may have fewer copies than the leader
+has recorded, but never more. If the leader has recorded too many, it invalidates all of the
+session's copies and keeps tracking them until the session acknowledges.
 """
 
 from __future__ import annotations
@@ -24,27 +26,27 @@ from broker.cache.busy_keys import BusyKey
 
 
 class Copies:
-    """The copies of one shard's keys, by key, that the leader knows of in one Raft term."""
+    """The copies of one shard's keys that the leader has recorded in this term, indexed by key."""
 
     def __init__(self) -> None:
         self.count = 0
         self._by_key: dict[bytes, dict[int, None]] = {}
 
     def of(self, key: bytes) -> Iterator[int]:
-        """The sessions that may have a copy of the key."""
+        """Return the sessions that may have a copy of the key."""
         return iter(self._by_key.get(key, ()))
 
     def note(self, sharer: Sharer, key: bytes, most: int) -> bool:
-        """Note that the session has a copy of the key from now on.
+        """Record that a session now has a copy of the key.
 
-        most: the limit of noted copies for each session.
-        True: the limit was reached, so the session must be told to drop all its other copies.
+        `most` is the maximum number of copies tracked per session. Return True if it was reached,
+        in which case the session must be notified to drop all its other copies.
         """
         if key in sharer.copies:
             return False
         is_full = len(sharer.copies) >= most
         if is_full:
-            sharer.former |= sharer.copies  # may still have unconfirmed ones from the last time
+            sharer.former |= sharer.copies  # may still hold unacknowledged earlier copies
             sharer.copies = {}
             sharer.cleared_at = sharer.invalidate_all()
         sharer.copies[key] = None
@@ -55,12 +57,11 @@ class Copies:
         return is_full
 
     def take(self, key: bytes, writer: int) -> list[int]:
-        """Forget the copies of a key, and return their sessions: these must drop their copies.
+        """Forget a key's copies and return the sessions whose copies must be invalidated.
 
-        The writer is not among them, and its copy stays noted. The reason: a late frame may repeat
-        a write that was applied long ago. Then the writer has a copy and reads it. The same holds
-        if the write claims the right to the key: the writer may have given up that claim, and may
-        have read the key since.
+        The writer is excluded and its copy stays recorded, because a late frame may repeat a write
+        that was applied long ago while the writer still reads its copy. The same applies to a claim
+        of ownership: the writer may have abandoned the claim and read the key since.
         """
         sessions = self._by_key.pop(key, {})
         others = [session for session in sessions if session != writer]
@@ -70,7 +71,7 @@ class Copies:
         return others
 
     def seen(self, sharer: Sharer) -> None:
-        """Forget the copies that the session has dropped, now that it has confirmed more."""
+        """Forget a session's former copies once it has acknowledged dropping them."""
         if sharer.former and sharer.seen >= sharer.cleared_at:
             former, sharer.former = sharer.former, {}
             for key in former:
@@ -78,7 +79,7 @@ class Copies:
                     self._forget(sharer.session, key)
 
     def forget(self, sharer: Sharer) -> None:
-        """Forget all copies of the session."""
+        """Forget all of a session's copies."""
         for key in (*sharer.copies, *sharer.former):
             self._forget(sharer.session, key)
         sharer.copies, sharer.former = {}, {}
@@ -93,15 +94,15 @@ class Copies:
 
 
 UNSEEN_MAX: Final = 256
-"""Most keys that an invalidation names; beyond that, all copies of the shard's keys are invalid."""
+"""Maximum number of keys listed in an invalidation. Beyond it, all copies are invalidated."""
 
 Names = tuple[tuple[str, str], ...]
 
 
 class Unseen(NamedTuple):
-    """The invalidations that a session has not confirmed, as in `Invalidated` and `Renewed`.
+    """A session's unacknowledged invalidations, as sent in `Invalidated` and `Renewed`.
 
-    The session must drop these copies before its renewed lease counts.
+    The session must drop these copies before it relies on its renewed lease.
     """
 
     number: int
@@ -113,46 +114,46 @@ class Unseen(NamedTuple):
 
 @dataclass(slots=True)
 class Sharer:
-    """A session that may have copies: its lease, its copies and its unconfirmed invalidations.
+    """A session that may have copies: its lease, copies and unacknowledged invalidations.
 
-    Times are in ms by a clock of the leader that leaves out the leader's own pauses.
+    Times are in milliseconds on a leader's clock that excludes the leader's own pauses.
     """
 
     session: int
-    ttl_ms: int  #: of its lease
-    cleared: bool  #: it has confirmed the leader's term, and so has no copy from an earlier term
+    ttl_ms: int  #: the lease's TTL
+    cleared: bool  #: it has acknowledged this term, so it has no copies from earlier terms
     fresh: bool = False  #: its lease was renewed since the last tick
-    expires_ms: int = 0  #: when its lease has run out for certain
-    fencing: bool = False  #: the leader has proposed to end its rights
+    expires_ms: int = 0  #: when its lease is guaranteed to have expired
+    fencing: bool = False  #: the leader has proposed to fence it
     told_ms: int = 0
     number: int = 0
     seen: int = 0
     copies: dict[bytes, None] = field(default_factory=dict)
-    """All keys of which the session has a copy, and perhaps some whose copies it has dropped."""
+    """The keys that the session has cached, possibly including some that it has evicted."""
     former: dict[bytes, None] = field(default_factory=dict)
-    """Keys of which the session has no copy once it has confirmed the number `cleared_at`."""
+    """Keys that the session will have dropped once it acknowledges `cleared_at`."""
     cleared_at: int = 0
     awaited: dict[BusyKey, int] = field(default_factory=dict)
-    """Writes that wait until the session confirms a number; 0: until it confirms the term."""
+    """Blocked writes, each mapped to the invalidation number it awaits, or 0 for the new term."""
     recalled: dict[bytes, int] = field(default_factory=dict)
-    """Keys that the session owns and must return, with the time when each was recalled."""
+    """Keys that the session owns and must return, each mapped to the time it was recalled."""
     _keys: dict[bytes, int] = field(default_factory=dict)
     _prefixes: dict[bytes, int] = field(default_factory=dict)
     _everything: int = 0
 
     def is_live(self, awake_ms: int) -> bool:
-        """Whether the session may still read its copies, as far as the leader knows."""
+        """Return whether the session's lease may still allow it to read its copies."""
         return self.fresh or awake_ms < self.expires_ms
 
     @property
     def is_behind(self) -> bool:
-        """Whether the session has not confirmed an invalidation, or not returned a recalled key."""
+        """Whether the session has an unacknowledged invalidation or an unreturned recalled key."""
         return self.number > self.seen or bool(self.recalled)
 
     def invalidate(self, key: bytes) -> int:
-        """Invalidate the session's copy of a key.
+        """Invalidate the session's copy of a key and return the invalidation's number.
 
-        Return the number of the invalidation: once the session confirms it, the copy is gone.
+        The copy is gone once the session has acknowledged that number.
         """
         self.number += 1
         if self._everything or len(self._keys) >= UNSEEN_MAX:
@@ -161,7 +162,7 @@ class Sharer:
         return self.number
 
     def invalidate_prefix(self, prefix: bytes) -> int:
-        """Invalidate the session's copies of all keys with this prefix, as `invalidate` does."""
+        """Invalidate the session's copies of all keys with a prefix; see `invalidate`."""
         self.number += 1
         if self._everything or len(self._prefixes) >= UNSEEN_MAX:
             return self._all()
@@ -169,7 +170,7 @@ class Sharer:
         return self.number
 
     def invalidate_all(self) -> int:
-        """Invalidate all copies that the session has by now, as `invalidate` does."""
+        """Invalidate all of the session's current copies; see `invalidate`."""
         self.number += 1
         return self._all()
 
@@ -180,7 +181,7 @@ class Sharer:
         return self.number
 
     def see(self, number: int) -> None:
-        """The session has confirmed all invalidations up to this number."""
+        """Record that the session has acknowledged all invalidations up to `number`."""
         if number <= self.seen:
             return
         self.seen = min(number, self.number)
@@ -191,7 +192,7 @@ class Sharer:
                 del unseen[name]
 
     def unseen(self) -> Unseen:
-        """All invalidations that the session has not confirmed."""
+        """Return all invalidations that the session has not acknowledged."""
         return Unseen(
             self.number,
             bool(self._everything),
@@ -202,11 +203,11 @@ class Sharer:
 
 
 def _names(keys: dict[bytes, int]) -> Names:
-    """(cache, key) of each key; the virtual host is always that of the session."""
+    """Return (cache, key) for each key. The virtual host is always the session's own."""
     return tuple(name_of(key) for key in keys)
 
 
 def name_of(key: bytes) -> tuple[str, str]:
-    """(cache, key) from the bytes that `placement.cache_key` has made."""
+    """Decode the result of `placement.cache_key` into (cache, key)."""
     _, cache, name = key.decode().split("\0", 2)
     return cache, name

@@ -1,4 +1,4 @@
-"""Cache statistics of the whole cluster: the sums of what each node reports."""
+"""Aggregates the cache statistics of all nodes."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from broker.wire.cache import DirectoryView
 
 
 class CacheTotals(msgspec.Struct, frozen=True, kw_only=True):
-    """Cache statistics of the whole cluster; `DirectoryView` has those of one node."""
+    """Cache statistics for the whole cluster. `DirectoryView` has those of a single node."""
 
-    nodes: int  #: nodes that have reported
+    nodes: int  #: number of nodes that reported
     reads: int
     writes: int
     expired: int
@@ -23,12 +23,12 @@ class CacheTotals(msgspec.Struct, frozen=True, kw_only=True):
     lapses: int
     fencings: int
     copies: int
-    sessions: int  #: that have copies
-    clients: dict[str, int]  #: sums of the clients' reports, by the names in `TOLD`
+    sessions: int  #: number of sessions that have copies
+    clients: dict[str, int]  #: totals of the clients' counters, keyed by the names in `TOLD`
 
 
 def totals(directories: Iterable[DirectoryView]) -> CacheTotals:
-    """Add up the nodes' statistics; a session that has copies from several nodes counts once."""
+    """Sum the nodes' statistics. A session that has copies from several nodes counts once."""
     told = list(directories)
     sums = {
         field.name: sum(getattr(each, field.name) for each in told)

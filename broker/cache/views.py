@@ -1,4 +1,4 @@
-"""Answers to people who inspect caches; the leader of a key's shard makes them."""
+"""Read-only queries for inspecting caches, served by the leader of each key's shard."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ from broker.wire.cache import CachedView, CacheParty, CacheWaiter, Copier, Direc
 from broker.wire.placement import cache_key
 
 SHOWN_MAX: Final = 500
-"""Most sharers, and most waiters, that are shown for one key."""
+"""Maximum number of sharers, and of waiters, shown for one key."""
 
 
 class CacheViews:
-    """Answers `ShowQuestion` (the state of one key) and `CountKeysQuestion` (keys in each
-    cache)."""
+    """Serves the queries for the state of one key and for the number of keys in each cache."""
 
     def __init__(
         self,
@@ -28,16 +27,16 @@ class CacheViews:
         directories: Mapping[int, KeyDirectory],
         directory_of: Callable[[View], KeyDirectory | None],
     ) -> None:
-        """directories: of the shards that this node leads. directory_of: finds one for a view."""
+        """`directories` covers the shards led by this node; `directory_of` finds a view's entry."""
         self._cluster, self._directories, self._directory_of = cluster, directories, directory_of
 
     def register(self, questions: Questions) -> None:
-        """Register both questions. They read the newest state, so people see their own changes."""
+        """Register the queries. They read the latest state, so users see their own writes."""
         questions.register(SHOW, ShowQuestion, self._show, 4)
         questions.register(COUNT, CountKeysQuestion, self._count, WEIGHT_PER_TURN)
 
     def directory(self) -> DirectoryView:
-        """This node's cache statistics, for the keys whose shards the node leads."""
+        """Return the cache statistics for the shards that this node leads."""
         counts, directories = self._cluster.counters.of(CacheCounts), self._directories.values()
         sharers = (sharer for directory in directories for sharer in directory.sharers.values())
         return DirectoryView(
@@ -49,10 +48,10 @@ class CacheViews:
         )
 
     def _show(self, view: View, question: ShowQuestion) -> CachedView | DeferredAnswer | None:
-        """The state of one key; None: the key has no value, and no session uses or awaits it."""
+        """Return a key's state, or None if it has no value and no session uses or waits for it."""
         shard, directory = self._cluster.shards[view.shard], self._directory_of(view)
         if directory is None:
-            return DeferredAnswer()  # another node leads the shard, and is asked again
+            return DeferredAnswer()  # leadership has moved, and the new leader will be queried
         key = cache_key(question.vhost, question.cache, question.key)
         found, owner = shard.machine[CacheMachine].look(key), shard.machine[CacheMachine].owner(key)
         doings = directory.look(key)
@@ -94,7 +93,7 @@ class CacheViews:
         if question.cache is None:
             return cache.counts(question.vhost)
         prefix = cache_key(question.vhost, question.cache, question.prefix)
-        # A count above `COUNTED_MAX` tells the client that there are more keys.
+        # A count above `COUNTED_MAX` signals that there are more keys.
         return {question.cache: len(cache.keys(prefix, None, COUNTED_MAX + 1))}
 
     def _party(self, session: int) -> CacheParty:
