@@ -1,4 +1,4 @@
-"""The parts of a page that `make bench-report` writes: each stands between two markers."""
+"""Generated blocks of a Markdown page, each delimited by two marker comments."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from pathlib import Path
 from tests.bench.optimized_python import described
 from tests.support.cluster import ROOT
 
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
+CHART_PREFIX = "../performance"
+"""Start of the path of each chart, relative to `PAGE`."""
 
 
 class NoBlock(Exception):
@@ -19,12 +21,12 @@ class NoBlock(Exception):
 
 
 def markers(name: str) -> tuple[str, str]:
-    """The lines before and after the block of this name."""
+    """Return the block's start and end markers."""
     return f"<!-- {name}: written by `make bench-report` -->", f"<!-- end of {name} -->"
 
 
 def around(page: Path, name: str) -> tuple[str, str]:
-    """All of the page before the block, and all after it. Raise `NoBlock` if it has none."""
+    """Return the text before and after the block. Raise `NoBlock` if the page lacks it."""
     begin, end = markers(name)
     before, _, rest = page.read_text().partition(begin)
     _, found, after = rest.partition(end)
@@ -40,13 +42,18 @@ def write(page: Path, name: str, text: str) -> None:
 
 
 def markdown(lines: Sequence[Sequence[str]]) -> str:
-    """A table whose first line is its head."""
+    """Format a table whose first line is the header."""
     drawn = [f"|{'|'.join(f' {cell} ' if cell else ' ' for cell in cells)}|" for cells in lines]
     return "\n".join([drawn[0], "|---" * len(lines[0]) + "|", *drawn[1:]])
 
 
 def machine() -> str:
-    """Where this is measured, and with which Python."""
+    """Describe the hardware and the Python build."""
     found = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     processor = found[1] if found else platform.machine()
     return f"{os.cpu_count()} cores of {processor}, {described()}"
+
+
+def measured_with(command: str, hardware: str) -> str:
+    """Return the sentence that opens each block."""
+    return f"Measured with `{command}` on {hardware}."

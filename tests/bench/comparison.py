@@ -1,4 +1,4 @@
-"""`make bench-report`: measures, and writes the marked blocks of the page on performance.
+"""`make bench-report`: runs the benchmarks and updates docs/reference/benchmarks.md.
 
     python -m tests.bench.comparison                      all parts
     python -m tests.bench.comparison --skip memory        without the hour
@@ -6,7 +6,7 @@
     python -m tests.bench.comparison --beside NAME=URL    with a broker that runs already
     python -m tests.bench.comparison --again              comparison and curves of the last run
 
-    comparison   RaftMQ beside Redis and RabbitMQ, the goals, and the table in the README
+    comparison   RaftMQ against Redis and RabbitMQ; also updates the README and prints the goals
     curves       the same brokers with more and more publishers, messages and queues
     slow-disk    one disk of three takes 300 ms for a sync
     crowd        1,000 clients whose node dies

@@ -68,7 +68,7 @@ def _cost(target: Target, queues: list[Queue]) -> float:
     return 1e6 * meter.server_cpu_s / taken
 
 
-LATENCY, DEPTH, SPREAD = "publishers at once", "messages in the queue", "queues"
+LATENCY, DEPTH, SPREAD = "concurrent publishers", "messages in the queue", "queues"
 CURVES: dict[str, Curve] = {
     LATENCY: latency_by_publishers,
     SPREAD: cost_by_queues,

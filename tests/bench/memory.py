@@ -110,21 +110,21 @@ def block(course: Course, command: str, machine: str) -> str:
     """The method and the figures, in Markdown."""
     readings, minutes = course.readings, len(course.readings) - 1
     most = max(range(len(readings[-1])), key=lambda node: readings[-1][node].anonymous)
-    lines = [["minute", "own memory", "of it, cache of log entries", "the rest", "mapped files"]]
+    lines = [["Minute", "Private memory", "Of which log cache", "Of which other", "Mapped files"]]
     for minute in sorted({minutes * row // ROWS for row in range(ROWS + 1)}):
         seen = readings[minute][most]
         sizes = seen.anonymous, seen.cached, seen.anonymous - seen.cached, seen.mapped
         lines.append([str(minute), *(f"{size:.1f}" for size in sizes)])
     pairs = list(zip(readings[minutes // 2], readings[-1], strict=True))
     grown = ", ".join(f"{last.anonymous - first.anonymous:+.1f}" for first, last in pairs)
-    objects = ", ".join(f"{100 * (last.blocks / first.blocks - 1):+.1f}" for first, last in pairs)
+    objects = ", ".join(f"{last.blocks / first.blocks - 1:+.1%}" for first, last in pairs)
     return (
-        f"`{command}` on {machine}. {DESCRIBED} Three nodes with TLS and passwords carried "
-        f"{course.tasks:,} tasks with "
-        f"{100 * course.cores:.0f} % of a core. MiB of the node that had most at the end:\n\n"
+        f"{blocks.measured_with(command, machine)} {DESCRIBED} Three nodes with TLS and passwords "
+        f"handled {course.tasks:,} tasks using {course.cores:.0%} of a core. The table shows the "
+        "largest node, in MiB.\n\n"
         f"{blocks.markdown(lines)}\n\n"
-        f"From minute {minutes // 2} to {minutes} the nodes' own memory changed by {grown} MiB, "
-        f"and the number of their Python objects by {objects} %."
+        f"From minute {minutes // 2} to {minutes}, the nodes' private memory changed by {grown} "
+        f"MiB, and their Python object counts by {objects}."
     )
 
 

@@ -1,4 +1,4 @@
-"""The comparison as the manual shows it: tables and pictures, and a short table in the README."""
+"""Renders the broker comparison for the benchmarks page and the README."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ README_COLUMNS = {
     "Redis, no fsync": "{}, 1 node",
 }
 README_ROWS = {
-    "Celery: tasks a second": "drain a queue, with results (tasks/s)",
-    "Celery: tasks a second, results ignored": "drain a queue, without results (tasks/s)",
+    "Celery: tasks per second": "drain a queue, with results (tasks/s)",
+    "Celery: tasks per second, results ignored": "drain a queue, without results (tasks/s)",
     "publish in batches of 100": "publish in batches of 100 (messages/s)",
     "confirmed publish, 1 thread": "publish one by one (messages/s)",
     "Celery: delay().get(), ms": "`delay().get()` latency (ms, lower is better)",
@@ -28,9 +28,9 @@ README_ROWS = {
 
 
 def table(comparison: Comparison, *, ratios: bool) -> str:
-    """Medians in Markdown. ratios: how many times as good as the first broker each is."""
+    """Format the medians, or with `ratios` each broker's speed relative to the first."""
     brokers = comparison.brokers
-    lines = [["", *brokers]]
+    lines = [["Workload", *brokers]]
     for row, seen in comparison.rows.items():
         cells = [row]
         for broker in brokers:
@@ -50,38 +50,41 @@ def _times_as_good(row: str, theirs: Rounds, ours: Rounds) -> float:
 
 
 def write(comparison: Comparison, page: Path) -> None:
-    """Put the tables into their block of the page, and the picture into its folder."""
+    """Write the comparison block and its chart."""
     first = comparison.brokers[0]
-    said = f"`{comparison.command}` on {comparison.machine}; medians of {_rounds(comparison)}."
+    method = f"{_measured_with(comparison)} Each figure is the median of {_rounds(comparison)}."
     if comparison.busy:
-        said += f" **The machine was busy**, so these are ratios: 2x is twice as good as {first}."
+        method += f" **The machine was busy**, so these are ratios: 2x is twice as fast as {first}."
     else:
-        said += " Rows without a unit are per second."
-    reached = "The goals of three nodes. A ratio is the median of the rounds' ratios.\n\n"
-    parts = [said, table(comparison, ratios=comparison.busy), reached + goals.table(comparison)]
+        method += " Rows without a unit are operations per second."
+    parts = [method, table(comparison, ratios=comparison.busy)]
     picture = _saved(page, "throughput", "Throughput", _throughput(comparison))
     blocks.write(page, BLOCK, "\n\n".join([*parts, picture]))
 
 
 def write_curves(comparison: Comparison, page: Path) -> None:
-    """The same for the pictures of what happens as something grows."""
+    """Write the block of scaling charts."""
     pictures = [_saved(page, name, *made) for name, made in _curves(comparison).items()]
-    said = f"`{comparison.command}` on {comparison.machine}; each point is measured once."
-    blocks.write(page, CURVES_BLOCK, "\n\n".join([said, *pictures]))
+    method = f"{_measured_with(comparison)} Each point is a single measurement."
+    blocks.write(page, CURVES_BLOCK, "\n\n".join([method, *pictures]))
 
 
-def _saved(page: Path, name: str, says: str, picture: str) -> str:
-    """Write a picture beside the page. Return the Markdown that shows it."""
-    file = page.with_name(f"{page.stem}-{name}.svg")
-    file.write_text(picture)
-    return f"![{says}]({file.name})"
+def _measured_with(comparison: Comparison) -> str:
+    return blocks.measured_with(comparison.command, comparison.machine)
+
+
+def _saved(page: Path, name: str, caption: str, picture: str) -> str:
+    """Save a chart and return its Markdown. The charts of a custom page are saved next to it."""
+    link = f"{blocks.CHART_PREFIX if page == blocks.PAGE else page.stem}-{name}.svg"
+    (page.parent / link).write_text(picture)
+    return f"![{caption}]({link})"
 
 
 def write_readme(comparison: Comparison, readme: Path) -> str:
-    """Put the short table into its block. Return why it is left as it is, or ""."""
+    """Write the README's table. Return the reason if it was skipped, or else ""."""
     if comparison.busy:
         return "the machine was busy"
-    lines = [[""], *([said] for said in README_ROWS.values())]
+    lines = [[""], *([label] for label in README_ROWS.values())]
     for kind, head in README_COLUMNS.items():
         broker = goals.named(comparison, kind) or kind
         lines[0].append(head.format(broker))
@@ -100,9 +103,9 @@ def _rounds(comparison: Comparison) -> str:
 
 def _throughput(comparison: Comparison) -> str:
     brokers = comparison.brokers
-    title, unit = "Per second: longer is better", ""
+    title, unit = "Operations per second: higher is better", ""
     if comparison.busy:
-        title, unit = f"Rates beside {brokers[0]}: longer is better{BUSY}", "x"
+        title, unit = f"Throughput relative to {brokers[0]}: higher is better{BUSY}", "x"
     rates = {}
     for row, seen in comparison.rows.items():
         if not less_is_better(row) and not row.startswith("declare"):
@@ -116,7 +119,7 @@ def _throughput(comparison: Comparison) -> str:
 
 
 def _curves(comparison: Comparison) -> dict[str, tuple[str, str]]:
-    """(what it shows, SVG) by name, of all that was measured."""
+    """Return (caption, SVG) for each measured curve, by name."""
     brokers, machine = comparison.brokers, BUSY if comparison.busy else ""
     made = {}
     lines = {
@@ -127,10 +130,13 @@ def _curves(comparison: Comparison) -> dict[str, tuple[str, str]]:
         for curve, seen in comparison.curves.items()
     }
     if LATENCY in lines:
-        title = f"Time until a publish is confirmed, ms: lower is better{machine}"
+        title = f"Confirmed publish latency, ms: lower is better{machine}"
         drawn = plots.lines(title, {LATENCY: lines[LATENCY]}, brokers)
         made["latency"] = "Latency by load", drawn
     if costs := {what: lines[what] for what in (DEPTH, SPREAD) if what in lines}:
-        title = f"CPU of all nodes for a message in and out, µs: lower is better{machine}"
-        made["cost"] = "Cost by depth and by number of queues", plots.lines(title, costs, brokers)
+        title = f"CPU time of all nodes per delivered message, µs: lower is better{machine}"
+        made["cost"] = (
+            "CPU cost by queue depth and number of queues",
+            plots.lines(title, costs, brokers),
+        )
     return made

@@ -32,8 +32,6 @@ PACE_S = 0.02
 QUEUES = 6
 HEALTHY_S, FIRST_S, LATER_S = 10.0, 5.0, 10.0
 WAIT_S = 30.0
-GOAL = 3.0
-"""After `FIRST_S`, no queue's median is to be more than so many times that of a healthy cluster."""
 
 
 class Times(NamedTuple):
@@ -126,20 +124,26 @@ def _ask_health(node: ClusterNode) -> None:
 def block(seen: SlowDisk, command: str, machine: str) -> str:
     """The method and the figures, in Markdown."""
     lines = [
-        ["ms: median, longest", "healthy", f"first {FIRST_S:g} s", f"next {LATER_S:g} s"],
-        _line("publish to a queue that the slow node led", seen.led_there),
-        _line("publish to another queue", seen.led_elsewhere),
-        _line("the same by a client that stays at the slow node", [seen.through]),
-        _line("`/health` of the slow node", [seen.health]),
+        [
+            "Latency in ms (median, maximum)",
+            "Healthy",
+            f"First {FIRST_S:g} s",
+            f"Next {LATER_S:g} s",
+        ],
+        _line("Publish to a queue that the slow node led", seen.led_there),
+        _line("Publish to another queue", seen.led_elsewhere),
+        _line("Publish to another queue through the slow node", [seen.through]),
+        _line("`/health` on the slow node", [seen.health]),
     ]
     worst = max(times.ratio for times in (*seen.led_there, *seen.led_elsewhere))
     return (
-        f"`{command}` on {machine}. Each of {QUEUES} queues has a client, which begins at the "
-        f"queue's leader and pauses for {1000 * PACE_S:g} ms after each confirm. After "
-        f"{HEALTHY_S:g} s, each sync of one node of three takes {SYNC_MS} ms longer.\n\n"
+        f"{blocks.measured_with(command, machine)} Each of {QUEUES} queues has a publisher that "
+        f"connects to its leader and waits {1000 * PACE_S:g} ms between messages. After "
+        f"{HEALTHY_S:g} s, {SYNC_MS} ms is added to every fsync on one of the three nodes. Each "
+        "row shows the worst queue.\n\n"
         f"{blocks.markdown(lines)}\n\n"
-        f"After {FIRST_S:g} s the median of each queue was at most {worst:.2f} times that of the "
-        f"healthy cluster. The goal of {GOAL:g} times is {'' if worst <= GOAL else 'not '}reached."
+        f"After {FIRST_S:g} s, each queue's median latency was at most {worst:.2f} times its "
+        "healthy value."
     )
 
 

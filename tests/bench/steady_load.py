@@ -28,9 +28,9 @@ PAGE_EACH = 60
 PAGE = ("/status", "/overview", "/queues", "/sessions", "/history/failures", "/history/numbers")
 TEXT = "x" * 1024
 DESCRIBED = (
-    f"Each second a Celery worker runs {TASKS} tasks of 1 KiB, whose results expire after "
-    f"{KEPT_S} s, and a client takes a lock and caches a key. Every {VISIT_EACH} s another one "
-    f"connects, uses queues of its own and goes. `/metrics` is read every {METRICS_EACH} s."
+    f"Every second, a Celery worker runs {TASKS} tasks of 1 KiB whose results expire after "
+    f"{KEPT_S} s, and a client acquires a lock and caches a key. A short-lived client with its own "
+    f"queues connects every {VISIT_EACH} s, and `/metrics` is scraped every {METRICS_EACH} s."
 )
 
 

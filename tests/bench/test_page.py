@@ -48,7 +48,7 @@ def test_the_page_gets_a_table_and_pictures_between_its_markers(tmp_path: Path) 
     text = page.read_text()
     assert text.startswith("before\n<!--") and text.endswith("-->\nafter\n")
     assert "| publish | 200 | 50 |\n| get, ms | 4 | 2 |\n| lock, ms | 1 | |\n" in text
-    assert "older" not in text and "busy" not in text and goals.table(seen) in text
+    assert "older" not in text and "busy" not in text and "goal" not in text
 
     # A slow round slows both down. Of times, half of ours is twice as good.
     seen.others = [1.5, 1.5, 1.5]
@@ -61,6 +61,17 @@ def test_the_page_gets_a_table_and_pictures_between_its_markers(tmp_path: Path) 
         words = [text.text for text in ElementTree.parse(file).iter(f"{SVG}text")]
         assert {ours, theirs} <= set(words) and "better" in str(words[0])
         assert file.name in text and file.stat().st_size < 30_000
+
+
+def test_benchmarks_page_links_to_charts_outside_its_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "reference").mkdir()
+    page = page_with(tmp_path / "reference", BLOCK)
+    monkeypatch.setattr(blocks, "PAGE", page)
+    write(Comparison("", "", [0.0], {"publish": {OURS: [1.0]}}), page)
+    assert "](../performance-throughput.svg)" in page.read_text()
+    assert (tmp_path / "performance-throughput.svg").exists()
 
 
 def test_a_block_is_written_and_the_others_stay(tmp_path: Path) -> None:
@@ -106,10 +117,10 @@ def test_the_readme_gets_only_whole_figures_of_a_quiet_machine(tmp_path: Path) -
     assert "| publish one by one (messages/s) | 1,000 | 2 | 3 | 4 |" in readme.read_text()
 
 
-def test_readme_repeats_the_figures_of_the_performance_page(tmp_path: Path) -> None:
+def test_readme_repeats_the_figures_of_the_benchmarks_page(tmp_path: Path) -> None:
     block = blocks.PAGE.read_text().partition(blocks.markers(BLOCK)[0])[2]
     table = block[block.index("\n|") + 1 :].partition("\n\n")[0]
-    brokers, _, *rows = [line.strip("| ").split(" | ") for line in table.splitlines()]
+    (_, *brokers), _, *rows = [line.strip("| ").split(" | ") for line in table.splitlines()]
     figures = {
         name: {
             broker: [float(cell.replace(",", ""))]
@@ -128,9 +139,9 @@ def test_the_worst_queue_decides_about_a_slow_disk() -> None:
     slow = slow_disk.Times([2.0], [500.0, 600.0, 900.0], [8.0])
     text = slow_disk.block(slow_disk.SlowDisk([quick, slow], [quick], slow, quick), "", "")
     assert "the slow node led | 2, 3 | 600, 900 | 8, 8 |" in text
-    assert "at most 4.00 times" in text and "is not reached" in text
+    assert "at most 4.00 times" in text
     text = slow_disk.block(slow_disk.SlowDisk([quick], [quick], slow, slow), "", "")
-    assert "at most 1.00 times" in text and "is reached" in text
+    assert "at most 1.00 times" in text
 
 
 def test_memory_shows_the_largest_node_and_the_growth_of_all_in_the_second_half() -> None:
@@ -140,7 +151,7 @@ def test_memory_shows_the_largest_node_and_the_growth_of_all_in_the_second_half(
     ]
     text = memory.block(memory.Course(readings, 1000, 0.2), "", "")
     assert "| 10 | 60.0 | 10.0 | 50.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
-    assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text and "+0.0, +2.9 %" in text
+    assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text and "+0.0%, +2.9%" in text
 
 
 @pytest.mark.parametrize(

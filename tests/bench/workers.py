@@ -1,4 +1,4 @@
-"""Two Celery workers beside one another: tasks a second with results.
+"""Two Celery workers beside one another: tasks per second with results.
 
     python -m tests.bench.workers [OTHER] [--rounds 5] [--tasks 2000] [--pools "solo,prefork 2"]
 
@@ -52,15 +52,15 @@ class Version:
     def take(self, tasks: int, calls: int) -> None:
         """One turn."""
         for what, figure in (
-            ("tasks a second", self._drained(tasks)),
-            ("tasks a second, results ignored", self._drained(tasks, ignored=True)),
+            ("tasks per second", self._drained(tasks)),
+            ("tasks per second, results ignored", self._drained(tasks, ignored=True)),
             ("delay().get(), ms", self._called(calls)),
             (f"chord of {CHORD}, ms", self._joined()),
         ):
             self.figures.setdefault(what, []).append(figure)
 
     def _drained(self, tasks: int, *, ignored: bool = False) -> float:
-        """Tasks a second from a full queue, until the last result is there.
+        """Tasks per second from a full queue, until the last result is there.
 
         ignored: the last tasks alone have results.
         """
@@ -170,7 +170,7 @@ def worker(app: Celery, folder: Path, code: Path, pool: str, *, late: bool) -> I
 
 
 def _report(pool: str, here: Version, other: Version) -> None:
-    print(f"\n{pool}: medians of {len(here.figures['tasks a second'])} turns", flush=True)
+    print(f"\n{pool}: medians of {len(here.figures['tasks per second'])} turns", flush=True)
     print(f"{'':>32}{'here':>10}{'other':>10}{'here / other':>14}")
     for what, mine in here.figures.items():
         theirs = other.figures[what]
