@@ -1,6 +1,6 @@
-"""The protocol for users: who may log in, and what each may do in which virtual host.
+"""Protocol for users, authentication and per-virtual-host permissions.
 
-Shard 0 keeps the users. An operation stands beside the command that it becomes.
+Users are stored on the metadata shard. Each operation is defined next to its command.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ import msgspec
 from broker.wire.base import ClientCommand, ClientOperation, Command
 
 EVERYWHERE: Final = "*"
-"""In a grant: all virtual hosts."""
+"""Wildcard in a grant that matches all virtual hosts."""
 ADMIN_NAME: Final = "admin"
-"""The user that a new cluster has if its nodes are started with an admin password."""
+"""Name of the user created in a new cluster whose nodes start with an admin password."""
 GUEST: Final = "guest"
-"""The user of a program that names none."""
+"""Default user for a client that does not specify a user name."""
 
 NODE: Final = ":node"
-"""In place of a user: a node, or who has the secret of the nodes. No user has such a name."""
+"""Pseudo-user for nodes and other holders of the cluster secret. It is not a valid user name."""
 
 PASSWORD_BYTES: Final = 1024
-"""Limit for a password. A longer one is a mistake, for example the path of the wrong file."""
+"""Maximum password length. A longer value is a mistake, such as reading the wrong file."""
 
 
 class Role(IntEnum):
-    """What a user may do in a virtual host. Each role may do what those below it may."""
+    """A user's permissions in a virtual host. Each role includes the lower roles."""
 
-    NOBODY = 0  #: nothing but log in
-    MONITOR = 1  #: see names and numbers, but no message, argument or value
-    APP = 2  #: all that an application and its workers do
-    OPERATOR = 3  #: also change policies, break locks and end the sessions of others
-    ADMIN = 4  #: also change users, nodes, limits and security; only in all virtual hosts
+    NOBODY = 0  #: can only log in
+    MONITOR = 1  #: can see names and statistics, but not messages, arguments or values
+    APP = 2  #: can do everything that an application and its workers need
+    OPERATOR = 3  #: can also change policies, break locks and close other clients' sessions
+    ADMIN = 4  #: can also manage users, nodes, limits and security; always cluster-wide
 
 
 ROLES: Final[Mapping[str, Role]] = {role.name.lower(): role for role in Role if role}
-"""By the name that people type."""
+"""Roles by their user-facing name."""
 
 
 class ScryptCost(msgspec.Struct, frozen=True, array_like=True):
@@ -62,11 +62,11 @@ PASSWORD_COST: Final = LEGACY_COST
 `Feature.PASSWORD_COSTS`, because such a node drops the parameters."""
 
 _WORK_MAX: Final = 16 * LEGACY_COST.n * LEGACY_COST.r
-"""Limit of n * r * p, because any login attempt makes a node compute the hash: about 256 MiB."""
+"""Maximum of n * r * p (about 256 MiB), because every login attempt makes a node compute a hash."""
 
 
 def cost_fault(cost: ScryptCost) -> str:
-    """Return why a node does not accept a hash with this cost; "" if it does."""
+    """Return the reason for rejecting a hash with this cost, or "" if the cost is valid."""
     n, r, p = cost.n, cost.r, cost.p
     if (
         n >= LEGACY_COST.n
@@ -82,22 +82,23 @@ def cost_fault(cost: ScryptCost) -> str:
 
 
 class PasswordHash(msgspec.Struct, frozen=True, array_like=True):
-    """A password as the cluster keeps it; see `broker.security.credentials`."""
+    """A stored password hash; see `broker.security.credentials`."""
 
     salt: bytes
     digest: bytes
-    until_ms: int = 0  #: Unix time after which it does not count any more; 0: none
+    until_ms: int = 0  #: Unix time at which the password expires; 0: never
     cost: ScryptCost = LEGACY_COST
 
 
 class SetUser(ClientOperation, frozen=True, tag=90):
-    """Add or change a user. Confirmed.
+    """Create or update a user. Confirmed.
 
-    password: None leaves it as it is. keep_ms: how long the password before it counts too.
-
-    grants: virtual host or `*` -> role. `Role.NOBODY` takes the role away. Others stay.
-
-    new: the user must not exist yet; otherwise the user must exist.
+    Attributes:
+        password: The new password, or None to keep the current password.
+        keep_ms: How long the previous password remains valid.
+        grants: Maps a virtual host or `*` to a role. `Role.NOBODY` revokes the grant. Grants
+            that are not listed are unchanged.
+        new: If true, the user must not exist yet. Otherwise the user must exist.
     """
 
     name: str
@@ -108,7 +109,7 @@ class SetUser(ClientOperation, frozen=True, tag=90):
 
 
 class UserPut(ClientCommand, frozen=True, tag=120):
-    """Add or change a user; see `SetUser`."""
+    """Create or update a user; see `SetUser`."""
 
     name: str
     password: PasswordHash | None
@@ -118,7 +119,7 @@ class UserPut(ClientCommand, frozen=True, tag=120):
 
 
 class DeleteUser(ClientOperation, frozen=True, tag=91):
-    """Delete a user. Confirmed. All nodes end the sessions of this user."""
+    """Delete a user. Confirmed. Every node closes the user's sessions."""
 
     name: str
 
@@ -130,23 +131,23 @@ class UserDelete(ClientCommand, frozen=True, tag=121):
 
 
 class SetSecurity(ClientOperation, frozen=True, tag=92):
-    """Say whether clients must log in with a user and a password. Confirmed."""
+    """Set whether clients must log in with a user name and password. Confirmed."""
 
     on: bool
 
 
 class SecuritySet(ClientCommand, frozen=True, tag=122):
-    """Say whether clients must log in."""
+    """Set whether clients must log in."""
 
     on: bool
 
 
 class AccessFound(Command, frozen=True, tag=123):
-    """Begin the users with `admin`. Nothing happens if there have been users before.
+    """Create the initial `admin` user. This is a no-op if the cluster has ever had users.
 
-    on: clients must log in from now on, because the cluster is new.
-
-    again: the admin's password was lost. Replace it, whatever users there are.
+    Attributes:
+        on: Also require authentication, because the cluster is new.
+        again: Reset a lost admin password, even if users already exist.
     """
 
     password: PasswordHash
@@ -155,70 +156,74 @@ class AccessFound(Command, frozen=True, tag=123):
 
 
 class EndSession(ClientOperation, frozen=True, tag=93):
-    """End the session of another client. Confirmed; NOT_FOUND if there is none."""
+    """Close another client's session. Confirmed; NOT_FOUND if the session does not exist."""
 
-    target: int  #: its id
+    target: int  #: session id
 
 
 class SessionEnd(ClientCommand, frozen=True, tag=124):
-    """End the session of another client."""
+    """Close another client's session."""
 
     target: int
 
 
 class UserView(msgspec.Struct, frozen=True, kw_only=True):
-    """A user, as people see it."""
+    """A user account, as shown to operators."""
 
     name: str
     grants: dict[str, str]  #: virtual host or `*` -> role
-    passwords: int  #: how many count at the moment
-    old_until_ms: int = 0  #: Unix time until which the password before the newest counts; 0: none
+    passwords: int  #: number of currently valid passwords
+    old_until_ms: int = 0  #: Unix time at which the previous password expires; 0: there is none
 
 
 class AuditRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A decision, or a login that was refused."""
+    """An audit log entry: an administrative action or a rejected login."""
 
-    at: str  #: time of day, UTC
+    at: str  #: timestamp in UTC
     node: str
     user: str
-    address: str  #: of the client
+    address: str  #: client address
     did: str
     what: dict[str, Any]
     outcome: str = ""
 
     @property
     def is_refused(self) -> bool:
-        """Whether nothing was done."""
+        """Whether the action or login was rejected."""
         return self.outcome.startswith("refused")
 
 
 DONE_KEPT: Final = 1000
 REFUSED_KEPT: Final = 200
-"""Records of the audit log that people can look at. Refusals do not push out what was done."""
+"""Number of recent audit records available for viewing. Rejections are limited separately, so that
+they cannot evict completed actions.
+"""
 
 
 class LoggedOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A session that ends if clients have to log in."""
+    """A session that would be closed if authentication were required."""
 
     id: int
     user: str
     vhost: str
     node: str
-    client: dict[str, str] = {}  #: what it says of itself: hostname, pid, name, ...
+    client: dict[str, str] = {}  #: client properties: hostname, pid, name, ...
     why: str
 
 
 class SecurityView(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether clients must log in, and what stands against it."""
+    """Whether authentication is required, and which clients and nodes prevent enabling it."""
 
     on: bool
     sessions: list[LoggedOut] = []
     nodes: dict[str, list[str] | None] = {}
-    """Node -> the settings that it lacks to go on with the others; None: it has not answered."""
+    """Maps each node to the settings that it needs in order to stay in the cluster, or to None if
+    the node did not respond.
+    """
 
 
 def not_ready(seen: SecurityView) -> str:
-    """Return how many clients and nodes could not go on with security; "" if all could."""
+    """Describe the clients and nodes that enabling security would lock out, or return ""."""
     lacking = [name for name, lacks in seen.nodes.items() if lacks is None or lacks]
     count = len(seen.sessions)
     parts = [f"{count:,} client{'s' if count > 1 else ''}"] if count else []
@@ -235,4 +240,4 @@ ACCESS_CHANGES: Final[Mapping[type[ClientOperation], type[Command]]] = {
     SetSecurity: SecuritySet,
     EndSession: SessionEnd,
 }
-"""Operation -> its command: see `base.converted`."""
+"""Maps each operation to its command; see `base.converted`."""

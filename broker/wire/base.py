@@ -1,20 +1,22 @@
-"""The common base of the protocol: classes for operations, answers and commands, and identifiers.
+"""Base classes and identifiers shared by all parts of the protocol.
 
-A client sends an `Operation` to its node, and the node sends an `Answer`. A change of replicated
-state travels as a `Command`: to the leader of a shard, into its log and to every replica.
+A client sends an `Operation` to its node, which responds with an `Answer`. A change to replicated
+state is a `Command`, which is sent to the shard leader, appended to the log and applied by every
+replica.
 
-Each service has a module with its own part of the protocol, where an operation stands beside the
-command that it becomes. As a rule both names have the same words. The operation begins with the
-verb (`AcquireLock`, `SettleMessages`). The command begins with the noun (`LockAcquire`) or is the
-verb alone (`Settle`).
+Each service defines its part of the protocol in its own module, with each operation next to its
+command. The two names usually consist of the same words: the operation starts with the verb
+(`AcquireLock`, `SettleMessages`), and the command starts with the noun (`LockAcquire`) or is just
+the verb (`Settle`).
 
 Identifiers
     session   int, the id of the `SessionOpen` command on shard 0 (see `commands.command_id`)
     queue     int, the id of the `QueueDeclare` command on shard 0; a queue that is deleted
-              and declared again is another queue
-    seq       int, numbers the operations of one session; the key of deduplication
-    floor     int, the client knows that all operations with a lower seq are done: forget them
-    consumer  int, chosen by the client, never used twice in one session
+              and redeclared gets a new id
+    seq       int, the sequence number of an operation in its session, used for deduplication
+    floor     int, the client has seen all operations with a lower seq complete, so their
+              deduplication state can be discarded
+    consumer  int, chosen by the client and never reused within a session
 """
 
 from __future__ import annotations
@@ -27,20 +29,20 @@ from typing import Annotated, Any, ClassVar, Final, TypeAlias, TypeVar
 import msgspec
 
 MEMORY_SHARD = 0xFFFF
-"""The number of every node's own shard of memory queues: the exclusive ones."""
+"""Shard number of each node's local shard, which holds its in-memory (exclusive) queues."""
 VOLATILE_SHARD = MEMORY_SHARD
-"""The name of the same number in programs for earlier releases."""
+"""Alias of `MEMORY_SHARD` for applications written for earlier releases."""
 
 Arguments: TypeAlias = dict[str, Any]
-"""AMQP's `x-` arguments as the application gave them: plain values, kept and shown."""
+"""AMQP `x-` arguments: plain values, stored and displayed as the application passed them."""
 
 IDS_MAX: Final = 65_536
 HELD_MAX: Final = 1 << 20
 KEYS_MAX: Final = 4_096
-"""Most ids, deliveries held by a client, and keys in one operation.
+"""Maximum number of ids, in-flight deliveries and keys, respectively, in one operation.
 
-A replica applies an operation in one step. Meanwhile its node hears no other node, and must not be
-taken for dead.
+A replica applies an operation in a single step. Its node processes no peer traffic meanwhile, so
+the step must be short enough that the node is not presumed dead.
 """
 Ids: TypeAlias = Annotated[tuple[int, ...], msgspec.Meta(max_length=IDS_MAX)]
 Pairs: TypeAlias = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=HELD_MAX)]
@@ -51,12 +53,13 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Base class of the operations that a client sends."""
 
     carries: ClassVar[bool] = False
-    """Whether the operation may be of any size. If so, it is refused while too much waits for a
-    majority."""
+    """Whether the operation can be arbitrarily large. Such operations are rejected while too much
+    data is waiting to be committed.
+    """
 
 
 class ClientOperation(Operation, frozen=True):
-    """An operation that the client repeats until it is answered. The answer names its seq."""
+    """An operation that the client retries until it receives a response with the same seq."""
 
     seq: int
 
@@ -65,11 +68,16 @@ SomeStruct = TypeVar("SomeStruct", bound=msgspec.Struct)
 
 
 def converted(kind: type[SomeStruct], source: Any, caller: Any = None, **others: Any) -> SomeStruct:
-    """Return what an operation becomes, a command or a question; or the record of a command.
+    """Build the command or query for an operation, or the record for a command.
 
-    caller: the session that sent the operation, a `Caller`, or a second source. Each field gets the
-    value that has the same name in the source, or else in the caller. others: the values of all
-    other fields.
+    Each field is copied from the attribute of the same name on `source`, or failing that on
+    `caller`.
+
+    Args:
+        kind: The struct type to build.
+        source: The operation or command to copy from.
+        caller: The session that sent the operation, a `Caller`, or any second source.
+        **others: Explicit field values, which take precedence.
     """
     for name, is_own in _origins(kind, source.__class__, caller.__class__):
         if name not in others:
@@ -81,7 +89,7 @@ def converted(kind: type[SomeStruct], source: Any, caller: Any = None, **others:
 def _origins(
     kind: type[msgspec.Struct], source: type, caller: type
 ) -> tuple[tuple[str, bool], ...]:
-    """Return the fields that `converted` copies, and whether the source has them."""
+    """Return the fields that `converted` copies, each with whether it comes from `source`."""
     return tuple(
         (name, hasattr(source, name))
         for name in kind.__struct_fields__
@@ -90,41 +98,41 @@ def _origins(
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Base class of the answers that a node sends to a client."""
+    """Base class of the responses and notifications that a node sends to a client."""
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Base class of the commands that log entries carry to a shard's state machine."""
 
-    carries: ClassVar[bool] = False  #: as `Operation.carries`
+    carries: ClassVar[bool] = False  #: see `Operation.carries`
 
 
 class ClientCommand(Command, frozen=True):
-    """A command that a client has asked for. It is applied once for each session and seq."""
+    """A command requested by a client. It is applied only once per session and seq."""
 
-    session: int  #: 0: the broker itself asks
+    session: int  #: 0: issued by the broker
     seq: int
     floor: int
 
 
-# --- answers to operations of any kind ----------------------------------------------------
+# --- responses common to all operations ---------------------------------------------------
 
 
 class Confirmed(Answer, frozen=True, tag=3):
-    """The operations with these seqs are done, and have no other answer."""
+    """Confirms that the operations with these seqs completed without a result."""
 
     seqs: tuple[int, ...]
 
 
 class Replied(Answer, frozen=True, tag=4):
-    """An operation is done, with this result."""
+    """The result of a completed operation."""
 
     seq: int
     value: Any
 
 
 class RefusedAnswer(Answer, frozen=True, tag=5):
-    """An operation is refused."""
+    """The rejection of an operation, with an error code and message."""
 
     seq: int
     code: int
@@ -132,10 +140,10 @@ class RefusedAnswer(Answer, frozen=True, tag=5):
 
 
 class Resync(Answer, frozen=True, tag=9):
-    """The shard has a new leader, or frames were lost.
+    """Notifies the client that a shard has a new leader or that frames were lost.
 
-    The client repeats the operations that have no answer, and then sends `AttachSession` for this
-    shard. Deliveries of earlier terms are void.
+    The client resends its pending operations and then sends `AttachSession` for the shard.
+    Deliveries from earlier terms are no longer valid.
     """
 
     shard: int
@@ -146,47 +154,48 @@ class Resync(Answer, frozen=True, tag=9):
 
 
 class SessionDown(Command, frozen=True, tag=31):
-    """A session has ended: its consumers go, and the messages that it holds return to their places.
+    """Remove a closed session's consumers and requeue its in-flight messages.
 
-    topology: an index of shard 0 at which the session had ended. A later leader proposes nothing
-    before it has applied shard 0 up to there. Otherwise it would not know who is gone, and would
-    take a late command of the session for a new one.
+    `topology` is a metadata shard index by which the session had been closed. A later leader
+    proposes nothing until it has applied the metadata shard up to that index. Otherwise it could
+    mistake a delayed command from the closed session for a new command.
     """
 
     session: int
     topology: int = 0
     moved: bool = False
-    """The session has left this node's memory queues, because another node serves it now.
+    """Whether the session only moved to another node, and so left this node's memory queues.
 
-    The session may repeat there what it has published here. What is done here stays done.
+    The session may resend its publishes through the new node. Operations that completed here remain
+    completed.
     """
-    reason: str = ""  #: why the session has ended, as in `SessionClose`; "": not known
+    reason: str = ""  #: why the session was closed, as in `SessionClose`; "": unknown
 
 
 class Tick(Command, frozen=True, tag=32):
-    """Nothing happens but that time passes."""
+    """Advance the shard's clock without any other change."""
 
 
 class Audit(Command, frozen=True, tag=33):
-    """Each replica tells the others the hash of its state after this entry. Nothing changes."""
+    """Make the replicas exchange hashes of their state after this entry. The state is unchanged."""
 
 
 class SetLimits(Command, frozen=True, tag=34):
-    """Change the limits of the state machine from here on.
+    """Change the state machine's limits, starting with this command.
 
-    topology: on shards other than 0, the entry of shard 0 that this command follows. If this entry
-    is older than that of the present limits, nothing changes. On shard 0 it is 0.
+    `topology` is the metadata shard entry that the limits come from, or 0 on the metadata shard
+    itself. The command is ignored if the current limits come from a later entry.
     """
 
-    changes: dict[str, int]  #: by name; other limits stay
-    founding: bool = False  #: do nothing if limits have been set before
+    changes: dict[str, int]  #: new values by name; other limits are unchanged
+    founding: bool = False  #: ignore the command if limits were set before
     topology: int = 0
 
 
 class FeaturesReach(Command, frozen=True, tag=139):
-    """All nodes have so many features, see `Feature`. Shard 0 remembers that.
+    """Record on the metadata shard the newest `Feature` that all nodes support.
 
-    So a node that starts can use them, although it has not heard all others yet.
+    This lets a restarted node use those features before it has heard from every peer.
     """
 
     features: int
@@ -195,11 +204,11 @@ class FeaturesReach(Command, frozen=True, tag=139):
 UpkeepCommand: TypeAlias = SessionDown | Tick | Audit | SetLimits | FeaturesReach
 
 
-# --- Compare arguments and headers, which are plain data from applications, by AMQP's rules ---
+# --- Comparison of application-supplied arguments and headers, following AMQP ---
 #
-#              1 and 1.0    1 and true    "a" and bytes    the order of a table's keys
-# alike        differ       differ        differ           does not matter
-# equivalent   are equal    differ        differ           does not matter
+#              1 and 1.0    1 and true    "a" and bytes    order of a table's keys
+# alike        differ       differ        differ           ignored
+# equivalent   equal        differ        differ           ignored
 
 
 NESTING_SHOWN = 4
@@ -209,12 +218,12 @@ _Kind: TypeAlias = Callable[[object], object]
 
 
 def alike(one: object, other: object) -> bool:
-    """Whether both have the same value and type, as a headers exchange requires."""
+    """Return whether two values match in value and type, as a headers exchange requires."""
     return _same(one, other, _type)
 
 
 def equivalent(one: object, other: object) -> bool:
-    """Whether both have the same value, as a repeated declaration requires. 1 and 1.0 are equal."""
+    """Return whether two values are equal for a redeclaration, where 1 equals 1.0."""
     return _same(one, other, _type_or_number)
 
 
@@ -239,8 +248,11 @@ def _type_or_number(value: object) -> object:
 
 
 def shown(table: Mapping[str, object] | None) -> dict[str, Any]:
-    """Return a table that JSON can show. Long values are cut, and types that JSON lacks are
-    named."""
+    """Return a JSON-compatible copy of a table, for display.
+
+    Long values are truncated, and values that JSON cannot represent are replaced by a description
+    of their type.
+    """
     return {key: _shown(value, NESTING_SHOWN) for key, value in (table or {}).items()}
 
 
@@ -260,7 +272,7 @@ def _shown(value: object, levels: int) -> object:
 
 
 def word_for(value: object) -> str:
-    """Return the kind of this plain data, in words that are the same on every replica."""
+    """Describe a value's type for an error message, identically on every replica."""
     return _WORDS.get(type(value), "something else")
 
 

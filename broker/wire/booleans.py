@@ -11,5 +11,5 @@ _VALUES: Final = {
 
 
 def parse_boolean(text: str) -> bool | None:
-    """Return the boolean that a string spells, in any case, or None if it spells none."""
+    """Parse a boolean, ignoring case. Return None if the string is not recognized."""
     return _VALUES.get(text.strip().lower())

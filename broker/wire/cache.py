@@ -1,35 +1,34 @@
-"""The protocol for caches: how copies of keys stay up to date, and what is sent and stored for it.
+"""Protocol for the distributed cache, including its coherence state machines.
 
-The *directory* of a key is the leader of the key's shard, which knows the sessions with copies. A
-*copy* is what a session has of the key. One table is for copies, the other for directories. Both
-sides look up the next state and the action in them. A test goes through every order of events that
-the tables allow, and the drawings in the manual are made from the tables. A pair that is not in a
-table cannot happen.
+The *directory* of a key is the leader of the key's shard, which tracks the sessions that have
+cached the key. A *copy* is a session's cached value of the key. `STEPS` is the transition table for
+copies and `KEY_STEPS` is the table for directories. Each side looks up its next state and action
+there, and a (state, event) pair that is missing cannot occur. A test explores every event order
+that the tables allow, and the diagrams in the manual are generated from them.
 
     copy                                           directory
-    READ --ReadCache------------------------------> ANSWER (the session has a copy from now on)
-    WRITE --PutCached, ...------------------------> INVALIDATE others --seen by all--> PROPOSE
-    DROP <--Invalidated---------------------------/        (or their leases have run out)
-    OWN --OwnCached--> may CHANGE in its memory      RECALL <-- somebody else wants it
-    GIVE BACK --ReturnCached----------------------> PROPOSE --> go on
+    READ --ReadCache------------------------------> ANSWER (the session now has a copy)
+    WRITE --PutCached, ...------------------------> INVALIDATE others --all acked--> PROPOSE
+    DROP <--Invalidated---------------------------/        (or their leases expired)
+    OWN --OwnCached--> may CHANGE locally            RECALL <-- another session needs the key
+    GIVE BACK --ReturnCached----------------------> PROPOSE --> continue
 
-In the literature, the states INVALID, SHARED, EXCLUSIVE and MODIFIED are called I, S, E and M.
-ReadCache is GetS, OwnCached is GetX and ReturnCached is PutM. Invalidated is Inv and Recall.
+In MESI terms, INVALID, SHARED, EXCLUSIVE and MODIFIED are I, S, E and M. ReadCache is GetS,
+OwnCached is GetX, ReturnCached is PutM, and Invalidated is Inv and Recall.
 
-An operation stands beside the command that it becomes. In operations, `cache` and `key` are names
-in the session's virtual host. In commands, a key is the bytes of "virtual host, NUL, cache, NUL,
-key": see `placement.cache_key`.
+Each operation is defined next to its command. In operations, `cache` and `key` are names in the
+session's virtual host. In commands, a key is the bytes of "virtual host, NUL, cache, NUL, key"; see
+`placement.cache_key`.
 
-A value is either bytes, which the broker does not interpret, or a 64-bit number, to which can be
-added. A version is the id of the command that wrote the present value; 0 means that there is none.
-The answer to an operation that changes a key is a `Written`.
+A value is either opaque bytes or a 64-bit integer that can be incremented. Its version is the id of
+the command that wrote it, or 0 if there is no value. Operations that change a key return a
+`Written`.
 
-Before a change is proposed, all sessions must have given up their copies: see
-`broker.cache.service`. `crowded` means that several sessions write the key. In this case the writer
-has no copy afterwards, otherwise it has one. How copies are kept coherent: see `STEPS` and
-`KEY_STEPS` below, and docs/internals/leases.md.
+A change is proposed only after all sessions have dropped their copies; see `broker.cache.service`.
+The writer then keeps a copy unless the key is `crowded`, which means that several sessions are
+writing it. For the full design, see docs/internals/leases.md.
 
-Numbers and the order of fields are part of the protocol and of the storage format.
+Numeric values and field order are part of the protocol and the storage format.
 """
 
 from __future__ import annotations
@@ -44,57 +43,57 @@ from broker.wire.base import Answer, ClientCommand, ClientOperation, Command, Ke
 
 
 class Copy(IntEnum):
-    """The state of a session's copy of a key.
+    """The state of a session's cached copy of a key.
 
-    A copy that is SHARED, EXCLUSIVE or MODIFIED is read without asking the directory.
+    A SHARED, EXCLUSIVE or MODIFIED copy is read without contacting the directory.
     """
 
     INVALID = 0  #: the session has no copy
-    READING = 1  #: the session has asked for the value
+    READING = 1  #: the session has requested the value
     SHARED = 2
-    WRITING = 3  #: the session's write is on its way; its old copy must not be read
-    OWNING = 4  #: the session has asked for the right to change the key in its memory
+    WRITING = 3  #: a write is pending, so the old copy must not be read
+    OWNING = 4  #: the session has requested ownership, to change the key locally
     EXCLUSIVE = 5  #: no other session has a copy, and the directory has the same value
     MODIFIED = 6  #: no other session has a copy, and the directory has an older value
-    RETURNING = 7  #: the session's value and its right are on their way to the directory
+    RETURNING = 7  #: the session is returning its value and ownership to the directory
 
 
 class CopyEvent(IntEnum):
-    """What happens to a copy."""
+    """An event that affects a cached copy."""
 
     READ = 0  #: the application reads the key
-    WRITE = 1  #: the application writes a value, which is safe once that is answered
-    CLAIM = 2  #: the application wants to change the key in memory
-    CHANGE = 3  #: ... and does
-    KEPT = 4  #: the last answer has come, and its value may be kept
-    PASSED = 5  #: ... and may not be kept: something came in between, or it was a refusal
-    OWNED = 6  #: the session has got the right
+    WRITE = 1  #: the application writes a value, which is durable once confirmed
+    CLAIM = 2  #: the application wants to change the key locally
+    CHANGE = 3  #: the application changes the key locally
+    KEPT = 4  #: the last pending response arrived, and its value may be cached
+    PASSED = 5  #: as KEPT, but not cacheable: it was overtaken, or it is a rejection
+    OWNED = 6  #: the session was granted ownership
     INVALIDATE = 7  #: another session is about to change the key
-    RECALL = 8  #: the directory wants the right back
-    EVICT = 9  #: there is no room for the copy
-    SAVED = 10  #: the directory has the last value, and the session keeps the right
-    RETURNED = 11  #: the directory has the value and the right
-    TERM = 12  #: another node is the directory now, and does not know who has copies
-    FENCED = 13  #: the lease ran out, and the directory has given the right to others
+    RECALL = 8  #: the directory recalls ownership
+    EVICT = 9  #: the copy is evicted to free space
+    SAVED = 10  #: the directory has the latest value, and the session keeps ownership
+    RETURNED = 11  #: the directory has the value and ownership back
+    TERM = 12  #: another node became the directory and has no record of the copies
+    FENCED = 13  #: the lease expired, and the directory revoked ownership
 
 
 class Act(IntEnum):
-    """What a session does after an event."""
+    """The action that a session takes in response to an event."""
 
     NOTHING = 0
-    HIT = 1  #: read the copy, if the lease is live
+    HIT = 1  #: read the copy if the lease is valid
     ASK = 2  #: send `ReadCache`
     SEND = 3  #: send the write
     OWN = 4  #: send `OwnCached`
-    KEEP = 5  #: keep the value that has come as the copy
+    KEEP = 5  #: cache the received value
     DROP = 6
     GIVE_BACK = 7  #: send `ReturnCached`
-    LOSE = 8  #: changes that the directory does not know are lost, and counted
-    WAIT = 9  #: wait for the answer that is on its way, and then look again
+    LOSE = 8  #: discard and count the changes that never reached the directory
+    WAIT = 9  #: wait for the pending response, then retry
 
 
 class Step(NamedTuple):
-    """The next state of a copy, and what the session does."""
+    """A transition of a copy: its next state and the session's action."""
 
     to: Copy
     act: Act = Act.NOTHING
@@ -107,7 +106,7 @@ def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
     def put(
         states: tuple[Copy, ...], event: CopyEvent, to: Copy | None, act: Act = Act.NOTHING
     ) -> None:
-        """to: the next state; None means the same state."""
+        """Add a transition from each of `states`. If `to` is None, the state is unchanged."""
         for state in states:
             steps[state, event] = Step(state if to is None else to, act)
 
@@ -118,7 +117,7 @@ def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
     put((c.INVALID, c.READING), e.READ, c.READING, a.ASK)
     put(readable, e.READ, None, a.HIT)
     put((c.WRITING, c.OWNING), e.READ, None, a.ASK)  # the directory decides the order
-    put((c.RETURNING,), e.READ, None, a.WAIT)  # the directory may have an older value until then
+    put((c.RETURNING,), e.READ, None, a.WAIT)  # the directory's value may still be stale
 
     put((c.INVALID, c.READING, c.SHARED, c.WRITING), e.WRITE, c.WRITING, a.SEND)
     put((c.OWNING, c.RETURNING, *own), e.WRITE, None, a.WAIT)
@@ -132,8 +131,8 @@ def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
 
     put((c.INVALID, *under_way), e.INVALIDATE, None)
     put((c.SHARED,), e.INVALIDATE, c.INVALID, a.DROP)
-    put(own, e.INVALIDATE, c.RETURNING, a.GIVE_BACK)  # they are to be deleted; perhaps never are
-    # The directory takes the session for the owner until the session answers.
+    put(own, e.INVALIDATE, c.RETURNING, a.GIVE_BACK)  # the pending delete may never be applied
+    # The directory treats the session as the owner until the session responds.
     put((c.INVALID, c.SHARED, c.READING, c.WRITING), e.RECALL, None, a.GIVE_BACK)
     put((c.OWNING,), e.RECALL, c.RETURNING, a.GIVE_BACK)
     put(own, e.RECALL, c.RETURNING, a.GIVE_BACK)
@@ -154,44 +153,44 @@ def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
 STEPS = _steps()
 
 READABLE: Final = tuple(copy for copy in Copy if STEPS[copy, CopyEvent.READ].act is Act.HIT)
-"""States in which a copy is read without asking."""
+"""States in which a copy can be read locally."""
 
 
 class KeyState(IntEnum):
-    """What a shard's leader does about a key."""
+    """The state of a key in the directory."""
 
-    QUIET = 0  #: nothing: a read is answered at once
-    CLEARING = 1  #: a write waits until all copies are given up
-    RECALLING = 2  #: a session waits until the owner has given the key back
-    WRITING = 3  #: the write is on its way through the log
+    QUIET = 0  #: idle: reads are served immediately
+    CLEARING = 1  #: a write is waiting for all copies to be invalidated
+    RECALLING = 2  #: a session is waiting for the owner to return the key
+    WRITING = 3  #: the write is being replicated
 
 
 class KeyEvent(IntEnum):
-    """What happens to a key in the directory."""
+    """An event that affects a key in the directory."""
 
-    READ = 0  #: a read, if no other session owns the key
-    READ_OWNED = 1  #: a read, if another session owns the key
-    WRITE = 2  #: a write, if no other session has a copy
+    READ = 0  #: a read while no other session owns the key
+    READ_OWNED = 1  #: a read while another session owns the key
+    WRITE = 2  #: a write while no other session has a copy
     WRITE_SHARED = 3
     WRITE_OWNED = 4
-    CLEARED = 5  #: the last copy is given up, or the lease of its session ran out
-    RETURNED = 6  #: no other session owns the key any more
-    APPLIED = 7  #: the write is applied, or never will be
+    CLEARED = 5  #: the last copy was dropped, or its session's lease expired
+    RETURNED = 6  #: the owner returned the key or lost ownership
+    APPLIED = 7  #: the write was applied, or never will be
 
 
 class KeyAction(IntEnum):
-    """What the leader does after that."""
+    """The action that the directory takes in response to an event."""
 
-    WAIT = 0  #: wait until the key is quiet again, in order of arrival
+    WAIT = 0  #: queue the request, in arrival order, until the key is idle
     ANSWER = 1
-    INVALIDATE = 2  #: tell all sessions that have copies
-    RECALL = 3  #: tell the owner
+    INVALIDATE = 2  #: notify all sessions that have copies
+    RECALL = 3  #: notify the owner
     PROPOSE = 4  #: propose the write
-    NEXT = 5  #: process what waits, as if it came now
+    NEXT = 5  #: process the queued requests as if they had just arrived
 
 
 class KeyStep(NamedTuple):
-    """The next state of a key in the directory, and what the leader does."""
+    """A transition of a key in the directory: its next state and the leader's action."""
 
     to: KeyState
     action: KeyAction
@@ -229,20 +228,20 @@ class OwnedChange(IntEnum):
 
 
 class CacheLease(IntEnum):
-    """The state of a session's lease. Under a lease a session has copies of a shard's keys."""
+    """The state of the lease that lets a session cache a shard's keys."""
 
-    LIVE = 0  #: for its ttl, from the time when the question was sent
-    TERM = 1  #: the shard has another leader: drop all copies, and ask again with its term
-    FENCED = 2  #: it ran out, and others own the session's keys: drop these, and join again
-    UNKNOWN = 3  #: the session has not joined yet: join
+    LIVE = 0  #: valid for its TTL, measured from when the request was sent
+    TERM = 1  #: the shard has a new leader: drop all copies and retry with the new term
+    FENCED = 2  #: expired, and ownership was revoked: drop the owned keys and rejoin
+    UNKNOWN = 3  #: the session must join first
 
 
 class Renewed(NamedTuple):
-    """The answer to `RenewCache`. The session must drop what this names before the lease counts."""
+    """The response to `RenewCache`. The lease is valid only once the listed copies are dropped."""
 
     lease: int  #: a `CacheLease`
     term: int
-    number: int  #: as in `Invalidated`, like what follows
+    number: int  #: this and the following fields are as in `Invalidated`
     as_of: int
     everything: bool = False
     keys: tuple[tuple[str, str], ...] = ()
@@ -251,25 +250,25 @@ class Renewed(NamedTuple):
 
 
 class Read(NamedTuple):
-    """The value of a key, as the leader of its shard knows it."""
+    """The value of a key on its shard's leader."""
 
     shard: int
-    term: int  #: of the leader that answers
-    as_of: int  #: the last entry that it had applied
-    keep: bool  #: whether a copy may be kept: the session will be told before anything changes
+    term: int  #: term of the responding leader
+    as_of: int  #: last entry that the leader had applied
+    keep: bool  #: whether the value may be cached; the session is notified before any change
     version: int  #: 0: there is no value
     value: bytes | int | None
-    ttl_ms: int  #: the time to live that is left; -1: none was set
+    ttl_ms: int  #: remaining time to live; -1: no expiry
 
 
 class Written(NamedTuple):
     """The result of a write."""
 
     done: bool
-    version: int  #: the present one; 0: there is no value
-    as_of: int  #: the entry after which this is true
-    number: int | None = None  #: the present value, if it is a number
-    crowded: bool = False  #: others write the key too: no copy may be kept
+    version: int  #: current version; 0: there is no value
+    as_of: int  #: log entry as of which this result holds
+    number: int | None = None  #: current value, if it is a number
+    crowded: bool = False  #: other sessions also write the key, so it must not be cached
 
 
 class OnCache(ClientOperation, frozen=True):
@@ -293,49 +292,48 @@ class ToKey(ToCache, ClientCommand, frozen=True):
     key: bytes  #: see `placement.cache_key`
 
 
-# --- a session's lease --------------------------------------------------------------------
+# --- cache leases -------------------------------------------------------------------------
 
 
 class JoinCache(OnCache, frozen=True, tag=70):
-    """Join a shard, to have copies of its keys. Reply: (epoch, ttl_ms)."""
+    """Join a shard in order to cache its keys. Reply: (epoch, ttl_ms)."""
 
     shard: int
-    ttl_ms: int  #: of its lease; the first wish applies
+    ttl_ms: int  #: requested lease TTL; the first request wins
 
 
 class CacheJoin(ToCache, ClientCommand, frozen=True, tag=90):
-    """Let a session have copies, under a lease of `ttl_ms`. Replies (epoch, ttl_ms).
+    """Allow a session to cache keys under a lease of `ttl_ms`. Returns (epoch, ttl_ms).
 
-    If the session has joined already, this changes nothing and replies how it has joined.
+    If the session has already joined, nothing changes and its existing values are returned.
     """
 
     ttl_ms: int
 
 
 class RenewCache(OnCache, frozen=True, tag=71):
-    """Renew a lease. Reply: a `Renewed`, or None: ask again.
+    """Renew a cache lease. Reply: a `Renewed`, or None if the client must retry.
 
-    A session that names a term has no copy of an earlier term left.
+    By sending `term`, the session asserts that it has dropped all copies from earlier terms.
     """
 
     shard: int
     term: int
     epoch: int
-    seen: int  #: the `number` of the last `Invalidated` that the session has carried out
+    seen: int  #: `number` of the last `Invalidated` that the session processed
 
 
 class LeaveCache(OnCache, frozen=True, tag=72):
-    """Leave a shard: the session has no copy of its keys left, until it renews. Reply: None."""
+    """Declare that the session caches none of a shard's keys until it renews. Reply: None."""
 
     shard: int
 
 
 class CacheFence(ToCache, frozen=True, tag=99):
-    """End the rights of a session whose lease ran out: it owns nothing any more, and its epoch
-    grows.
+    """Revoke ownership from a session whose lease expired, and increment its epoch.
 
-    The shard's leader proposes this command, and it has no answer. In another epoch it is void. A
-    session that has ended is forgotten.
+    The shard leader proposes this command, and there is no response. It is ignored if the epoch has
+    changed. If the session is closed, its record is deleted.
     """
 
     session: int
@@ -343,24 +341,24 @@ class CacheFence(ToCache, frozen=True, tag=99):
 
 
 class Invalidated(Answer, frozen=True, tag=13):
-    """Copies of a shard's keys that must not be used any more. The client sends `SeeInvalidated`.
+    """Lists cached copies that the client must drop. The client responds with `SeeInvalidated`.
 
-    Each `Invalidated` names all keys since the last number that the client has confirmed. So if one
-    is lost, the next one makes up for it.
+    Each `Invalidated` includes all keys since the last acknowledged number, so the next message
+    makes up for a lost message.
     """
 
     shard: int
     term: int
-    number: int  #: grows by one with each key, for this session and term
-    as_of: int  #: what was read as of this entry, or an earlier one, is void too
-    everything: bool  #: all copies of this shard, because there are too many to name
+    number: int  #: incremented for each key, per session and term
+    as_of: int  #: pending reads as of this entry or earlier are also invalid
+    everything: bool  #: drop all copies from this shard, because there are too many to list
     keys: list[tuple[str, str]]  #: (cache, key)
-    prefixes: list[tuple[str, str]]  #: (cache, beginning of keys): rights to them are over, too
-    recalled: list[tuple[str, str]]  #: (cache, key) that the session owns: answer `ReturnCached`
+    prefixes: list[tuple[str, str]]  #: (cache, key prefix); also revokes ownership
+    recalled: list[tuple[str, str]]  #: owned (cache, key) pairs to return with `ReturnCached`
 
 
 class SeeInvalidated(OnCache, frozen=True, tag=73):
-    """The client has dropped all copies up to this number. Reply: None."""
+    """Acknowledge all invalidations up to `number`. Reply: None."""
 
     shard: int
     term: int
@@ -371,10 +369,13 @@ class SeeInvalidated(OnCache, frozen=True, tag=73):
 
 
 class ReadCache(OnCache, frozen=True, tag=74):
-    """Read keys. Reply: for each key a `Read`, or 0 if there was no more room: ask for it again.
+    """Read cache keys.
 
-    Without `newest`, an answer is true only for a session whose lease was live, in that term, when
-    the answer came. With `newest`, an answer is true for everybody, but no copy may be kept.
+    Reply: a `Read` for each key, or 0 if it did not fit and must be requested again.
+
+    Without `newest`, a result is current only if the session's lease was valid, in the same term,
+    when the response arrived. With `newest`, the result is current regardless of the lease, but
+    must not be cached.
     """
 
     cache: str
@@ -387,16 +388,16 @@ class PutCached(OnKey, frozen=True, tag=75):
 
     carries: ClassVar[bool] = True
     value: bytes | int
-    ttl_ms: int = 0  #: 0: none
-    expected: int = -1  #: the version that must be there, 0 for no value; -1: any
+    ttl_ms: int = 0  #: 0: no expiry
+    expected: int = -1  #: required current version; 0: no value; -1: any
 
 
 class CachePut(ToKey, frozen=True, tag=91):
-    """Store a value. Not done if another version than `expected` is there."""
+    """Store a value if the current version matches `expected`."""
 
     carries: ClassVar[bool] = True
     value: bytes | int
-    ttl_ms: int  #: of entry time; 0: none
+    ttl_ms: int  #: measured in log time; 0: no expiry
     expected: int  #: -1: any version
     crowded: bool = False
 
@@ -408,28 +409,28 @@ class DeleteCached(OnKey, frozen=True, tag=76):
 
 
 class CacheDelete(ToKey, frozen=True, tag=92):
-    """Remove a value. Not done if there is none, or another version than `expected`."""
+    """Remove a value if it exists and its version matches `expected`."""
 
     expected: int
     crowded: bool = False
 
 
 class AddCached(OnKey, frozen=True, tag=77):
-    """Add to a number. Reply: a `Written`.
+    """Increment a number. Reply: a `Written`.
 
-    If there is no number, add to `initial`. Without `initial` it is not done.
+    A missing number starts at `initial`. If `initial` is None too, nothing is written.
     """
 
     by: int = 1
-    ttl_ms: int = 0  #: 0: as it was
+    ttl_ms: int = 0  #: 0: unchanged
     initial: int | None = None
 
 
 class CacheAdd(ToKey, frozen=True, tag=93):
-    """Add to a number. Not done if there is neither a number nor an `initial` one."""
+    """Increment a number. Nothing is written if the number is missing and `initial` is None."""
 
     by: int
-    ttl_ms: int  #: 0: as it was
+    ttl_ms: int  #: 0: unchanged
     initial: int | None
     crowded: bool = False
 
@@ -441,111 +442,111 @@ class TouchCached(OnKey, frozen=True, tag=78):
 
 
 class CacheTouch(ToKey, frozen=True, tag=94):
-    """Change the time to live of a value. Not done if there is no value."""
+    """Change the time to live of a value, if the value exists."""
 
     ttl_ms: int
     crowded: bool = False
 
 
 class CacheExpire(ToCache, frozen=True, tag=98):
-    """Remove those of these keys that had expired at this time. Proposed by the leader, no
-    answer."""
+    """Remove the listed keys that had expired by `until_ms`.
+
+    The leader proposes this command, and there is no response.
+    """
 
     keys: tuple[bytes, ...]
     until_ms: int
 
 
 class FlushCache(OnCache, frozen=True, tag=79):
-    """Remove all keys with this prefix, on all shards. Reply: how many."""
+    """Remove all keys with a prefix, on all shards. Reply: the number of keys removed."""
 
     cache: str
     prefix: str = ""
 
 
 class CacheFlush(ToCache, ClientCommand, frozen=True, tag=95):
-    """Remove all keys with this prefix, and all rights to them. Replies how many."""
+    """Remove all keys with a prefix and revoke their ownership. Returns the number removed."""
 
     prefix: bytes
 
 
 class OwnCached(OnKey, frozen=True, tag=80):
-    """Ask for the right to change the key in the session's memory, until the key is recalled.
-    Reply: a `Written`."""
+    """Request ownership of a key, to change it locally until it is recalled. Reply: a `Written`."""
 
     epoch: int
 
 
 class CacheOwn(ToKey, frozen=True, tag=96):
-    """Give a session the right to change a key in its own memory. Refused in another epoch."""
+    """Grant a session ownership of a key. The command is rejected if the epoch has changed."""
 
-    epoch: int  #: of the session, as `CacheJoin` and `CacheFence` have it
+    epoch: int  #: the session's epoch; see `CacheJoin` and `CacheFence`
 
 
 class ReturnCached(OnKey, frozen=True, tag=81):
-    """Tell the directory how the session has changed a key that it owns. Reply: a `Written`."""
+    """Write the local changes to an owned key back to the directory. Reply: a `Written`."""
 
     epoch: int
-    change: int  #: a `OwnedChange`
+    change: int  #: an `OwnedChange`
     value: bytes | int = 0
-    ttl_ms: int = 0  #: 0: none; -1: as it was
+    ttl_ms: int = 0  #: 0: no expiry; -1: unchanged
     keep: bool = False
 
 
 class CacheReturn(ToKey, frozen=True, tag=97):
-    """Store how a session has changed a key that it owns. Not done if it does not own it (any
-    more)."""
+    """Store a session's local changes to a key, if the session still owns the key."""
 
     epoch: int
-    change: int  #: a `OwnedChange`
+    change: int  #: an `OwnedChange`
     value: bytes | int
-    ttl_ms: int  #: 0: none; -1: as it was
-    keep: bool  #: whether the session keeps the right
+    ttl_ms: int  #: 0: no expiry; -1: unchanged
+    keep: bool  #: whether the session keeps ownership
 
 
-# --- for people to see --------------------------------------------------------------------
+# --- inspection ---------------------------------------------------------------------------
 
 
 class ShowCached(OnKey, frozen=True, tag=82):
-    """Look at a key, as the directory knows it. Reply: a `CachedView`, or None."""
+    """Inspect a key's state in the directory. Reply: a `CachedView`, or None."""
 
 
 class CountCaches(OnCache, frozen=True, tag=83):
-    """Count the keys of caches. Reply: a list of `CacheView`, by name."""
+    """Count the keys in each cache. Reply: a list of `CacheView`, sorted by name."""
 
-    cache: str | None = None  #: None: all
-    prefix: str = ""  #: of the keys that are counted, when a cache is named
+    cache: str | None = None  #: None: all caches
+    prefix: str = ""  #: count only keys with this prefix; applies when `cache` is set
 
 
 class TellCopies(ClientOperation, frozen=True, tag=84):
-    """Report what has become of the session's copies since the last report, for people. Confirmed.
+    """Report the session's cache statistics since its last report. Confirmed.
 
-    counts: by the names of `TOLD`; other names are ignored.
+    `counts` is keyed by the names in `TOLD`. Other names are ignored.
     """
 
     counts: dict[str, int]
 
 
-# Plain data, filled by the leaders of the shards:
+# Views are plain data produced by the shard leaders:
 #
 #     CountCaches -> CountQuestion -> all shards       -> a `CacheView` for each cache
 #     ShowCached  -> ShowQuestion  -> the key's shard  -> `CachedView` or nothing
-#     Inspect     -> all nodes                         -> a `DirectoryView` for each of them
+#     Inspect     -> all nodes                         -> a `DirectoryView` for each node
 
 
 def gone(event: CopyEvent) -> str:
-    """Return the name under which copies that ended with this event are counted."""
+    """Return the name of the counter for copies that were dropped because of `event`."""
     return f"gone.{event.name.lower()}"
 
 
 def stepped(was: Copy, state: Copy) -> str:
-    """Return the name under which such changes of copies are counted."""
+    """Return the name of the counter for a transition between two copy states."""
     return f"steps.{was.name.lower()}>{state.name.lower()}"
 
 
 TOLD: Final = (
-    "hits",  # reads from memory
-    "misses",  # keys for which the directory was asked
-    "lost",  # changes in memory that never reached the directory
+    "hits",  # reads served from local memory
+    "misses",  # keys requested from the directory
+    "lost",  # local changes that never reached the directory
     *dict.fromkeys(
         gone(event)
         for (was, event), step in STEPS.items()
@@ -553,15 +554,15 @@ TOLD: Final = (
     ),
     *dict.fromkeys(stepped(was, step.to) for (was, _), step in STEPS.items() if was != step.to),
 )
-"""What clients count of their copies and report, because only they see it."""
+"""Names of the cache counters that clients report, because nodes cannot observe these events."""
 
 
 class CacheParty(msgspec.Struct, frozen=True, kw_only=True):
     """A session that uses a key."""
 
     session: int
-    node: str = ""  #: that serves the session; "" if the session has ended
-    host: str = ""  #: as its client says
+    node: str = ""  #: node that serves the session; "" if the session is closed
+    host: str = ""  #: as reported by the client
     pid: str = ""
 
 
@@ -569,60 +570,60 @@ class Copier(msgspec.Struct, frozen=True, kw_only=True):
     """A session that has, or may have, a copy of a key."""
 
     by: CacheParty
-    lives_ms: int  #: how long its lease lasts at most; 0: it has run out
+    lives_ms: int  #: upper bound on the remaining lease time; 0: expired
 
 
 class CacheWaiter(msgspec.Struct, frozen=True, kw_only=True):
-    """A session that waits for a key."""
+    """A session that is waiting for a key."""
 
-    by: CacheParty  #: session 0: the key has expired, and is about to be removed
+    by: CacheParty  #: session 0: the broker, which is about to remove the expired key
     writes: bool
 
 
 class CachedView(msgspec.Struct, frozen=True, kw_only=True):
-    """A key, as the directory knows it."""
+    """The state of a cache key in the directory."""
 
     cache: str
     key: str
     shard: int
-    node: str  #: the leader of its shard
+    node: str  #: leader of the key's shard
     version: int  #: 0: there is no value
-    size: int = 0  #: bytes of its value
-    number: int | None = None  #: its value, if it is a number
-    ttl_ms: int = -1  #: the time to live that is left; -1: none was set
-    owner: Copier | None = None  #: the session that changes it in memory
-    shared: int = 0  #: sessions that may have a copy; while it is clearing, it waits for these
-    sharers: list[Copier] = []  #: the first of them
-    state: str = "quiet"  #: what the directory does about it, see `KeyState`
-    state_ms: int = 0  #: for how long
-    waiting: int = 0  #: sessions that wait for that, to read or to write
-    waiters: list[CacheWaiter] = []  #: the first of them, in their order
+    size: int = 0  #: size of the value in bytes
+    number: int | None = None  #: the value, if it is a number
+    ttl_ms: int = -1  #: remaining time to live; -1: no expiry
+    owner: Copier | None = None  #: session that may change the key locally
+    shared: int = 0  #: number of sessions that may have a copy, which a pending write waits for
+    sharers: list[Copier] = []  #: the first few of those sessions
+    state: str = "quiet"  #: directory state; see `KeyState`
+    state_ms: int = 0  #: time spent in that state
+    waiting: int = 0  #: number of sessions waiting to read or write
+    waiters: list[CacheWaiter] = []  #: the first few waiters, in order
 
 
 class CacheView(msgspec.Struct, frozen=True, kw_only=True):
-    """A cache, and how many keys it has on all shards."""
+    """A cache and its number of keys across all shards."""
 
     cache: str
     keys: int
-    cut: bool = False  #: there are more keys than were counted
+    cut: bool = False  #: the count was truncated; there are more keys
 
 
 class DirectoryView(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows of copies of the keys whose shards it leads, counted since its start."""
+    """Cache statistics for the shards that a node leads, since the node started."""
 
     node: str = ""
-    reads: int = 0  #: answered; what clients read from their copies is not seen here
+    reads: int = 0  #: reads served by this node; excludes hits in clients' local copies
     writes: int = 0
-    expired: int = 0  #: keys
-    invalidations: int = 0  #: copies that a session was told to drop
-    heeded: int = 0  #: ... and that the session has dropped
-    recalls: int = 0  #: keys that the directory wanted back from their owners
-    lapses: int = 0  #: leases that ran out while a write waited for them
-    fencings: int = 0  #: sessions whose rights ended with their lease
-    copies: int = 0  #: that are known now
-    sharers: list[int] = []  #: sessions that have them
+    expired: int = 0  #: keys that expired
+    invalidations: int = 0  #: copies that sessions were instructed to drop
+    heeded: int = 0  #: invalidations that sessions acknowledged
+    recalls: int = 0  #: keys recalled from their owners
+    lapses: int = 0  #: leases that expired while a write was waiting for them
+    fencings: int = 0  #: sessions that lost ownership because their lease expired
+    copies: int = 0  #: copies currently tracked
+    sharers: list[int] = []  #: sessions that have those copies
     clients: dict[str, int] = {}
-    """What the clients of this node have reported of their copies, by the names of `TOLD`."""
+    """Counters reported by this node's clients, keyed by the names in `TOLD`."""
 
 
 _CopyOperation: TypeAlias = JoinCache | RenewCache | LeaveCache | SeeInvalidated | TellCopies
@@ -642,4 +643,4 @@ CACHE_CHANGES: Final[Mapping[type[ClientOperation], type[CacheWrite]]] = {
     OwnCached: CacheOwn,
     ReturnCached: CacheReturn,
 }
-"""Operation on a key -> its command, whose `key` includes the virtual host and the cache."""
+"""Maps each key operation to its command, whose `key` includes the virtual host and cache."""

@@ -1,21 +1,21 @@
-"""All replicated commands, and how they are encoded. A log entry carries them to a state machine.
+"""The union of all replicated commands, and their encoding in log entries.
 
-A command is encoded once, by the node that received the client's frame. The same bytes travel to
-the leader, into the log and to every replica. Tags are part of the storage format: never reuse one.
-Add fields only at the end, and with a default.
+A command is encoded once, by the node that received the client's frame. The same bytes are sent to
+the leader, written to the log and replicated. Tags are part of the storage format, so never reuse a
+tag. Add fields only at the end, and give them a default.
 
     10-29  queues and consumers       (every shard)
-    30-39  upkeep of a shard          (every shard, proposed by its leader)
+    30-39  shard maintenance          (every shard, proposed by its leader)
     40-49  sessions                   (shard 0)
     50-59  topology                   (shard 0)
-    60-69  the cluster's nodes        (shard 0)
+    60-69  cluster membership         (shard 0)
     70-77  locks                      (every shard but 0; up to 89 reserved)
     90-99  cache                      (every shard but 0; up to 109 reserved)
     110-119  results                  (every shard but 0)
     120-129  users and security       (shard 0)
-    130-139  history of tasks         (every shard)
+    130-139  task history             (every shard)
 
-Each service defines its commands in a module of its own. This module hands on all their names.
+Each service defines its commands in its own module, and this module collects them.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **LOCK_CHANGES,
     **CACHE_CHANGES,
 }
-"""Operation -> the command that has its fields."""
+"""Maps each operation to the command with the corresponding fields."""
 
 
 def command_for(operation: ClientOperation, caller: Any, **others: Any) -> Command:
-    """Return the command that an operation becomes. The arguments are those of `converted`."""
+    """Build the command for an operation. See `converted` for the arguments."""
     return converted(COMMANDS[type(operation)], operation, caller, **others)
 
 
@@ -63,21 +63,21 @@ _decoder: msgspec.msgpack.Decoder[AnyCommand] = msgspec.msgpack.Decoder(AnyComma
 
 
 def encode(command: Command) -> bytes:
-    """Return the bytes of a command, as they are in an entry."""
+    """Encode a command as it is stored in a log entry."""
     return _encoder.encode(command)
 
 
 def decode(data: bytes | memoryview) -> AnyCommand:
-    """Return the command in these bytes. Raise `msgspec.DecodeError` if there is none."""
+    """Decode a command. Raise `msgspec.DecodeError` if the data is invalid."""
     return _decoder.decode(data)
 
 
 def encode_arguments(arguments: Arguments) -> bytes:
-    """Return the bytes of an arguments table. Its size limit counts these bytes."""
+    """Encode an arguments table. The size limit for arguments applies to this encoding."""
     return _encoder.encode(arguments)
 
 
-# --- All answers that a node can send to a client ---
+# --- Everything that a node can send to a client ----
 
 
 _SessionAnswer: TypeAlias = Welcome | Denied | Resync | Beat
@@ -86,18 +86,18 @@ _News: TypeAlias = MessageDelivery | Cancelled | Stored | LockNews | Invalidated
 AnyAnswer: TypeAlias = _SessionAnswer | _OperationAnswer | _News
 
 
-# --- The data of one log entry: a batch of commands, and where each of them ends ---
+# --- Log entry format: a batch of commands with an offset table ---
 #
 #     0      1        4          8            16              16 + 4 * count
 #     +------+--------+----------+------------+---------------+------------------+
 #     | 0x01 | 0 0 0  | count u32| now_ms u64 | end u32 ...   | command ...      |
 #     +------+--------+----------+------------+---------------+------------------+
 #
-# All numbers are little-endian. `end[i]` counts from the first byte of the first command. The
+# All numbers are little-endian. `end[i]` is relative to the first byte of the first command. The
 # leader sets `now_ms` (Unix time in ms).
 #
-# With the offsets, one command can be read without the others. So the body of a message can be
-# found by the message's id alone.
+# The offsets allow one command to be read without decoding the others, so a message body can be
+# located from the message id alone.
 
 
 FORMAT = 1
@@ -106,35 +106,35 @@ COMMANDS_MAX = 1 << OFFSET_BITS
 _OFFSET_MASK = COMMANDS_MAX - 1
 _HEAD = struct.Struct("<BxxxIQ")
 TABLE_START = _HEAD.size
-"""Where the offset table of an entry begins."""
+"""Position of the offset table in an entry."""
 
 
 def command_id(index: int, offset: int) -> int:
-    """The id of the command at `offset` of the entry at `index`; ids grow with the log."""
+    """Return the id of the command at `offset` in entry `index`. Ids increase in log order."""
     return index << OFFSET_BITS | offset
 
 
 def last_id(index: int) -> int:
-    """The highest id that a command in the entries up to `index` can have."""
+    """Return the highest possible command id in the entries up to `index`."""
     return command_id(index + 1, 0) - 1
 
 
 def index_of(id: int) -> int:
-    """The entry that carried the command with this id."""
+    """Return the index of the log entry that contains the command with this id."""
     return id >> OFFSET_BITS
 
 
 def offset_of(id: int) -> int:
-    """The place within its entry of the command with this id."""
+    """Return the position of the command with this id within its log entry."""
     return id & _OFFSET_MASK
 
 
 class BatchError(ValueError):
-    """The bytes of an entry are not a batch of commands."""
+    """The data of a log entry is not a valid batch of commands."""
 
 
 def encode_batch(now_ms: int, commands: Sequence[bytes]) -> bytes:
-    """Return the data of an entry with 1 to `COMMANDS_MAX` encoded commands."""
+    """Build the data of a log entry from 1 to `COMMANDS_MAX` encoded commands."""
     count = len(commands)
     assert 0 < count <= COMMANDS_MAX
     ends = struct.pack(f"<{count}I", *accumulate(map(len, commands)))
@@ -142,9 +142,10 @@ def encode_batch(now_ms: int, commands: Sequence[bytes]) -> bytes:
 
 
 def table_bytes(head: bytes) -> int:
-    """Return where the commands begin, from the first `TABLE_START` bytes of an entry.
+    """Return the size of an entry's header and offset table.
 
-    Raise `BatchError` if these bytes do not begin a batch.
+    `head` must contain the first `TABLE_START` bytes of the entry. Raise `BatchError` if they are
+    not a valid batch header.
     """
     if len(head) < TABLE_START or head[0] != FORMAT:
         raise BatchError(f"{len(head)} bytes are not the beginning of a batch of format {FORMAT}")
@@ -153,18 +154,18 @@ def table_bytes(head: bytes) -> int:
 
 
 def command_ends(head: bytes) -> tuple[int, ...]:
-    """Return the offset table. `head` must have as many bytes as `table_bytes` says."""
+    """Return an entry's offset table. `head` must be at least `table_bytes(head)` long."""
     count = (table_bytes(head) - TABLE_START) // 4
     return struct.unpack_from(f"<{count}I", head, TABLE_START)
 
 
 class Batch:
-    """The data of an entry: `now_ms`, `count` and the commands, or the bytes of each."""
+    """A parsed log entry, which gives access to its timestamp and its commands."""
 
     __slots__ = ("_ends", "_start", "_view", "count", "now_ms")
 
     def __init__(self, data: bytes) -> None:
-        """Raise `BatchError` when `data` is not a batch."""
+        """Parse `data`. Raise `BatchError` if it is not a valid batch."""
         if len(data) < _HEAD.size or data[0] != FORMAT:
             raise BatchError(f"an entry of {len(data)} bytes is not a batch of format {FORMAT}")
         _, self.count, self.now_ms = _HEAD.unpack_from(data)
@@ -177,7 +178,7 @@ class Batch:
         self._view = memoryview(data)
 
     def commands(self) -> list[AnyCommand]:
-        """Return all commands. Raise `msgspec.DecodeError` if one cannot be read."""
+        """Decode all commands. Raise `msgspec.DecodeError` if any command is invalid."""
         view, decoded = self._view[self._start :], _decoder.decode
         return [decoded(view[begin:end]) for begin, end in pairwise((0, *self._ends))]
 

@@ -1,11 +1,11 @@
-"""Effects: what a shard's state machine asks of its node after a command.
+"""Effects: the actions that a state machine requests from its node after applying a command.
 
-Every replica computes the same effects. Those that address a session are carried out by the shard's
-leader alone. Those of the topology (`SessionMoved`, `SessionGone`, `QueueGone`, `TopologyChanged`)
-matter to every node, which keeps its own data up to date with them.
+Every replica computes the same effects, but only the shard leader carries out those addressed to a
+session. Every node handles the topology effects (`SessionMoved`, `SessionGone`, `QueueGone`,
+`TopologyChanged`) to keep its local state current.
 
-Effects are named tuples, because one is made for nearly every command and nothing else costs as
-little.
+Effects are named tuples because nearly every command creates an effect, and tuples are the cheapest
+objects to create.
 """
 
 from __future__ import annotations
@@ -16,42 +16,42 @@ from broker.wire.locks import Cycle
 
 
 class Deliver(NamedTuple):
-    """Send a checked-out message to its consumer. The body is in the log, under `id`."""
+    """Send an in-flight message to its consumer. The body is read from the log by `id`."""
 
     session: int
     consumer: int
     queue: int
-    id: int  #: of the message: (index, offset) of the command that carried it
-    #: how often it has been delivered, this time included; > 1 is a redelivery
-    count: int  # type: ignore[assignment]  # hides tuple.count, which nobody misses here
-    #: a fencing token, which grows with every delivery of the shard: a resource guarded with it
-    #: refuses a consumer whose message has been delivered to another one since
+    id: int  #: message id: (index, offset) of the command that contains the message
+    #: number of deliveries, including this delivery; > 1 is a redelivery
+    count: int  # type: ignore[assignment]  # shadows tuple.count, which is unused
+    #: fencing token, which increases with every delivery in the shard; a resource that checks it
+    #: can reject a consumer whose message has since been redelivered
     token: int = 0
-    ending: int = 0  #: nobody is to work on the message: an `Ending`
-    detail: str = ""  #: of the ending, see `why_ended`
+    ending: int = 0  #: an `Ending` if the task must be finalized instead of run
+    detail: str = ""  #: detail of the ending; see `why_ended`
 
 
 class MessageFetched(NamedTuple):
-    """The answer to a `Fetch` that found a message."""
+    """Respond to a `Fetch` that found a message."""
 
     session: int
     seq: int
     queue: int
     id: int
-    count: int  # type: ignore[assignment]  # as above
-    ready: int  #: messages that are still ready
-    token: int = 0  #: as above
+    count: int  # type: ignore[assignment]  # see `Deliver.count`
+    ready: int  #: number of messages still ready
+    token: int = 0  #: see `Deliver.token`
 
 
 class Confirm(NamedTuple):
-    """The operation is done and has no other answer."""
+    """Confirm an operation that has no result."""
 
     session: int
     seq: int
 
 
 class Reply(NamedTuple):
-    """The operation is done; `value` is plain data (None, numbers, strings, tuples)."""
+    """Return an operation's result as plain data (None, numbers, strings, tuples)."""
 
     session: int
     seq: int
@@ -59,7 +59,7 @@ class Reply(NamedTuple):
 
 
 class Refuse(NamedTuple):
-    """The operation is refused with an AMQP code; nothing has changed."""
+    """Reject an operation with an AMQP error code. The state is unchanged."""
 
     session: int
     seq: int
@@ -68,59 +68,59 @@ class Refuse(NamedTuple):
 
 
 class Misrouted(NamedTuple):
-    """A command for a queue this shard does not know (any more): route it again."""
+    """Reroute a command whose queue does not exist on this shard."""
 
     session: int
     seq: int
 
 
 class ConsumerEnded(NamedTuple):
-    """A consumer ended because its queue went away."""
+    """A consumer was canceled because its queue was deleted."""
 
     session: int
     consumer: int
 
 
 class QueueUnused(NamedTuple):
-    """The last consumer of an auto-delete queue has gone: delete the queue."""
+    """Delete an auto-delete queue, because its last consumer is gone."""
 
     queue: int
 
 
 class TransferBegun(NamedTuple):
-    """A message has to be published elsewhere: see `QueueMachine.pending_transfers`."""
+    """A message must be published to other queues; see `QueueMachine.pending_transfers`."""
 
     number: int
 
 
 class QueueExpired(NamedTuple):
-    """The queue has been unused for as long as it may be: delete it, if that is still so."""
+    """Delete a queue that has been idle for its expiry time, provided that it is still idle."""
 
     queue: int
 
 
 class Retired(NamedTuple):
-    """Nobody can use the queue any more: delete it."""
+    """Delete a queue that has been retired and can no longer be used."""
 
     queue: int
 
 
 class ValueStored(NamedTuple):
-    """A key has a new value: tell the sessions that watch it."""
+    """Notify the sessions that watch a key of its new value."""
 
     key: bytes
-    id: int  #: of the command that carried it
-    number: int | None  #: the number of a counter; None: a value, in the log under `id`
+    id: int  #: id of the command that contains the value
+    number: int | None  #: a counter's value; None: a regular value, read from the log by `id`
 
 
 class LockTold(NamedTuple):
-    """Tell a client that a wait or a lock has ended, or that a lock was granted after a wait."""
+    """Notify a client that its wait for a lock ended or that it lost a lock."""
 
     session: int
-    request: int  #: the seq of the acquire or the conversion
+    request: int  #: seq of the acquire or convert operation
     outcome: int  #: a `LockOutcome`: GRANTED, TIMEOUT, DEADLOCK, LOST or BROKEN
-    token: int  #: of the grant, or of the hold that ended; 0: a wait has ended
-    cycle: Cycle | None  #: of a DEADLOCK
+    token: int  #: token of the granted or lost lock; 0: a wait ended without a grant
+    cycle: Cycle | None  #: set for DEADLOCK
 
 
 class SessionMoved(NamedTuple):
@@ -135,7 +135,7 @@ class SessionMoved(NamedTuple):
 
 
 class SessionRefused(NamedTuple):
-    """A session could not be resumed: it is over, or the token is wrong."""
+    """A session could not be resumed because it is closed or the token is invalid."""
 
     session: int
     node: str
@@ -146,25 +146,25 @@ class SessionRefused(NamedTuple):
 
 
 class SessionGone(NamedTuple):
-    """A session has ended."""
+    """A session was closed or expired."""
 
     session: int
     reason: str
 
 
 class QueueGone(NamedTuple):
-    """A queue left the topology."""
+    """A queue was removed from the topology."""
 
     queue: int
     shard: int
 
 
 class TopologyChanged(NamedTuple):
-    """Routes may be different from now on."""
+    """The topology changed, so routes may have changed."""
 
 
 class AccessChanged(NamedTuple):
-    """The users, or whether clients must log in, are different from now on."""
+    """The users or the authentication requirement changed."""
 
 
 _Answer: TypeAlias = Confirm | Reply | Refuse | Misrouted

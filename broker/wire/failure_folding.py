@@ -17,21 +17,22 @@ from msgspec.structs import replace
 from broker.wire.tasks import OTHER_TASKS, FailureCause
 
 CAUSES_MAX: Final = 200
-"""The most frequent causes, which are always listed."""
+"""Number of the most frequent causes that are always listed individually."""
 GROUPS_MAX: Final = 200
-"""Entries for the remaining causes, by task and exception class."""
+"""Maximum number of entries for the remaining causes, grouped by task and exception class."""
 EXACT_CAUSES_MAX: Final = 2000
-"""Different causes that a search tracks. Up to this many, it folds only once, at the end, so the
-count of every listed cause is exact."""
+"""Maximum number of distinct causes that a search tracks. Up to this limit the search folds only
+once, at the end, so the count of every listed cause is exact.
+"""
 
 OTHER_MESSAGES: Final = " (other messages)"
 OTHER_ERRORS: Final = "(other errors)"
 
 
 def fold_causes(causes: Iterable[FailureCause], keep: int = CAUSES_MAX) -> list[FailureCause]:
-    """Return at most `keep + GROUPS_MAX + 1` entries with the same total, the most frequent first.
+    """Return at most `keep + GROUPS_MAX + 1` entries with the same total, most frequent first.
 
-    causes: with no task and cause twice. They are not changed.
+    Each (task, cause) pair must occur only once in `causes`. The inputs are not modified.
     """
     listed: list[FailureCause] = []
     rest: list[FailureCause] = []
@@ -56,7 +57,7 @@ def fold_causes(causes: Iterable[FailureCause], keep: int = CAUSES_MAX) -> list[
 
 
 def is_fold_label(cause: str) -> bool:
-    """Whether this is the `cause` of a folded entry. In a real cause, a colon precedes the text."""
+    """Return whether `cause` labels a folded entry. A real cause has a colon before its text."""
     return cause == OTHER_ERRORS or (cause.endswith(OTHER_MESSAGES) and ": " not in cause)
 
 

@@ -1,7 +1,7 @@
-"""What came with later versions, and may be used only when all nodes have it.
+"""Feature levels, which gate new behavior until every node supports it.
 
-Each node says in every frame how many features it has: `PeerFrame.features`. A node without a
-feature would stop at a command of it in the log.
+Each node advertises its level in `PeerFrame.features`. The gate is necessary because a node stops
+when it encounters an unknown command in the log.
 """
 
 from __future__ import annotations
@@ -10,20 +10,20 @@ from enum import IntEnum
 
 
 class Feature(IntEnum):
-    """A node that has one has all before it, too. Add new ones at the end."""
+    """A feature level. Each level implies all lower levels, so add new features at the end."""
 
     USERS = 2  #: commands for users and security
-    PAUSES = 3  #: pauses of queues
-    FEWER_HEARTBEATS = 4  #: `Leads` counts as a heartbeat of each shard
+    PAUSES = 3  #: pausing queues
+    FEWER_HEARTBEATS = 4  #: `Leads` acts as the heartbeat for every shard
     CHOSEN_LEADERS = 5  #: `NodeDrain` and `LeadersChoose`
-    ZONES = 6  #: `ZonesSet`, and copies in different zones
+    ZONES = 6  #: `ZonesSet`, and placing replicas in different zones
     EVEN_COPIES = 7  #: `CopiesSpread`
-    EVEN_START = 8  #: copies are spread while the cluster is created, or with `NodePromote`
+    EVEN_START = 8  #: replicas are spread evenly at cluster creation or by `NodePromote`
     TASK_ENDS = 9  #: `Outcome.BEGUN` and `Outcome.ENDED`
     TASK_RECORDS = 10  #: `Settle.ends`, `WORKER_LOGGED` and the commands of `tasks.py`
-    ALL_ENDS = 11  #: ends for tasks that are purged, dropped, expired or merged
-    KEYS = 12  #: keys of messages, and their limits
-    LATE_CREATES = 13  #: a policy also reaches a queue whose `QueueCreate` is not applied yet
+    ALL_ENDS = 11  #: final states for tasks that are purged, dropped, expired or merged
+    KEYS = 12  #: fairness keys and their limits
+    LATE_CREATES = 13  #: a policy also reaches a queue whose `QueueCreate` is still pending
     FAIR_SHARES = 14  #: task limits per virtual host; finalization is fair, and happens once
     EXEMPT_TASKS = 15  #: `keys.EXEMPT`: messages that no limit or hold applies to
     PASSWORD_COSTS = 16  #: `PasswordHash.cost`
@@ -35,5 +35,6 @@ class Feature(IntEnum):
 
 NEWEST = max(Feature)
 NEVER_HELD = Feature.EVEN_START
-"""A held upgrade still allows the features up to this one. Versions of that age do not record what
-they use, and these features only reach the log at an operator's request."""
+"""Highest feature that is allowed even while an upgrade is held. Versions that old do not record
+which features they use, and these features reach the log only at an operator's request.
+"""

@@ -1,7 +1,8 @@
-"""Finds the tasks that wait for a task: the rest of its chain, and the body of its chord.
+"""Finds the tasks that depend on a task: the rest of its chain and the body of its chord.
 
-Such a task has an id, which its caller knows, but no message yet. Celery carries its signature in
-the body of the earlier task's message: [args, kwargs, {"chain": [...], "chord": {...}}].
+A dependent task already has an id, which its caller knows, but no message yet. Celery carries its
+signature in the body of the preceding task's message: [args, kwargs, {"chain": [...], "chord":
+{...}}].
 """
 
 from __future__ import annotations
@@ -13,18 +14,22 @@ from typing import Any, Final
 from broker.wire.task_ends import FOLLOWERS_MAX, Follower, index_of, name_of
 
 ENDS: Final = 3
-"""Of a longer list of signatures, only the first and the last so many count."""
+"""Number of signatures examined at each end of a long list."""
 DEPTH_MAX: Final = 8
 FOUND_MAX: Final = 64
 
 
 def followers_in(links: Any, group_id: str) -> tuple[Follower, ...]:
-    """Return the tasks that wait for a task, the next first. Of many, the first and last ones.
+    """Return the tasks that depend on a task, in execution order.
 
-    links: the third part of its message's body, unchecked. group_id: the task's own group.
+    If there are more than `FOLLOWERS_MAX`, only the first and last few are returned.
+
+    Args:
+        links: The third element of the task's message body, not yet validated.
+        group_id: The id of the task's own group.
     """
     if not isinstance(links, dict) or not (links.get("chain") or links.get("chord")):
-        return ()  # nearly all
+        return ()  # the common case
     found: dict[str, Follower] = {}
     for each in islice(_linked(links, group_id, 0), FOUND_MAX):
         found.setdefault(each.task_id, each)
@@ -33,13 +38,13 @@ def followers_in(links: Any, group_id: str) -> tuple[Follower, ...]:
 
 
 def _linked(links: dict[str, Any], group_id: str, depth: int) -> Iterator[Follower]:
-    for signature in reversed(_ends(links.get("chain"))):  # Celery keeps the next one last
+    for signature in reversed(_ends(links.get("chain"))):  # Celery stores a chain in reverse order
         yield from _signed(signature, "", depth + 1)
     yield from _signed(links.get("chord"), group_id, depth + 1)
 
 
 def _signed(signature: Any, header_id: str, depth: int) -> Iterator[Follower]:
-    """Yield the tasks of a signature. header_id: of the chord whose body it is."""
+    """Yield the tasks in a signature. `header_id` is set if the signature is a chord body."""
     if not isinstance(signature, dict) or depth > DEPTH_MAX:
         return
     options, inner = _table(signature.get("options")), _table(signature.get("kwargs"))

@@ -1,12 +1,13 @@
-"""The limits on a queue's running tasks and on their starts, with the checks of their values.
+"""Parsing and validation of a queue's concurrency and rate limits.
 
-argument, in a policy without `x-`   value                          when both say it
-x-running, x-running-per-key         tasks at a time, from 1        the smaller
+argument (policy: without `x-`)      value                          if both are set
+x-running, x-running-per-key         concurrent tasks, at least 1   the smaller
 x-rate, x-rate-per-key               "60/m", "10/5s"; 7 is "7/s"    the slower
-x-rate-margin                        ms, from 0                     the argument
+x-rate-margin                        ms, at least 0                 the argument
 
-Earlier releases kept such arguments whatever their values, and refused such policies. So only
-commands with `has_limits` have them checked, and a wrong value in a log is ignored.
+Earlier releases accepted these arguments with any value and rejected these policy settings. For
+compatibility, the values are validated only in commands with `has_limits`, and an invalid value in
+a log is ignored.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from broker.wire.base import word_for
 
 RUNNING_MAX: Final = 1_000_000
 STARTS_MAX: Final = 1_000_000
-"""Most starts in the window of a rate. A shard remembers each of them in 8 bytes."""
+"""Maximum number of task starts per rate window. A shard stores 8 bytes for each start."""
 WINDOW_MS_MAX: Final = 31 * 86_400_000
 MARGIN_MS: Final = 100
 MARGINS_PER_WINDOW: Final = 50
-"""Without a setting the margin of a rate is this part of its window, and at least `MARGIN_MS`."""
+"""The default rate margin is the window divided by this number, but at least `MARGIN_MS`."""
 
 _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _UNIT_NAMES: Final = {
@@ -39,7 +40,7 @@ _RATE: Final = re.compile(r"([0-9]{1,12})(?: */ *([0-9]{0,12}) *([a-z]+))?", re.
 
 
 class Rate(msgspec.Struct, frozen=True, array_like=True):
-    """In any span of `window_ms`, wherever it begins, at most `starts` tasks begin."""
+    """A rate limit: at most `starts` tasks start in any sliding window of `window_ms`."""
 
     starts: int
     window_ms: int
@@ -53,7 +54,7 @@ class Rate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KeyLimits(msgspec.Struct, frozen=True, array_like=True):
-    """The limits of a queue, and of each key in it; None is no limit."""
+    """The limits for a queue and for each of its fairness keys. None means unlimited."""
 
     running: int | None = None
     running_per_key: int | None = None
@@ -62,7 +63,7 @@ class KeyLimits(msgspec.Struct, frozen=True, array_like=True):
     rate_margin: int | None = None  #: in ms; None: see `MARGINS_PER_WINDOW`
 
     def margin_ms(self, rate: Rate | None) -> int:
-        """Return how long after its start a task may still do what a rate counts."""
+        """Return the time allowed between a task's start and its rate-limited action."""
         if rate is None:
             return 0
         if self.rate_margin is not None:
@@ -73,18 +74,18 @@ class KeyLimits(msgspec.Struct, frozen=True, array_like=True):
 NO_LIMITS: Final = KeyLimits()
 
 KEY_SETTINGS: Final = tuple(name.replace("_", "-") for name in KeyLimits.__struct_fields__)
-"""By the name in a policy. A queue's argument has `x-` before this name."""
+"""Setting names as used in policies. Queue arguments have the prefix `x-`."""
 
 KEY_NUMBERS: Final = {
     "running": (1, RUNNING_MAX),
     "running-per-key": (1, RUNNING_MAX),
     "rate-margin": (0, WINDOW_MS_MAX),
 }
-"""Settings whose value is a whole number -> its bounds."""
+"""Inclusive bounds of each integer setting."""
 
 
 def rate_of(value: object) -> Rate | str:
-    """Return the rate that a value means, or what is wrong with the value."""
+    """Parse a rate. Return an error message if the value is invalid."""
     hint = "must be a rate such as 50/s, 60/m, 1000/h or 1/5s"
     if type(value) is not int and type(value) is not str:
         return f"{hint}, not {word_for(value)}"
@@ -101,7 +102,7 @@ def rate_of(value: object) -> Rate | str:
 
 
 def _value(name: str, value: object) -> int | Rate | str:
-    """Return the value of a setting as `KeyLimits` has it, or what is wrong with it."""
+    """Convert a setting to its `KeyLimits` value, or return an error message."""
     if name not in KEY_NUMBERS:
         return rate_of(value)
     least, most = KEY_NUMBERS[name]
@@ -112,13 +113,13 @@ def _value(name: str, value: object) -> int | Rate | str:
 
 
 def named_limits(table: Mapping[str, object] | None, prefix: str = "") -> dict[str, object]:
-    """Return the limits in a policy, or with the prefix `x-` among a queue's arguments."""
+    """Extract the limit settings from a policy, or with the prefix `x-` from queue arguments."""
     table = table or {}
     return {name: table[prefix + name] for name in KEY_SETTINGS if prefix + name in table}
 
 
 def limits_fault(table: Mapping[str, object] | None, prefix: str = "") -> str:
-    """Return what is wrong with the first of these limits that is wrong; "" if none is."""
+    """Return an error message for the first invalid limit in `table`, or "" if all are valid."""
     for name, value in named_limits(table, prefix).items():
         if isinstance(fault := _value(name, value), str):
             return f"{'argument' if prefix else 'setting'} '{prefix}{name}' {fault}"
@@ -128,7 +129,7 @@ def limits_fault(table: Mapping[str, object] | None, prefix: str = "") -> str:
 def limits_of(
     arguments: Mapping[str, object] | None, policy: Mapping[str, object] | None = None
 ) -> KeyLimits | None:
-    """Return the limits of a queue with these arguments under this policy; None if it has none."""
+    """Combine a queue's arguments and policy into its limits. Return None if none are set."""
     values: dict[str, Any] = {}
     for name, given in (*named_limits(arguments, "x-").items(), *named_limits(policy).items()):
         field, value = name.replace("-", "_"), _value(name, given)
@@ -145,7 +146,7 @@ def limits_of(
 
 
 def described_limits(limits: KeyLimits | None) -> dict[str, int | str]:
-    """Return the limits that are set, as a policy has them."""
+    """Return the limits that are set, in the format of policy settings."""
     values = zip(KEY_SETTINGS, msgspec.structs.astuple(limits or NO_LIMITS), strict=True)
     return {
         name: str(value) if isinstance(value, Rate) else value

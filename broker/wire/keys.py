@@ -1,9 +1,10 @@
-"""The protocol for keys: whose task is next in a queue, and who has to wait.
+"""Protocol for fairness keys, which determine the order and rate of delivery within a queue.
 
     header `x-key` --the client's node--> option `KEY_LOGGED` of `Enqueue` --> the queue's `Turns`
 
-A key is a text such as "customer-17". All messages of a queue that have none share the key "".
-`key_limits.py` has the limits. The option `key` of a message is something else: see `task_key`.
+A fairness key is a string that identifies a tenant, such as "customer-17". Messages without a key
+share the key "". The limits are defined in `key_limits.py`. The message option `key` is unrelated;
+see `task_key`.
 """
 
 from __future__ import annotations
@@ -16,10 +17,12 @@ from broker.wire.base import ClientCommand, ClientOperation, word_for
 from broker.wire.key_limits import Rate
 
 KEY: Final = "x-key"
-"""The header with the key of a message."""
+"""Name of the header that contains a message's fairness key."""
 
 KEY_LOGGED: Final = "key-name"
-"""The option with the same key in a shard's log. A node writes it only if all nodes know keys."""
+"""Name of the option that stores the fairness key in the log. A node writes it only if all nodes
+support fairness keys.
+"""
 
 EXEMPT: Final = False
 """The value of `KEY_LOGGED` for a message that no limit or hold applies to. It shares that option
@@ -27,20 +30,23 @@ because older nodes already reject it from clients, so it cannot enter a log thr
 
 KEY_BYTES_MAX: Final = 255
 KEYS_PER_QUEUE_MAX: Final = 200_000
-"""Most keys that a queue knows. A node stores all of them in a checkpoint in one step."""
+"""Maximum number of fairness keys per queue. A checkpoint serializes them all in one step."""
 WEIGHT_MAX: Final = 1000
 HOLD_MS_MAX: Final = 31 * 86_400_000
 LARGEST: Final = 20
-"""So many keys of a queue are in its status and in the metrics."""
+"""Number of fairness keys per queue that appear in the status and the metrics."""
 KEYS_LISTED_MAX: Final = 1000
-"""Most keys in one answer."""
+"""Maximum number of fairness keys in one response."""
 
 KEYS: Final = "keys"
-"""The kind of a `KeysQuestion`."""
+"""Query kind of `KeysQuestion`."""
 
 
 def key_fault(value: object) -> str:
-    """Return why a value cannot be a key; "" if it can. A number means its digits."""
+    """Return why a value is not a valid fairness key, or "" if it is valid.
+
+    An integer is equivalent to its decimal string.
+    """
     if type(value) is int:
         return ""
     if type(value) is not str:
@@ -49,14 +55,14 @@ def key_fault(value: object) -> str:
     return "" if size <= KEY_BYTES_MAX else f"has {size} bytes; {KEY_BYTES_MAX} are allowed"
 
 
-# --- what consumers say -------------------------------------------------------------------
+# --- consumer operations ------------------------------------------------------------------
 
-# `token` is that of the delivery. With another one nothing happens, because the message has been
-# delivered again.
+# `token` is the delivery's fencing token. An operation with a stale token is ignored, because the
+# message has been redelivered.
 
 
 class StartMessage(ClientOperation, frozen=True, tag=110):
-    """Say that the work on a message begins now, which a rate counts. Confirmed."""
+    """Report that a message's task is starting, for rate limiting. Confirmed."""
 
     shard: int
     queue: int
@@ -65,7 +71,7 @@ class StartMessage(ClientOperation, frozen=True, tag=110):
 
 
 class Start(ClientCommand, frozen=True, tag=24):
-    """Note that the work has begun on a message that this session holds."""
+    """Record that the session has started the task of one of its in-flight messages."""
 
     queue: int
     id: int
@@ -73,7 +79,7 @@ class Start(ClientCommand, frozen=True, tag=24):
 
 
 class HoldMessage(ClientOperation, frozen=True, tag=111):
-    """Release a message on which work has begun, and let its key wait. Confirmed."""
+    """Release a message whose task has started, and put its fairness key on hold. Confirmed."""
 
     shard: int
     queue: int
@@ -83,7 +89,7 @@ class HoldMessage(ClientOperation, frozen=True, tag=111):
 
 
 class Hold(ClientCommand, frozen=True, tag=25):
-    """Release a message that this session holds, and deliver nothing of its key for so long."""
+    """Release an in-flight message, and put its fairness key on hold for `hold_ms`."""
 
     queue: int
     id: int
@@ -91,11 +97,11 @@ class Hold(ClientCommand, frozen=True, tag=25):
     hold_ms: int
 
 
-# --- what operators say -------------------------------------------------------------------
+# --- operator operations ------------------------------------------------------------------
 
 
 class KeySettings(msgspec.Struct, frozen=True, array_like=True):
-    """What one key has of its own. None: the queue's limit for each key applies."""
+    """Settings of a single fairness key. None means that the queue's per-key limit applies."""
 
     weight: int = 1
     running: int | None = None
@@ -106,17 +112,17 @@ USUAL: Final = KeySettings()
 
 
 class SetKey(ClientOperation, frozen=True, tag=112):
-    """Replace the settings of a key in a queue. The defaults remove them. Confirmed."""
+    """Replace the settings of a fairness key. Default values remove the override. Confirmed."""
 
     queue: str
     key: str
     weight: int = 1
-    running: int = 0  #: 0: as the queue says
-    rate: str = ""  #: as in "60/m"; "": as the queue says
+    running: int = 0  #: 0: use the queue's limit
+    rate: str = ""  #: for example "60/m"; "": use the queue's limit
 
 
 class HoldKey(ClientOperation, frozen=True, tag=113):
-    """Let a key in a queue wait for so long from now. 0 ends a hold. Confirmed."""
+    """Put a fairness key on hold for `hold_ms`, or lift the hold if that is 0. Confirmed."""
 
     queue: str
     key: str
@@ -124,7 +130,7 @@ class HoldKey(ClientOperation, frozen=True, tag=113):
 
 
 class KeyChange(ClientCommand, frozen=True, tag=26):
-    """Replace the settings of a key, or the end of its hold. None: it stays as it is."""
+    """Change the settings or the hold of a fairness key. Fields that are None are unchanged."""
 
     queue: int
     key: str
@@ -132,19 +138,19 @@ class KeyChange(ClientCommand, frozen=True, tag=26):
     hold_ms: int | None = None
 
 
-# --- what people see ----------------------------------------------------------------------
+# --- inspection ---------------------------------------------------------------------------
 
 
 class ListKeys(ClientOperation, frozen=True, tag=114):
-    """Look at the keys of a queue that have the most ready messages. Reply: a `KeysView`."""
+    """List a queue's fairness keys with the most ready messages. Reply: a `KeysView`."""
 
     queue: str
     limit: int = LARGEST
-    key: str | None = None  #: only this one
+    key: str | None = None  #: list only this key
 
 
 class KeysQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`ListKeys`, as the queue's shard is asked."""
+    """The query that `ListKeys` sends to the queue's shard."""
 
     queue: int
     limit: int
@@ -152,36 +158,37 @@ class KeysQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KeyCount(msgspec.Struct, frozen=True):
-    """How many messages a key has in a queue."""
+    """Message counts for one fairness key in a queue."""
 
-    key: str  #: "": the messages without a key
+    key: str  #: "": messages without a key
     ready: int
-    running: int  #: delivered and not ended, also if a worker has only fetched them ahead
+    running: int  #: in flight, including messages that a worker has only prefetched
 
 
 class KeyView(msgspec.Struct, frozen=True, kw_only=True):
-    """A key in a queue."""
+    """The state of a fairness key in a queue."""
 
-    key: str  #: "": the messages without a key
+    key: str  #: "": messages without a key
     ready: int
-    running: int  #: delivered and not ended, also if a worker has only fetched them ahead
-    oldest_age_s: float | None = None  #: of its ready messages
+    running: int  #: in flight, including messages that a worker has only prefetched
+    oldest_age_s: float | None = None  #: age of the key's oldest ready message
     waits_for: str = ""
-    """What keeps its ready messages back: hold, running-per-key, rate-per-key, running, rate; "":
-    no limit does."""
+    """The limit that blocks the key's ready messages: hold, running-per-key, rate-per-key, running
+    or rate. It is "" if they are not blocked.
+    """
     held_until_ms: int | None = None  #: Unix time
     weight: int = 1
-    running_max: int | None = None  #: its own limit, or that of the queue for each key
-    rate: str = ""  #: the same for its starts
-    has_settings: bool = False  #: somebody has set its weight or its limits
+    running_max: int | None = None  #: the key's concurrency limit, or the queue's per-key limit
+    rate: str = ""  #: the key's rate limit, or the queue's per-key rate limit
+    has_settings: bool = False  #: the key has its own weight or limits
 
 
 class KeysView(msgspec.Struct, frozen=True, kw_only=True):
-    """The keys of a queue, those with the most ready messages first."""
+    """The fairness keys of a queue, in descending order of ready messages."""
 
     keys: list[KeyView] = []
-    total: int = 0  #: keys that the queue knows
-    limits: dict[str, int | str] = {}  #: of the queue, as a policy has them
+    total: int = 0  #: number of keys that the queue tracks
+    limits: dict[str, int | str] = {}  #: the queue's limits, in the format of policy settings
 
 
 KeyOperation: TypeAlias = StartMessage | HoldMessage | SetKey | HoldKey | ListKeys

@@ -1,13 +1,12 @@
-"""The protocol for locks: operations, answers and commands, and the views for people.
+"""Protocol for distributed locks: operations, responses, commands and inspection views.
 
-An operation stands beside the command that it becomes.
+Each operation is defined next to its command.
 
-A lock is identified by (virtual host, domain, name). All locks of a domain are on one shard. The
-owner of a lock is (session, agent). An agent is a thread, a task or the like of the client, and the
-client numbers its agents. A wait, and the lock granted to it, are identified by the `seq` of the
-request.
+A lock is identified by (virtual host, domain, name), and all locks in a domain are on the same
+shard. A lock's owner is a (session, agent) pair, where an agent is a thread or task that the client
+has numbered. A wait, and the lock granted to it, are identified by the `seq` of the request.
 
-Numbers are part of the protocol and of the storage format.
+Numeric values are part of the protocol and the storage format.
 """
 
 from __future__ import annotations
@@ -21,49 +20,50 @@ import msgspec
 from broker.wire.base import Answer, ClientCommand, ClientOperation, Command, Ids
 
 REQUESTS_MAX: Final = 1_024
-"""Most leases in one `RenewLeases`, and most requests in one `AskLocks`."""
+"""Maximum number of leases in a `RenewLeases` and of requests in an `AskLocks`."""
 
 
 class Mode(IntEnum):
     """How a lock is held or requested."""
 
-    SHARED = 0  #: together with others who share it
-    EXCLUSIVE = 1  #: alone
-    PERMIT = 2  #: one of a limited number
+    SHARED = 0  #: any number of shared holders
+    EXCLUSIVE = 1  #: a single holder
+    PERMIT = 2  #: one of a semaphore's limited number of permits
 
 
 class LockOutcome(IntEnum):
-    """The state or the result of a request for a lock."""
+    """The state or result of a lock request."""
 
     GRANTED = 0
     WAITING = 1
-    BUSY = 2  #: the lock was not free, and the client did not want to wait
+    BUSY = 2  #: the lock was unavailable, and the request was non-blocking
     TIMEOUT = 3
-    DEADLOCK = 4  #: this wait was ended to break a cycle of waits
+    DEADLOCK = 4  #: the wait was aborted to break a deadlock
     CANCELLED = 5
-    LOST = 6  #: its lease ended
-    BROKEN = 7  #: an operator took it away
-    UNKNOWN = 8  #: never known, released, or forgotten
+    LOST = 6  #: the holder's lease ended
+    BROKEN = 7  #: an operator force-released the lock
+    UNKNOWN = 8  #: the request never existed, was released, or is no longer recorded
 
 
 class CycleMember(NamedTuple):
-    """One participant in a deadlock: what it waits for, and which lock it blocks the others with.
+    """A participant in a deadlock, with the lock it waits for and the lock it holds.
 
-    Participants form a cycle: each waits for the next one. The wait of the first one was ended.
+    Each participant waits for the next, and the last waits for the first. The first participant is
+    the victim, whose wait was aborted.
     """
 
     session: int
     agent: int
     domain: str
     name: str
-    mode: int  #: the mode that it waits for
-    token: int  #: of what it holds and the one before waits for; 0: it is only earlier in a queue
+    mode: int  #: requested mode
+    token: int  #: token of its lock that blocks the previous member; 0: only queued ahead of it
 
 
 Cycle: TypeAlias = tuple[CycleMember, ...]
-"""The participants in a deadlock. A very long cycle is cut to its beginning and its last one.
+"""The participants in a deadlock.
 
-See `deadlocks.cycle_of`.
+A very long cycle is truncated to its first members and its last member; see `deadlocks.cycle_of`.
 """
 
 
@@ -85,19 +85,19 @@ class ToLocks(Command, frozen=True):
 
 
 class OpenLease(OnDomain, frozen=True, tag=50):
-    """Open a lease. Reply: the domain's shard, which `LockNews` and `Resync` name.
+    """Open a lease. Reply: the domain's shard number, as used in `LockNews` and `Resync`.
 
-    Locks that are acquired under the lease are lost if it is not renewed for `ttl_ms`.
+    Locks acquired under the lease are lost if it is not renewed within `ttl_ms`.
     """
 
-    lease: int  #: chosen by the client, never used twice in a session
+    lease: int  #: chosen by the client and never reused within a session
     ttl_ms: int
 
 
 class LeaseOpen(ToLocks, ClientCommand, frozen=True, tag=70):
-    """Open a lease, which keeps a session's locks for `ttl_ms` after each renewal.
+    """Open a lease, which keeps a session's locks valid for `ttl_ms` after each renewal.
 
-    The same command again renews the lease.
+    Repeating the command renews the lease.
     """
 
     lease: int  #: chosen by the client, for this session and shard
@@ -105,32 +105,32 @@ class LeaseOpen(ToLocks, ClientCommand, frozen=True, tag=70):
 
 
 class CloseLease(OnDomain, frozen=True, tag=51):
-    """Close a lease: release all locks held under it, and cancel its waits. Confirmed."""
+    """Close a lease, releasing its locks and canceling its waits. Confirmed."""
 
     lease: int
 
 
 class LeaseClose(ToLocks, ClientCommand, frozen=True, tag=71):
-    """Close a lease that is not needed any more: its waits end, and its locks are free."""
+    """Close a lease, releasing its locks and canceling its waits."""
 
     lease: int
 
 
 class RenewLeases(OnDomain, frozen=True, tag=52):
-    """Renew leases. Reply: for each lease true, false or None.
+    """Renew leases. Reply: true, false or None for each lease.
 
-    true     the lease lives for its ttl, from the time when this operation was sent
-    false    the lease is gone
-    None     neither is sure yet: ask again
+    true     the lease is valid for its TTL, measured from when this operation was sent
+    false    the lease no longer exists
+    None     the outcome is not known yet, so retry
     """
 
     leases: Ids  #: at most `REQUESTS_MAX`
 
 
 class LeaseExpire(ToLocks, frozen=True, tag=72):
-    """End a lease that was not renewed for longer than its ttl. Void if `renewals` has grown since.
+    """Expire a lease that was not renewed within its TTL. Ignored if `renewals` has increased.
 
-    The shard's leader proposes this command, and it has no answer. `session` is the owner of the
+    The shard leader proposes this command, and there is no response. `session` is the owner of the
     lease.
     """
 
@@ -143,40 +143,40 @@ class LeaseExpire(ToLocks, frozen=True, tag=72):
 
 
 class AcquireLock(OnDomain, frozen=True, tag=53):
-    """Ask for a lock. Reply: [outcome, token, count, cycle]; after `WAITING` comes a `LockNews`.
+    """Request a lock. Reply: [outcome, token, count, cycle]; a `LockNews` follows `WAITING`.
 
-    `CancelLock`, `AskLocks` and `LockNews` name this request by its seq.
+    `CancelLock`, `AskLocks` and `LockNews` identify this request by its seq.
     """
 
     lease: int
     name: str
     mode: int  #: a `Mode`
-    limit: int  #: permits that there are, for `PERMIT`; else 0
+    limit: int  #: number of permits for `PERMIT`, otherwise 0
     agent: int
-    wait_ms: int  #: -1: for ever, 0: not at all
-    delay_ms: int = 0  #: after a loss, nobody gets the lock for so long
-    note: str = ""  #: for people to read
+    wait_ms: int  #: -1: wait indefinitely; 0: do not wait
+    delay_ms: int = 0  #: how long the lock stays unavailable after it is lost
+    note: str = ""  #: free-form text for operators
 
 
 class LockAcquire(ToLocks, ClientCommand, frozen=True, tag=73):
-    """Ask for a lock, perhaps once more. Replies (outcome, token, count, cycle | None)."""
+    """Request a lock, possibly reentrantly. Returns (outcome, token, count, cycle | None)."""
 
     lease: int
     vhost: str
     domain: str
     name: str
     mode: int  #: a `Mode`
-    limit: int  #: of permits; 0 in other modes
+    limit: int  #: number of permits; 0 in other modes
     agent: int
-    wait_ms: int  #: -1: for ever; 0: BUSY rather than wait
-    delay_ms: int  #: if the lease runs out, nobody gets the lock for so long
-    note: str  #: for people, and for clients that want to know who leads
+    wait_ms: int  #: -1: wait indefinitely; 0: return BUSY instead of waiting
+    delay_ms: int  #: how long the lock stays unavailable if the lease expires
+    note: str  #: text for operators, and for clients that look up the current leader
 
 
 class ConvertLock(OnDomain, frozen=True, tag=54):
-    """Upgrade or downgrade what the agent holds. Reply: as for `AcquireLock`.
+    """Upgrade or downgrade a lock that the agent holds. Reply: as for `AcquireLock`.
 
-    The seq names this request, too.
+    As with `AcquireLock`, the request is identified by its seq.
     """
 
     name: str
@@ -186,7 +186,7 @@ class ConvertLock(OnDomain, frozen=True, tag=54):
 
 
 class LockConvert(ToLocks, ClientCommand, frozen=True, tag=74):
-    """Make a shared hold exclusive, or the reverse. Replies as `LockAcquire` does."""
+    """Convert a lock between shared and exclusive mode. Returns the same as `LockAcquire`."""
 
     vhost: str
     domain: str
@@ -197,7 +197,10 @@ class LockConvert(ToLocks, ClientCommand, frozen=True, tag=74):
 
 
 class ReleaseLock(OnDomain, frozen=True, tag=55):
-    """Release a lock once. Reply: [how often the agent still holds it, mode]. token 0: any."""
+    """Release one acquisition of a lock. Reply: [remaining acquisitions, mode].
+
+    A `token` of 0 matches any token.
+    """
 
     name: str
     agent: int
@@ -205,7 +208,7 @@ class ReleaseLock(OnDomain, frozen=True, tag=55):
 
 
 class LockRelease(ToLocks, ClientCommand, frozen=True, tag=75):
-    """Release a lock once. Replies (how often the agent still holds it, mode)."""
+    """Release one acquisition of a lock. Returns (remaining acquisitions, mode)."""
 
     vhost: str
     domain: str
@@ -215,115 +218,120 @@ class LockRelease(ToLocks, ClientCommand, frozen=True, tag=75):
 
 
 class CancelLock(OnDomain, frozen=True, tag=56):
-    """End a wait. Reply: [outcome, token, count, cycle]; GRANTED: it was too late."""
+    """Cancel a wait. Reply: [outcome, token, count, cycle]; GRANTED if it was too late."""
 
     request: int
 
 
 class LockCancel(ToLocks, ClientCommand, frozen=True, tag=76):
-    """End a wait. Replies the state or the result of the request, as `LockAcquire` does."""
+    """Cancel a wait. Returns the request's state or result in the format of `LockAcquire`."""
 
     request: int
 
 
 class AskLocks(OnDomain, frozen=True, tag=57):
-    """Ask for the present state of requests. Reply: for each one [outcome, token, cycle]."""
+    """Query the current state of lock requests. Reply: [outcome, token, cycle] for each request."""
 
     requests: Ids  #: at most `REQUESTS_MAX`
 
 
 class LockNews(Answer, frozen=True, tag=12):
-    """News that the client did not ask for: a wait has ended, or a lock is lost."""
+    """Notifies the client that a wait ended or a lock was lost."""
 
     shard: int
     request: int  #: seq of the `AcquireLock` or `ConvertLock`
     outcome: int  #: a `LockOutcome`
     token: int
-    cycle: Cycle | None  #: of a DEADLOCK
+    cycle: Cycle | None  #: set for DEADLOCK
 
 
 class BreakLock(OnDomain, frozen=True, tag=58):
-    """Take a lock from its holders. Reply: from how many. token 0: from all, else from one."""
+    """Force-release a lock. Reply: the number of holders that lost it.
+
+    `token` selects a single holder, and 0 selects all holders.
+    """
 
     name: str
     token: int = 0
 
 
 class LockBreak(ToLocks, ClientCommand, frozen=True, tag=77):
-    """Take a lock from its holders. Replies from how many."""
+    """Force-release a lock. Returns the number of holders that lost it."""
 
     vhost: str
     domain: str
     name: str
-    token: int  #: 0: from all, and its delay ends too
+    token: int  #: 0: all holders, and any lock delay is cleared
 
 
 class ListLocks(OnLocks, frozen=True, tag=59):
-    """List the locks that are held or waited for. Reply: a `LockPage`."""
+    """List the locks that have holders or waiters. Reply: a `LockPage`."""
 
-    domain: str | None = None  #: None: all
-    prefix: str = ""  #: of the name
+    domain: str | None = None  #: None: all domains
+    prefix: str = ""  #: prefix of the lock name
     waited_only: bool = False
-    after: tuple[str, str] | None = None  #: (domain, name) of the last one of the page before
-    limit: int = 100  #: locks on the page
+    after: tuple[str, str] | None = None  #: (domain, name) of the previous page's last lock
+    limit: int = 100  #: maximum number of locks on the page
 
 
 class ShowLock(OnDomain, frozen=True, tag=60):
-    """Look at one lock, its holders and its waiters. Reply: a `LockView`, or None."""
+    """Inspect a lock, with its holders and waiters. Reply: a `LockView`, or None."""
 
     name: str
 
 
 class ListWaits(OnLocks, frozen=True, tag=61):
-    """Look at who waits for whom, and at the last deadlocks. Reply: a `Waits`."""
+    """Get the wait-for graph and the most recent deadlocks. Reply: a `Waits`."""
 
-    domain: str | None = None  #: None: all
+    domain: str | None = None  #: None: all domains
 
 
-# --- what people see ----------------------------------------------------------------------
+# --- inspection ---------------------------------------------------------------------------
 
-# Plain data: a shard's leader fills it, msgpack carries it to the client, JSON to people. Times are
-# Unix time in ms, by the clocks of the leaders that stamped the entries.
+# Views are plain data, produced by a shard leader, sent to the client as msgpack and shown as JSON.
+# Timestamps are Unix time in ms, from the clocks of the leaders that wrote the entries.
 #
-#     ListLocks -> LocksQuestion -> each shard that may have some -> LockPage, joined in their order
-#     ShowLock  -> LockQuestion  -> the domain's shard            -> LockView or nothing
-#     ListWaits -> WaitsQuestion -> each shard that may have some -> Waits, joined
+#     ListLocks -> LocksQuestion -> each relevant shard -> LockPage, merged in sorted order
+#     ShowLock  -> LockQuestion  -> the domain's shard  -> LockView or nothing
+#     ListWaits -> WaitsQuestion -> each relevant shard -> Waits, merged
 
 
 LIST: Final = "locks.list"
 SHOW: Final = "locks.show"
 WAITS: Final = "locks.waits"
-"""The kinds of these questions."""
+"""Query kinds of `LocksQuestion`, `LockQuestion` and `WaitsQuestion`."""
 
 LOCKS_MAX: Final = 1000
-"""Locks on one page."""
+"""Maximum number of locks on a page."""
 
 LOCKS_LOOKED_MAX: Final = 5000
-"""Locks looked at for one page of a shard; those that a filter passes over count too."""
+"""Maximum number of locks that a shard scans for one page, including locks that are filtered
+out.
+"""
 
 LISTED_MAX: Final = 4
-"""Holders, and waiters, shown of each lock on a page."""
+"""Maximum number of holders, and of waiters, shown for each lock in a list."""
 
 SHOWN_MAX: Final = 500
-"""Holders, and waiters, shown of one lock that is asked for."""
+"""Maximum number of holders, and of waiters, shown when a single lock is inspected."""
 
 EDGES_MAX: Final = 1000
-"""Edges of the graph that one shard shows, and ..."""
+"""Maximum number of wait-for edges that one shard returns."""
 
 GRAPH_MAX: Final = 4000
-"""... about as many as all of them show together."""
+"""Approximate maximum number of wait-for edges across all shards."""
 
 DEADLOCKS_MAX: Final = 100
-"""Most of the last deadlocks that are shown."""
+"""Maximum number of recent deadlocks shown."""
 
 
 class Party(msgspec.Struct, frozen=True, kw_only=True):
-    """A holder or a waiter: a session, and the agent by the client's number."""
+    """A lock holder or waiter, identified by its session and client-assigned agent number."""
 
     session: int
     agent: int
-    node: str = ""  #: that serves the session; "" if the session has ended
-    host: str = ""  #: as the client says
+    node: str = ""  #: node that serves the session; "" if the session is closed
+    host: str = ""  #: as reported by the client
     pid: str = ""
 
 
@@ -331,86 +339,88 @@ class LockHolder(msgspec.Struct, frozen=True, kw_only=True):
     """A holder of a lock."""
 
     by: Party
-    count: int  #: how often it has acquired the lock without releasing it
+    count: int  #: number of acquisitions that have not been released
     token: int
     since_ms: int
-    held_ms: int  #: how long that is ago
+    held_ms: int  #: time elapsed since `since_ms`
     lease: int
-    note: str = ""  #: as its client says
+    note: str = ""  #: as supplied by the client
 
 
 class LockWaiter(msgspec.Struct, frozen=True, kw_only=True):
-    """A waiter for a lock. Waiters are in the order in which they will get the lock."""
+    """A waiter for a lock. Waiters are listed in the order in which they will be granted it."""
 
     by: Party
     mode: str
-    request: int  #: names the wait
+    request: int  #: id of the wait
     since_ms: int
-    waited_ms: int  #: how long that is ago
-    deadline_ms: int | None = None  #: until when it waits; None: for ever
-    upgrades: bool = False  #: it holds the lock shared meanwhile
+    waited_ms: int  #: time elapsed since `since_ms`
+    deadline_ms: int | None = None  #: when the wait times out; None: never
+    upgrades: bool = False  #: the waiter already holds the lock in shared mode
 
 
 class LockView(msgspec.Struct, frozen=True, kw_only=True):
-    """A lock that is held, waited for, or not granted again yet."""
+    """A lock that has holders or waiters, or that is temporarily unavailable after a loss."""
 
     vhost: str
     domain: str
     name: str
     shard: int
-    mode: str  #: in which it is held, or the first one waits for: shared, exclusive, permit
-    limit: int  #: permits that there are; 0 for a lock that is none of them
-    held: int  #: holders in all
-    waiting: int  #: waiters in all
-    holders: list[LockHolder]  #: the first of them
-    waiters: list[LockWaiter]  #: the first of them
-    free_at_ms: int | None = None  #: after a loss: nobody gets it before
+    mode: str  #: mode of the holders or the first waiter: shared, exclusive or permit
+    limit: int  #: number of permits; 0 unless the lock is a semaphore
+    held: int  #: total number of holders
+    waiting: int  #: total number of waiters
+    holders: list[LockHolder]  #: the first few holders
+    waiters: list[LockWaiter]  #: the first few waiters
+    free_at_ms: int | None = None  #: when the lock becomes available again after a loss
 
 
 class LockPage(msgspec.Struct, frozen=True, kw_only=True):
-    """Some locks in the order of (domain, name), and where the next ones begin.
+    """A page of locks sorted by (domain, name), with a cursor for the next page.
 
-    A page may be empty and have a next one: a filter found nothing among those looked at.
+    An empty page can still have a next page, if the filter excluded every lock that was scanned.
     """
 
     locks: list[LockView]
-    next: tuple[str, str] | None = None  #: (domain, name) to go on behind; None: there are no more
+    next: tuple[str, str] | None = None  #: (domain, name) to continue after; None: last page
 
 
 class Broken(msgspec.Struct, frozen=True, kw_only=True):
-    """The holders that lost a lock because an operator took it."""
+    """The holders that lost a lock when an operator force-released it."""
 
-    freed: int  #: how many
-    holders: list[LockHolder]  #: those that had been seen before
+    freed: int  #: number of holders
+    holders: list[LockHolder]  #: the holders observed before the release
 
 
 class WaitEdge(msgspec.Struct, frozen=True, kw_only=True):
-    """An edge of the waits-for graph: `waiter` waits for `blocker`."""
+    """An edge of the wait-for graph: `waiter` waits for `blocker`."""
 
     waiter: Party
     blocker: Party
     domain: str
     name: str
-    mode: str  #: that is waited for
-    request: int  #: of the wait
+    mode: str  #: requested mode
+    request: int  #: id of the wait
     since_ms: int
     waited_ms: int
-    token: int  #: of the lock that the blocker holds; 0: it waits too, and came first
+    token: int  #: token of the blocker's lock; 0: the blocker is an earlier waiter
 
 
 class CycleStep(msgspec.Struct, frozen=True, kw_only=True):
-    """A step of a deadlock: `by` waits for what the next step has, the last for what the first
-    has."""
+    """A step in a deadlock cycle.
+
+    `by` waits for a lock that the next step holds, and the last step waits for the first.
+    """
 
     by: Party
     domain: str
-    name: str  #: that it waits for
+    name: str  #: the lock that `by` waits for
     mode: str
-    token: int  #: of the lock it has and the one before waits for; 0: that one waits behind it
+    token: int  #: token of its lock that blocks the previous step; 0: only queued ahead of it
 
 
 class DeadlockView(msgspec.Struct, frozen=True, kw_only=True):
-    """A deadlock that was found, and ended by refusing one of its waits."""
+    """A deadlock that was detected and resolved by aborting one of its waits."""
 
     at_ms: int
     victim: Party
@@ -418,15 +428,15 @@ class DeadlockView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Waits(msgspec.Struct, frozen=True, kw_only=True):
-    """The waits-for graph, and the latest deadlocks, newest first."""
+    """The wait-for graph and the most recent deadlocks, newest first."""
 
     edges: list[WaitEdge]
     deadlocks: list[DeadlockView]
-    cut: bool = False  #: there are more edges than are shown
+    cut: bool = False  #: the list of edges was truncated
 
 
 class LocksQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`ListLocks`, as one shard is asked. `limit` is the limit for this shard."""
+    """The query that `ListLocks` sends to each shard. `limit` applies per shard."""
 
     vhost: str
     domain: str | None
@@ -437,7 +447,7 @@ class LocksQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LockQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`ShowLock`, as the domain's shard is asked."""
+    """The query that `ShowLock` sends to the domain's shard."""
 
     vhost: str
     domain: str
@@ -445,11 +455,11 @@ class LockQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WaitsQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`ListWaits`, as one shard is asked."""
+    """The query that `ListWaits` sends to each shard."""
 
     vhost: str
     domain: str | None
-    limit: int  #: edges
+    limit: int  #: maximum number of edges
 
 
 _LeaseOperation: TypeAlias = OpenLease | CloseLease | RenewLeases
@@ -470,4 +480,4 @@ LOCK_CHANGES: Final[Mapping[type[ClientOperation], type[LockOperation]]] = {
     ReleaseLock: LockRelease,
     BreakLock: LockBreak,
 }
-"""Operation on a lock or a lease -> its command: see `base.converted`."""
+"""Maps each lock or lease operation to its command; see `base.converted`."""

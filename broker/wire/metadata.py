@@ -1,6 +1,6 @@
-"""The protocol for all that shard 0 keeps: sessions, exchanges, queues, policies and nodes.
+"""Protocol for the metadata shard: sessions, exchanges, queues, policies and membership.
 
-An operation stands beside the command that it becomes.
+Each operation is defined next to its command.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from broker.wire.base import Answer, Arguments, ClientCommand, ClientOperation, 
 
 
 class Hello(Operation, frozen=True, tag=1):
-    """The first operation on every link: open a session (session 0), or resume one with its
-    token. Answer: `Welcome` or `Denied`."""
+    """Open a new session (session 0), or resume a session with its token.
+
+    This is the first operation on every connection. Answer: `Welcome` or `Denied`.
+    """
 
     version: int
     session: int
@@ -24,18 +26,18 @@ class Hello(Operation, frozen=True, tag=1):
     vhost: str
     user: str
     credentials: dict[str, bytes]  #: reserved for authentication
-    grace_ms: int  #: the client's wish; 0: the node's `grace_ms`; the node's limit applies
-    client: dict[str, str]  #: hostname, pid, product, version: for people to read
-    seq: int = 0  #: the session's next seq; lower ones belong to other links; 0: not told
-    turn: int = 0  #: number of the client's links so far; a `Hello` of an older link is late
+    grace_ms: int  #: requested grace period, capped by the node; 0: the node's `grace_ms`
+    client: dict[str, str]  #: informational: hostname, pid, product, version
+    seq: int = 0  #: the session's next seq; lower seqs belong to other connections; 0: not sent
+    turn: int = 0  #: the client's connection count, used to detect a stale `Hello`
 
 
 class Welcome(Answer, frozen=True, tag=1):
-    """The link is in service.
+    """Confirms that the session is established on this connection.
 
-    After a resume the client repeats the operations that have no answer. Then it sends
-    `AttachSession` for each shard from which it consumes. If (node, boot) has changed, the client's
-    consumers of its memory queues are gone, and it consumes again.
+    After resuming, the client resends its pending operations and then sends `AttachSession` for
+    each shard that it consumes from. If (node, boot) has changed, its consumers on memory queues no
+    longer exist and it must subscribe again.
     """
 
     session: int
@@ -47,41 +49,40 @@ class Welcome(Answer, frozen=True, tag=1):
     body_bytes_max: int
     nodes: list[str]  #: host:port of every node, for reconnecting
     header_bytes_max: int = 1 << 20
-    shards: int = 0  #: of the cluster, for `placement.cache_shard`
-    feature: int = 0  #: the newest `Feature` of this node; 0: one before `TASK_RECORDS`
+    shards: int = 0  #: number of shards in the cluster, for `placement.cache_shard`
+    feature: int = 0  #: this node's newest `Feature`; 0: older than `TASK_RECORDS`
 
 
 class Denied(Answer, frozen=True, tag=2):
-    """The node refuses service on this link: SESSION_EXPIRED, ACCESS_REFUSED, NOT_ALLOWED
-    (version).
+    """Rejects the connection with SESSION_EXPIRED, ACCESS_REFUSED or NOT_ALLOWED (wrong version).
 
-    A node refuses a `Hello` of another version at once. No client speaks version 0. So a `Hello` of
-    version 0 asks for the address of the node's HTTP server. It needs no session, and is answered
-    even while the cluster has no leader.
+    A node immediately rejects a `Hello` with a different protocol version. No client uses version
+    0, so a `Hello` with that version serves to look up the address of the node's HTTP server. The
+    lookup needs no session and works even while the cluster has no leader.
     """
 
     code: int
     text: str
-    http_address: str = ""  #: host:port as in the node's settings, perhaps a wildcard; "": not told
-    boot: int = 0  #: of the node, as in its status; 0: not told
+    http_address: str = ""  #: configured host:port, possibly a wildcard; "": not sent
+    boot: int = 0  #: the node's boot id, as in its status; 0: not sent
 
 
 class SessionOpen(Command, frozen=True, tag=40):
-    """Open a session that `node` serves. The proposer chose all random values and names."""
+    """Open a session served by `node`. The proposer generates all random values and names."""
 
     node: str
-    boot: int  #: of the node: a restarted node has forgotten its sessions
-    link: int  #: the node's number for the client's link, to which the answer goes
-    token: bytes  #: the secret by which the client resumes
+    boot: int  #: the node's boot id, because a node loses its connections on restart
+    link: int  #: the node's id for the client connection that receives the response
+    token: bytes  #: secret with which the client resumes the session
     vhost: str
     user: str
     grace_ms: int
-    client: dict[str, str]  #: hostname, pid, product, ...: for people to read
+    client: dict[str, str]  #: informational: hostname, pid, product, ...
     turn: int = 0  #: see `Hello`
 
 
 class SessionResume(Command, frozen=True, tag=41):
-    """Resume a session, because its client is back, perhaps at another node. The epoch grows."""
+    """Resume a session after its client reconnects to any node, and increment its epoch."""
 
     session: int
     token: bytes
@@ -92,17 +93,17 @@ class SessionResume(Command, frozen=True, tag=41):
 
 
 class Goodbye(Operation, frozen=True, tag=2):
-    """End the session cleanly. Its messages return to their queues at once."""
+    """Close the session cleanly. Its in-flight messages are requeued immediately."""
 
 
 SAID_GOODBYE: Final = "closed by the client"
-"""The reason for the end of a session whose client has sent `Goodbye`."""
+"""Close reason of a session whose client sent `Goodbye`."""
 
 
 class SessionClose(Command, frozen=True, tag=42):
-    """End a session: by a clean close (epoch 0), or by an expiry.
+    """Close a session, either cleanly (epoch 0) or because it expired.
 
-    An expiry is void if the epoch has grown.
+    An expiry is ignored if the session's epoch has increased in the meantime.
     """
 
     session: int
@@ -111,20 +112,17 @@ class SessionClose(Command, frozen=True, tag=42):
 
 
 class Beat(Answer, frozen=True, tag=10):
-    """Sent to every client at each beat interval. A client that misses three changes to another
-    node.
+    """The heartbeat sent to every client. A client that misses three fails over to another node.
 
-    serving: whether the node reaches a leader of shard 0. If this is false for long, change to
-    another node.
-
-    nearer: host:port of the node that leads most of what the client uses. It is empty if this node
-    is as good.
-
-    why: the reason why the node does not serve. In this case clients whose session is not open yet
-    get a `Beat` too. They also get one that says why they must wait at a node that serves.
-
-    nodes: host:port of every node, if they have changed since the `Welcome`, or since the last
-    `Beat` that had them.
+    Attributes:
+        serving: Whether the node can reach a metadata shard leader. A client should fail over
+            if this stays false.
+        nearer: host:port of the node that leads most of the shards that the client uses, or ""
+            if this node is equally good.
+        why: Why the node is not serving, or why a serving node makes the client wait. Clients
+            whose session is not open yet also receive a `Beat` in these cases.
+        nodes: host:port of every node, if the list has changed since the client last received
+            it in a `Welcome` or `Beat`.
     """
 
     serving: bool
@@ -134,20 +132,20 @@ class Beat(Answer, frozen=True, tag=10):
 
 
 class Describe(ClientOperation, frozen=True, tag=28):
-    """Replace what the session's client says of itself, as `Inspect` shows it. Confirmed.
+    """Replace the client-supplied session information that `Inspect` shows. Confirmed.
 
-    The session's node keeps this in memory.
+    The information is kept only in the memory of the session's node.
     """
 
     info: dict[str, Any]
 
 
 class Inspect(ClientOperation, frozen=True, tag=17):
-    """Look at the cluster. Reply: plain data.
+    """Inspect the cluster. Reply: plain data.
 
     `what` is "queues", "sessions", "status", "exchanges", "bindings", "policies" or "arguments".
-    The last four are of the newest topology. Of them `arguments` chooses those of this `vhost`, and
-    of bindings those with this `exchange` or `queue`.
+    The last four are read from the latest topology. `arguments` can filter them by `vhost`, and can
+    filter bindings by `exchange` or `queue`.
     """
 
     what: str
@@ -182,7 +180,7 @@ class ExchangeDeclare(ClientCommand, frozen=True, tag=50):
 
 
 class DeleteExchange(ClientOperation, frozen=True, tag=11):
-    """Delete an exchange. Confirmed, even if there is none."""
+    """Delete an exchange. Confirmed, even if the exchange does not exist."""
 
     name: str
     if_unused: bool = False
@@ -196,9 +194,9 @@ class ExchangeDelete(ClientCommand, frozen=True, tag=51):
 
 
 class BindExchange(ClientOperation, frozen=True, tag=18):
-    """Bind an exchange to another one. Confirmed.
+    """Bind an exchange to another exchange. Confirmed.
 
-    If the exchange `source` gets a message that matches the binding, `destination` gets it too.
+    Messages that reach `source` and match the binding are also routed to `destination`.
     """
 
     destination: str
@@ -208,8 +206,7 @@ class BindExchange(ClientOperation, frozen=True, tag=18):
 
 
 class ExchangeBind(ClientCommand, frozen=True, tag=58):
-    """Bind an exchange to another one: `destination` gets what `source` gets and the binding
-    matches."""
+    """Bind two exchanges, so that matching messages are routed from `source` to `destination`."""
 
     destination: str
     source: str
@@ -218,7 +215,7 @@ class ExchangeBind(ClientCommand, frozen=True, tag=58):
 
 
 class UnbindExchange(ClientOperation, frozen=True, tag=19):
-    """Remove a binding between two exchanges. Confirmed, even if there is none."""
+    """Remove a binding between two exchanges. Confirmed, even if the binding does not exist."""
 
     destination: str
     source: str
@@ -239,7 +236,7 @@ class ExchangeUnbind(ClientCommand, frozen=True, tag=59):
 
 
 class QueueFlag(IntFlag):
-    """How a queue was declared; the numbers are added."""
+    """Bit flags from a queue's declaration."""
 
     DURABLE = 1
     EXCLUSIVE = 2
@@ -249,7 +246,7 @@ class QueueFlag(IntFlag):
 class DeclareQueue(ClientOperation, frozen=True, tag=12):
     """Declare a queue. Reply: (name, ready messages, consumers).
 
-    If a queue has no name, the client makes one up.
+    For an unnamed queue, the client generates a name.
     """
 
     name: str
@@ -261,11 +258,10 @@ class DeclareQueue(ClientOperation, frozen=True, tag=12):
 
 
 class QueueDeclare(ClientCommand, frozen=True, tag=52):
-    """Declare a queue. Replies a `QueueRecord` (see topology), also of an equivalent existing
-    queue.
+    """Declare a queue. Returns the `QueueRecord` of the new queue or an equivalent existing queue.
 
-    gone: the id of the queue that a first attempt replied, but that did not exist any more. Once
-    this queue is removed here too, it is declared anew.
+    `gone` is the id of a queue that an earlier attempt returned but that no longer existed on its
+    shard. Once that queue is removed from the topology too, it is declared again.
     """
 
     name: str
@@ -273,12 +269,11 @@ class QueueDeclare(ClientCommand, frozen=True, tag=52):
     passive: bool
     arguments: Arguments | None
     gone: int = 0
-    has_limits: bool = False  #: it has limits of `key_limits.py`, and all nodes know them
+    has_limits: bool = False  #: it sets limits from `key_limits.py`, which all nodes support
 
 
 class DeleteQueue(ClientOperation, frozen=True, tag=13):
-    """Delete a queue. Reply: how many ready messages were deleted with it; 0 if there was no
-    queue."""
+    """Delete a queue. Reply: the number of ready messages deleted; 0 if the queue did not exist."""
 
     name: str
     if_unused: bool = False
@@ -286,7 +281,7 @@ class DeleteQueue(ClientOperation, frozen=True, tag=13):
 
 
 class QueueRemove(ClientCommand, frozen=True, tag=53):
-    """Remove a queue and its bindings from the topology. Its content was dropped before."""
+    """Remove a queue and its bindings from the topology, after its messages were dropped."""
 
     queue: int
 
@@ -310,7 +305,7 @@ class Bind(ClientCommand, frozen=True, tag=54):
 
 
 class UnbindQueue(ClientOperation, frozen=True, tag=15):
-    """Remove a binding of a queue. Confirmed, even if there is none."""
+    """Remove a queue binding. Confirmed, even if the binding does not exist."""
 
     queue: str
     exchange: str
@@ -319,7 +314,7 @@ class UnbindQueue(ClientOperation, frozen=True, tag=15):
 
 
 class Unbind(ClientCommand, frozen=True, tag=55):
-    """Remove a binding of a queue."""
+    """Remove a queue binding."""
 
     queue: str
     exchange: str
@@ -331,66 +326,66 @@ class Unbind(ClientCommand, frozen=True, tag=55):
 
 
 class SetPolicy(ClientOperation, frozen=True, tag=24):
-    """Add or replace a policy of the session's virtual host. Confirmed."""
+    """Add or replace a policy in the session's virtual host. Confirmed."""
 
     name: str
     pattern: str
     apply_to: str  #: queues, exchanges, all
     priority: int
-    settings: dict[str, Any]  #: by the names of arguments, without `x-`
+    settings: dict[str, Any]  #: keyed by argument name without `x-`
 
 
 class PolicySet(ClientCommand, frozen=True, tag=56):
-    """Add or replace a policy of the session's virtual host."""
+    """Add or replace a policy in the session's virtual host."""
 
     name: str
-    pattern: str  #: for the names of the queues and exchanges to which the policy applies
+    pattern: str  #: matches the names of the queues and exchanges that the policy applies to
     apply_to: str  #: queues, exchanges, all
     priority: int  #: the matching policy with the highest priority applies
-    settings: dict[str, Any]  #: by the names of arguments, without `x-`
-    has_limits: bool = False  #: it has limits of `key_limits.py`, and all nodes know them
+    settings: dict[str, Any]  #: keyed by argument name without `x-`
+    has_limits: bool = False  #: it sets limits from `key_limits.py`, which all nodes support
 
 
 class DeletePolicy(ClientOperation, frozen=True, tag=25):
-    """Delete a policy. Confirmed; NOT_FOUND if there is none of this name."""
+    """Delete a policy. Confirmed; NOT_FOUND if the policy does not exist."""
 
     name: str
 
 
 class PolicyDelete(ClientCommand, frozen=True, tag=57):
-    """Delete a policy of the session's virtual host."""
+    """Delete a policy in the session's virtual host."""
 
     name: str
 
 
 class PauseQueue(ClientOperation, frozen=True, tag=29):
-    """Let a queue deliver nothing, or deliver again. Confirmed; the queue's shard follows soon."""
+    """Pause or resume delivery from a queue. Confirmed; the queue's shard follows shortly after."""
 
     name: str
     paused: bool = True
 
 
 class QueuePause(ClientCommand, frozen=True, tag=125):
-    """Pause a queue of the session's virtual host, or end its pause."""
+    """Pause or resume a queue in the session's virtual host."""
 
     name: str
     paused: bool
 
 
-# --- the cluster's nodes ------------------------------------------------------------------
+# --- cluster membership -------------------------------------------------------------------
 
-# `version` is the version of the list that the proposer knew. If the list has another version by
-# now, nothing happens.
+# `version` is the membership version that the proposer saw. A command is ignored if the version has
+# changed since.
 
 
 class ClusterFound(Command, frozen=True, tag=60):
-    """Begin the list with the cluster's first nodes. Nothing happens if there is a list already."""
+    """Create the membership list from the initial nodes, unless the list already exists."""
 
     nodes: tuple[tuple[str, str, int], ...]  #: (name, host, peer port)
 
 
 class NodeAdd(Command, frozen=True, tag=61):
-    """Add a node. It gets a copy of shard 0, and has no vote yet."""
+    """Add a node as a non-voting replica of the metadata shard."""
 
     version: int
     name: str
@@ -399,24 +394,24 @@ class NodeAdd(Command, frozen=True, tag=61):
 
 
 class NodePromote(Command, frozen=True, tag=62):
-    """Make a node that has joined a member: it votes, and takes its share of the shards."""
+    """Promote a joining node to a voting member that hosts its share of the shards."""
 
     version: int
     name: str
-    even: bool = False  #: do what `CopiesSpread` does, too
+    even: bool = False  #: also apply `CopiesSpread`
 
 
 class NodeRemove(Command, frozen=True, tag=63):
-    """Remove a node: it gives away what it has, and never comes back under this name."""
+    """Remove a node, which hands over its replicas and can never rejoin under the same name."""
 
     version: int
     name: str
 
 
 class NodeSeen(Command, frozen=True, tag=64):
-    """Record a contact with a node: which disk it has, and where it listens to other nodes.
+    """Record a node's disk id and peer address after contact with the node.
 
-    A disk that is known already never changes. An empty host or a port 0 means: as it was.
+    A recorded disk id never changes. An empty host or port 0 leaves that field unchanged.
     """
 
     name: str
@@ -426,36 +421,37 @@ class NodeSeen(Command, frozen=True, tag=64):
 
 
 class ClusterSettle(Command, frozen=True, tag=65):
-    """All Raft groups have reached this version of the list."""
+    """Record that all Raft groups have reached this membership version."""
 
     version: int
 
 
 class NodeDrain(Command, frozen=True, tag=66):
-    """Let a node lead no shards, or let it lead its share again."""
+    """Drain a node so that it leads no shards, or let it lead its share again."""
 
     name: str
     drained: bool
 
 
 class LeadersChoose(Command, frozen=True, tag=67):
-    """Let a node lead these shards while it is well. An empty name ends earlier choices."""
+    """Make a node the preferred leader of these shards. An empty name clears the preference."""
 
     name: str
     shards: tuple[int, ...]
 
 
 class ZonesSet(Command, frozen=True, tag=68):
-    """Note in which zones nodes are. Copies of shards move, so this is a change of the list."""
+    """Record the zones of nodes. This is a membership change, because replicas move."""
 
     version: int
     zones: tuple[tuple[str, str], ...]  #: (node, zone)
 
 
 class CopiesSpread(Command, frozen=True, tag=69):
-    """Give all nodes about the same number of copies, from now on. This is a change of the list.
+    """Enable even distribution of replicas across nodes. This is a membership change.
 
-    It need not wait until the first list is settled: a new cluster has nothing to move yet.
+    It does not have to wait for the initial membership to settle, because a new cluster has no data
+    to move.
     """
 
     version: int
@@ -487,4 +483,4 @@ METADATA_CHANGES: Final[Mapping[type[ClientOperation], type[TopologyCommand]]] =
     DeletePolicy: PolicyDelete,
     PauseQueue: QueuePause,
 }
-"""Operation on metadata -> its command: see `base.converted`."""
+"""Maps each metadata operation to its command; see `base.converted`."""

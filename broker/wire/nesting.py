@@ -1,7 +1,7 @@
-"""How deep values may be nested, on each Python the same.
+"""Enforces the same nesting limit for values on every Python version.
 
-Up to Python 3.13 a decoder stops at some 1,000 levels. Later ones go on for 50,000, so they would
-take and send what programs and nodes with another Python cannot read.
+Up to Python 3.13, decoders stop at about 1,000 levels. Later versions allow 50,000, so without this
+limit they would accept and send values that clients and nodes on older versions cannot decode.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import Final
 
 LEVELS_MAX: Final = 900
 IS_UNLIMITED: Final = sys.version_info >= (3, 14)
-"""Whether this Python itself would not refuse them."""
+"""Whether this Python version accepts excessive nesting unless it is checked explicitly."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"', re.DOTALL)
 _BRACKET: Final = re.compile(rb"[\[\]{}]")
 
 
 def refuse_deep(value: object) -> None:
-    """Raise `RecursionError` for plain data that others could not decode."""
+    """Raise `RecursionError` if a value is nested more than `LEVELS_MAX` levels deep."""
     level = [value]
     for _ in range(LEVELS_MAX):
         inner: list[object] = []
@@ -34,7 +34,7 @@ def refuse_deep(value: object) -> None:
 
 
 def refuse_deep_json(text: bytes) -> None:
-    """The same for JSON that is not decoded yet."""
+    """Raise `RecursionError` if encoded JSON is nested more than `LEVELS_MAX` levels deep."""
     if text.count(b"[") + text.count(b"{") <= LEVELS_MAX:
         return
     depth = 0

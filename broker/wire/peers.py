@@ -1,14 +1,14 @@
-"""The protocol between nodes: one frame for each peer and each phase of a turn.
+"""Protocol between nodes: one frame per peer for each phase of a loop iteration.
 
     node -> node   0x01, msgpack [cluster, sender, boot, number, topology, address, [record, ...]]
 
-Frames from one node to another are numbered without gaps. If a number is missing, the receiver
-knows that records were lost. It asks its own clients to repeat the operations whose answers may
-have been in the lost frame. It also sends `Lost`, so that the sender's clients repeat what was
-asked in this frame. Nothing is ever queued for a peer that cannot be reached.
+Frames from one node to another are numbered consecutively, so a gap shows that records were lost.
+The receiver then makes its own clients resend the operations whose responses may have been lost. It
+also sends `Lost`, so that the sender's clients resend the requests that the frame contained.
+Nothing is ever queued for an unreachable peer.
 
-Parts of snapshots (`Bodies`, `State`) travel in frames of their own, with number 0 and over
-separate links. So nothing else waits behind them. A lost part is asked for again.
+Snapshot chunks (`Bodies`, `State`) are sent in separate frames with number 0, over separate
+connections, so that they do not delay other traffic. A lost chunk is requested again.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class PeerProtocolError(ValueError):
-    """These bytes are not a peer frame of this version."""
+    """The data is not a valid peer frame of this protocol version."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -38,18 +38,18 @@ class RaftRecord(Record, frozen=True, tag=1):
 
     group: int
     incarnation: int
-    message: memoryview  #: of the frame that brought it
+    message: memoryview  #: a view into the received frame
 
 
 class Forward(Record, frozen=True, tag=2):
-    """Commands from clients of the sender, for a shard that the receiver leads or keeps."""
+    """Commands from the sender's clients, for a shard that the receiver leads or hosts."""
 
     shard: int
     commands: list[tuple[int, bytes]]  #: (session, command); session 0: the sender itself
 
 
 class ConfirmRecord(Record, frozen=True, tag=3):
-    """Operations that are done and have no other answer. `index` is that of the entry."""
+    """Confirms operations that completed without a result. `index` is their log entry."""
 
     shard: int
     index: int
@@ -57,7 +57,7 @@ class ConfirmRecord(Record, frozen=True, tag=3):
 
 
 class ReplyRecord(Record, frozen=True, tag=4):
-    """The answer to one operation."""
+    """The result of one operation."""
 
     shard: int
     index: int
@@ -67,7 +67,7 @@ class ReplyRecord(Record, frozen=True, tag=4):
 
 
 class RefuseRecord(Record, frozen=True, tag=5):
-    """One operation is refused."""
+    """The rejection of one operation."""
 
     shard: int
     index: int
@@ -78,7 +78,7 @@ class RefuseRecord(Record, frozen=True, tag=5):
 
 
 class MisroutedRecord(Record, frozen=True, tag=6):
-    """The shard does not know the operation's queue: route it again."""
+    """Reports that an operation's queue is not on this shard, so it must be rerouted."""
 
     shard: int
     session: int
@@ -86,10 +86,11 @@ class MisroutedRecord(Record, frozen=True, tag=6):
 
 
 class Relay(Record, frozen=True, tag=7):
-    """Encoded answers for a client that the receiver serves.
+    """Encoded responses for a client that is connected to the receiver.
 
-    `epoch` is the session's epoch as the sender knows it. Answers from before the session came back
-    to the receiver are late, because the session may have settled these messages at another node.
+    `epoch` is the sender's view of the session's epoch. Responses from before the session returned
+    to the receiver are stale, because the session may have settled those messages through another
+    node.
     """
 
     session: int
@@ -101,32 +102,32 @@ class Leads(Record, frozen=True, tag=8):
     """The shards that the sender leads and serves, with its terms."""
 
     shards: list[tuple[int, int]]  #: (shard, term)
-    leaving: bool = False  #: the sender is about to stop: give it nothing to lead
-    unix_ms: int = 0  #: by the sender's own clock; 0: not told
-    passes_on: bool = False  #: the sender knows `Detour`
-    unheard: list[str] = []  #: nodes that the sender does not hear over their own link
-    busy_ms: int = 0  #: how long the sender may be silent, because it works on something large
-    stopped: str = ""  #: why the sender stops: its last message
-    write_us: int = 0  #: how long a write to the sender's disk takes; 0: not known
-    is_slow: bool = False  #: that is far longer than elsewhere: give the sender nothing to lead
-    is_stalled: bool = False  #: a write of the sender does not end: it takes part in no group
-    crowded: bool = False  #: many clients wait to be let in at the sender: graces do not count
+    leaving: bool = False  #: the sender is shutting down, so do not transfer leadership to it
+    unix_ms: int = 0  #: the sender's wall clock; 0: not sent
+    passes_on: bool = False  #: the sender supports `Detour`
+    unheard: list[str] = []  #: nodes from which the sender receives nothing directly
+    busy_ms: int = 0  #: how long the sender may be silent during a long-running step
+    stopped: str = ""  #: why the sender is stopping; set in its last message
+    write_us: int = 0  #: the sender's disk write latency; 0: unknown
+    is_slow: bool = False  #: its disk is far slower than its peers', so it should not lead
+    is_stalled: bool = False  #: a disk write is hanging, so the sender is out of all groups
+    crowded: bool = False  #: the sender is in a reconnect storm, so grace periods are suspended
     pressure: PressureReport = PressureReport()
 
 
 class Lost(Record, frozen=True, tag=9):
-    """Frames of the receiver did not arrive at the sender."""
+    """Reports that frames from the receiver did not reach the sender."""
 
 
 class Ask(Record, frozen=True, tag=10):
-    """A question about the sender's view that changes nothing."""
+    """A read-only request for a peer's view of the cluster."""
 
     number: int
     what: str
 
 
 class Told(Record, frozen=True, tag=11):
-    """The answer to `Ask`: plain data."""
+    """The response to `Ask`, as plain data."""
 
     number: int
     value: Any
@@ -141,15 +142,15 @@ class OfGroup(Record, frozen=True):
 
 
 class PullBodies(OfGroup, frozen=True, tag=12):
-    """Send the bodies of messages with ids above `after` that came up to the entry at `index`."""
+    """Request the message bodies with ids above `after`, up to the entry at `index`."""
 
     after: int
 
 
 class Bodies(OfGroup, frozen=True, tag=13):
-    """The answer to `PullBodies`: all bodies that are alive, with ids above `after` and up to `to`.
+    """The response to `PullBodies`: all live bodies with ids above `after` and up to `to`.
 
-    `index` and `after` are those of the question.
+    `index` and `after` are copied from the request.
     """
 
     after: int
@@ -158,16 +159,16 @@ class Bodies(OfGroup, frozen=True, tag=13):
 
 
 class PullState(OfGroup, frozen=True, tag=14):
-    """Send a chunk of your checkpoint at `index`."""
+    """Request a chunk of the receiver's checkpoint at `index`."""
 
     number: int
 
 
 class State(OfGroup, frozen=True, tag=15):
-    """The answer to `PullState`: chunk `number` of the checkpoint at `index`.
+    """The response to `PullState`: chunk `number` of the checkpoint at `index`.
 
-    If `index` is not the one that was asked for, the sender has this checkpoint now, or none if it
-    is 0. Then `data` is empty. It is also empty if `number` is behind the last chunk.
+    If `index` differs from the request, it identifies the sender's current checkpoint (0 if there
+    is none) and `data` is empty. `data` is also empty if `number` is past the last chunk.
     """
 
     term: int
@@ -178,14 +179,14 @@ class State(OfGroup, frozen=True, tag=15):
 
 
 class StateHash(OfGroup, frozen=True, tag=20):
-    """The hash of the state of a group's machine after an entry, at the sender."""
+    """The hash of the sender's replica state after an entry."""
 
-    format: int  #: of the hash: hashes of different formats are not compared
+    format: int  #: hash format; hashes in different formats are not compared
     hash: bytes
 
 
 class EntryPull(Record, frozen=True, tag=21):
-    """Ask for copies of log entries and bodies, because the sender repairs its directory."""
+    """Request copies of log entries and message bodies to repair the sender's data directory."""
 
     number: int
     group: int
@@ -195,7 +196,7 @@ class EntryPull(Record, frozen=True, tag=21):
 
 
 class EntryPart(Record, frozen=True, tag=22):
-    """The answer to `EntryPull`: what the sender has of it, or only a part if it is much."""
+    """The response to `EntryPull`: the requested data that the sender has, truncated if large."""
 
     number: int
     group: int
@@ -204,47 +205,48 @@ class EntryPart(Record, frozen=True, tag=22):
 
 
 class Question(Record, frozen=True, tag=23):
-    """A client of the sender asks about a shard that the receiver leads or keeps.
+    """A client's query about a shard that the receiver leads or hosts.
 
-    The question is repeated until it is answered. This is safe because it changes nothing.
+    Queries are read-only, so the sender can safely retry until it receives a response.
     """
 
     number: int
     shard: int
     kind: str
-    data: bytes  #: msgpack, as the kind has it
+    data: bytes  #: msgpack; the schema depends on `kind`
 
 
 class Answered(Record, frozen=True, tag=24):
-    """The answer to `Question`."""
+    """The response to `Question`."""
 
     number: int
-    code: int  #: of a refusal; 0: none
-    data: bytes  #: msgpack, as the kind has it; of a refusal its text, UTF-8
+    code: int  #: error code; 0: success
+    data: bytes  #: the result as msgpack, or the error message as UTF-8
 
 
 class Groups(Record, frozen=True, tag=16):
     """The members of the groups that the sender leads: (shard, term, version, voters, learners).
 
-    version: of the list of nodes that the group has reached; 0 while the group is on its way.
+    `version` is the membership version that the group has reached, or 0 while the group is still
+    reconfiguring.
     """
 
     groups: list[tuple[int, int, int, list[int], list[int]]]
 
 
 class Change(Record, frozen=True, tag=17):
-    """An operator at the sender wants to change the list of nodes. Repeated until answered."""
+    """An operator's request for a membership change. It is retried until a response arrives."""
 
     number: int
     kind: str  #: add, promote, remove, drain, undrain, transfer, rebalance or finalize
     node: str
     host: str = ""
     port: int = 0
-    shards: tuple[int, ...] = ()  #: only to transfer; (): all that the node keeps
+    shards: tuple[int, ...] = ()  #: for transfer only; (): all shards that the node hosts
 
 
 class Changed(Record, frozen=True, tag=18):
-    """The answer to `Change`: code 0 if the change is made, otherwise why not."""
+    """The response to `Change`: code 0 on success, otherwise an error code and message."""
 
     number: int
     code: int
@@ -252,9 +254,10 @@ class Changed(Record, frozen=True, tag=18):
 
 
 class Dismissed(Record, frozen=True, tag=19):
-    """The receiver does not belong to the cluster, and has to stop with this exit code.
+    """Orders the receiver to exit with this code, because it is not a member of the cluster.
 
-    If the receiver's disk is not `disk`, it goes on: another node has used its name.
+    A receiver whose disk id differs from `disk` keeps running, because the record is meant for
+    another node that used the same name.
     """
 
     code: int
@@ -263,18 +266,16 @@ class Dismissed(Record, frozen=True, tag=19):
 
 
 class TransferAnswers(Record, frozen=True, tag=25):
-    """What became of transfers to a shard of the sender. The receiver leads the shard that sent
-    them."""
+    """The outcome of message transfers, sent to the leader of the shard that they came from."""
 
-    source: int  #: whose transfers they are
-    shard: int  #: where they arrived
-    seqs: list[int]  #: their numbers
-    misrouted: list[int]  #: of those whose queue is not there: route them again
+    source: int  #: source shard
+    shard: int  #: destination shard
+    seqs: list[int]  #: transfer numbers
+    misrouted: list[int]  #: transfers whose queue is not on that shard and that must be rerouted
 
 
 class Detour(Record, frozen=True, tag=26):
-    """A whole frame for a node that its sender cannot reach. The receiver is this node, or passes
-    it on."""
+    """A frame for an unreachable node, which the receiver forwards unless it is the target."""
 
     target: str
     frame: bytes
@@ -301,18 +302,19 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     cluster: bytes
     sender: str
     boot: int
-    number: int  #: 0: a part of a snapshot, which is not counted
-    topology: int  #: the sender's applied index of shard 0
+    number: int  #: 0: a snapshot chunk, which is not numbered
+    topology: int  #: the sender's applied index on the metadata shard
     address: str  #: host:port where the sender serves clients
     records: list[AnyRecord]
-    disk: bytes = b""  #: the sender's disk, see `GroupStore.disk_id`
+    disk: bytes = b""  #: the sender's disk id; see `GroupStore.disk_id`
     endpoint: str = ""  #: host:port where the other nodes reach the sender
-    target_disk: bytes = b""  #: the disk that shard 0 knows of the receiver
-    target: str = ""  #: the receiver's name; another node may be at its address by now
-    features: int = 1  #: how many the sender has; see `broker.wire.features`
-    page: str = ""  #: host:port where the sender serves its web page
-    zone: str = ""  #: what may fail together with the sender
-    holds_upgrade: bool = False  #: no node may use a feature that shard 0 has not recorded
+    target_disk: bytes = b""  #: the receiver's disk id according to the metadata shard
+    target: str = ""  #: the receiver's name, because another node may have taken over its address
+    features: int = 1  #: the sender's feature level; see `broker.wire.features`
+    page: str = ""  #: host:port of the sender's dashboard
+    zone: str = ""  #: the sender's failure domain
+    #: no node may use a feature that the metadata shard has not recorded
+    holds_upgrade: bool = False
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -320,14 +322,14 @@ _decoder = msgspec.msgpack.Decoder(PeerFrame)
 
 
 def encode_peer_frame(frame: PeerFrame) -> bytes:
-    """The bytes of one frame."""
+    """Encode a peer frame, prefixed with the version byte."""
     buffer = bytearray(_VERSION_BYTE)
     _encoder.encode_into(frame, buffer, 1)
-    return cast(bytes, buffer)  # a frame is only read, and a large one not copied once more
+    return cast(bytes, buffer)  # frames are never mutated, so avoid copying a large frame
 
 
 def decode_peer_frame(data: bytes) -> PeerFrame:
-    """Raise `PeerProtocolError` for anything that is not such a frame."""
+    """Decode a peer frame. Raise `PeerProtocolError` if the data is invalid."""
     if not data or data[0] != VERSION:
         version = data[0] if data else "none"
         raise PeerProtocolError(f"a peer frame of version {version}, and this one is {VERSION}")

@@ -1,14 +1,15 @@
-"""Which shard a queue belongs to, and which nodes keep a shard, by consistent hashing.
+"""Assigns queues to shards and shards to nodes by consistent hashing.
 
-Both answers are the same for the same names for ever, on every machine and in every version.
+For the same names, both assignments must be identical on every machine and in every version.
 
-Nodes are chosen by rendezvous hashing: each node gets a weight for the shard, and the heaviest
-nodes keep it. With few shards, this alone can give one node twice the share of another. So a node
-is skipped if it already has its share of the earlier shards and a quarter more (consistent hashing
-with bounded loads).
+Nodes are chosen by rendezvous hashing: each node gets a weight for the shard, and the nodes with
+the highest weights host it. With few shards, that alone can give one node twice the load of
+another, so a node is skipped once it has 25% more than its share of the earlier shards (consistent
+hashing with bounded loads).
 
-Shards are placed in the order of their numbers. So adding shards moves none, and adding a node
-moves little more than what this node takes over. Nodes in zones are placed by other rules, below.
+Shards are placed in numerical order. As a result, adding shards moves no existing shard, and adding
+a node moves little more than the shards that the new node takes over. Clusters with zones use the
+separate algorithm below.
 """
 
 from __future__ import annotations
@@ -19,28 +20,28 @@ from hashlib import blake2b
 
 
 def shard_of(vhost: str, queue: str, shards: int) -> int:
-    """The number of a queue's shard, 0 to `shards` - 1; their number is fixed for ever."""
+    """Return a queue's shard number, from 0 to `shards` - 1. The shard count never changes."""
     return _weight(vhost, queue) % shards
 
 
 def cache_key(vhost: str, cache: str, key: str) -> bytes:
-    """Return the bytes that name a cache's key in commands.
+    """Encode a cache key as it appears in commands.
 
-    They are unambiguous, because no virtual host and no cache has a NUL in its name.
+    The encoding is unambiguous because virtual host and cache names cannot contain NUL.
     """
     return f"{vhost}\0{cache}\0{key}".encode()
 
 
 def cache_shard(vhost: str, cache: str, key: str, shards: int) -> int:
-    """Return the shard of a cache's key. Shard 0 has no such keys."""
+    """Return the shard of a cache key. The metadata shard stores no cache keys."""
     # Clients pass the application's strings, and an f-string would use an enum member's name.
     return 1 + shard_of(vhost, "\0".join((cache, key)), shards - 1)
 
 
 def replicas_of(shard: int, nodes: Sequence[str], factor: int) -> tuple[str, ...]:
-    """Return the nodes that keep a shard, first the one that leads it if all nodes are well.
+    """Return the nodes that host a shard, starting with its preferred leader.
 
-    All nodes keep shard 0. If there are no more than `factor` nodes, each keeps all shards.
+    Every node hosts the metadata shard. With at most `factor` nodes, every node hosts every shard.
     """
     assert shard >= 0, shard
     assert nodes, "a cluster without nodes"
@@ -49,20 +50,20 @@ def replicas_of(shard: int, nodes: Sequence[str], factor: int) -> tuple[str, ...
     if shard == 0 or len(ordered) <= factor:
         turn = shard % len(ordered)
         return ordered[turn:] + ordered[:turn]
-    # Larger placements begin with the smaller ones, so a few sizes are enough for all calls.
+    # A placement is a prefix of every larger placement, so caching powers of two is enough.
     return _placement(ordered, factor, 1 << shard.bit_length())[shard]
 
 
 def preferred_leader(replicas: Sequence[str]) -> str:
-    """Return the node that leads a shard if all of its `replicas_of` are well."""
+    """Return the node that leads a shard when all nodes from `replicas_of` are healthy."""
     return replicas[0]
 
 
 def succession(shard: int, nodes: Sequence[str]) -> tuple[str, ...]:
-    """Return the order in which nodes should take over a shard whose leader has gone.
+    """Return the order in which nodes should take over a shard after its leader fails.
 
-    The order begins at a node that a hash of the shard's number chooses. A leader's shards are some
-    way apart in their numbers, so each of two successors gets about half of them.
+    A hash of the shard number selects the first node. A leader's shard numbers are spread out, so
+    each of two successors takes over about half of its shards.
     """
     ordered = tuple(sorted(nodes))
     turn = _weight("succession", str(shard)) % len(ordered) if ordered else 0
@@ -71,7 +72,7 @@ def succession(shard: int, nodes: Sequence[str]) -> tuple[str, ...]:
 
 @lru_cache(maxsize=64)
 def _placement(nodes: tuple[str, ...], factor: int, shards: int) -> list[tuple[str, ...]]:
-    """Return the nodes of each of `shards` shards. `nodes` are sorted, and more than `factor`."""
+    """Return the nodes of each shard. `nodes` must be sorted and longer than `factor`."""
     kept = dict.fromkeys(nodes, 0)
     led = dict.fromkeys(nodes, 0)
     led[nodes[0]] = 1  # shard 0
@@ -79,7 +80,7 @@ def _placement(nodes: tuple[str, ...], factor: int, shards: int) -> list[tuple[s
     for shard in range(1, shards):
         share_max = -(-5 * shard * factor // (4 * len(nodes)))
         weights = {node: _weight(f"shard {shard}", node) for node in nodes}
-        # False sorts before True, so nodes with room come first, whatever their weight.
+        # False sorts before True, so nodes with spare capacity come first regardless of weight.
         wanted = sorted(nodes, key=lambda node: (kept[node] >= share_max, -weights[node]))
         leader, *others = sorted(wanted[:factor], key=lambda node: (led[node], -weights[node]))
         led[leader] += 1
@@ -89,22 +90,21 @@ def _placement(nodes: tuple[str, ...], factor: int, shards: int) -> list[tuple[s
     return placed
 
 
-# --- A cluster with zones: machines, racks or data centres that may fail as a whole ---
+# --- Placement with zones: machines, racks or data centers that can fail as a unit ---
 #
-#     rendezvous hashing   the heaviest nodes of different zones, for each shard
-#     repair               copies go from the fullest nodes to the emptiest, where zones allow it
-#     leaders              are passed on along shards until each node leads about as many
+#     rendezvous hashing   choose the highest-weighted nodes in distinct zones for each shard
+#     rebalancing          move replicas from the fullest to the emptiest nodes, if zones allow
+#     leaders              shift leadership along shards until it is evenly distributed
 
 
 @lru_cache(maxsize=8)
 def zoned_placement(
     nodes: tuple[tuple[str, str], ...], factor: int, shards: int
 ) -> tuple[tuple[str, ...], ...]:
-    """Return the nodes of each shard, first the one that leads it if all nodes are well.
+    """Return the nodes that host each shard, starting with its preferred leader.
 
-    nodes: (name, zone), sorted. A node without a zone is a zone of its own.
-
-    No zone gets two copies of a shard while there are as many zones as copies.
+    `nodes` is a sorted tuple of (name, zone). A node without a zone counts as its own zone. No zone
+    hosts two replicas of a shard unless there are fewer zones than replicas.
     """
     names = [name for name, _ in nodes]
     zones = {name: zone or f"\0{name}" for name, zone in nodes}
@@ -129,7 +129,7 @@ def zoned_placement(
 def _even_out(
     placed: list[list[str]], zones: Mapping[str, str], weights: Sequence[Mapping[str, int]]
 ) -> None:
-    """Move copies from full nodes to others, until all have the same within 15 % or one copy."""
+    """Move replicas between nodes until their counts are within 15% or one replica."""
     enough = max(1, sum(map(len, placed[1:])) // (7 * len(zones)))
     kept: dict[str, set[int]] = {name: set() for name in zones}
     for shard, copies in enumerate(placed[1:], 1):
@@ -137,7 +137,7 @@ def _even_out(
             kept[name].add(shard)
 
     def fits(shard: int, full: str, free: str) -> bool:
-        """Return whether a copy may move without more copies in one zone than before."""
+        """Return whether a replica can move without concentrating the shard further in one zone."""
         there = [zones[name] for name in placed[shard]]
         return zones[free] == zones[full] or there.count(zones[free]) < there.count(zones[full])
 
@@ -160,7 +160,7 @@ def _even_out(
 
 
 def _leaders(placed: Sequence[Sequence[str]], names: Sequence[str]) -> list[str]:
-    """Choose one node of each shard, so that each node leads about as many."""
+    """Choose a leader for each shard so that all nodes lead about the same number of shards."""
     led = dict.fromkeys(names, 0)
     leaders = []
     for copies in placed:
@@ -168,7 +168,7 @@ def _leaders(placed: Sequence[Sequence[str]], names: Sequence[str]) -> list[str]
         led[leaders[-1]] += 1
     while True:
         most = max(names, key=lambda name: led[name])
-        came: dict[str, tuple[str, int]] = {}  # node -> the node and the shard before it
+        came: dict[str, tuple[str, int]] = {}  # node -> (previous node, shard) on the search path
         reached, last = [most], ""
         for node in reached:
             if led[node] < led[most] - 1:

@@ -27,7 +27,7 @@ def plain(value: Any) -> Any:
 
 
 def encode_subclass(value: object) -> Any:
-    """The `enc_hook` for msgspec, which rejects subclasses of the built-in scalar types."""
+    """Convert a subclass of a built-in scalar type, which msgspec rejects, as its `enc_hook`."""
     if (converted := plain(value)) is value:
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
     return converted

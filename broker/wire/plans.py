@@ -1,7 +1,7 @@
-"""Plans: what a node does about an operation. A plan is commands, questions or the answer itself.
+"""Plans, which describe how a node executes an operation: by commands, queries or a response.
 
-Commands and questions go to places. A place is the number of a shard, or the name of the node that
-keeps a memory queue.
+Commands and queries are addressed to a *place*, which is either a shard number or the name of the
+node that hosts a memory queue.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from broker.wire.peers import ConfirmRecord, RefuseRecord, ReplyRecord
 
 Place: TypeAlias = int | str
 TOPOLOGY: Final = 0
-"""The shard of the topology and of sessions."""
+"""Number of the metadata shard, which stores the topology and the sessions."""
 
 
 def place_of(shard: int, node: str) -> Place:
-    """Return the place that a node means by a shard number. Its memory queues are its own."""
+    """Return the place for a shard number as seen from `node`, whose memory shard is local."""
     return node if shard == MEMORY_SHARD else shard
 
 
 class Send(NamedTuple):
-    """One command for one place."""
+    """An encoded command and its destination."""
 
     place: Place
     command: bytes
 
 
 class Query(NamedTuple):
-    """A question for one place; see `queries.py`. It changes nothing."""
+    """A read-only query and its destination; see `queries.py`."""
 
     place: Place
     kind: str
@@ -43,7 +43,7 @@ class Query(NamedTuple):
 
 
 def ask(place: Place, kind: str, question: msgspec.Struct) -> Query:
-    """Return the query that carries a question."""
+    """Encode `question` as a query for `place`."""
     return Query(place, kind, msgspec.msgpack.encode(question))
 
 
@@ -52,20 +52,23 @@ KEYS_PER_QUESTION: Final = 256
 
 
 def many(kind: str) -> str:
-    """Return the kind of a question for more than `FEW` keys, which weighs more in a turn."""
+    """Return the bulk variant of a query kind.
+
+    Bulk queries have more than `FEW` keys and use more of a loop iteration's budget.
+    """
     what, _, verb = kind.partition(".")
     return f"{what}s.{verb}"
 
 
 def sized(kind: str, count: int) -> str:
-    """Return the kind of a question for so many keys."""
+    """Return the regular or the bulk variant of a query kind, depending on the key count."""
     return kind if count <= FEW else many(kind)
 
 
 def spread(shards: Iterable[int]) -> list[tuple[int, list[int]]]:
-    """Return (shard, numbers of its keys) for each question about some keys.
+    """Group keys into per-shard queries, and return (shard, key indexes) for each query.
 
-    shards: the shard of each key, in the order of the keys.
+    `shards` gives the shard of each key, in key order.
     """
     by_shard: dict[int, list[int]] = {}
     for at, shard in enumerate(shards):
@@ -78,13 +81,13 @@ def spread(shards: Iterable[int]) -> list[tuple[int, list[int]]]:
 
 
 Bounds: TypeAlias = tuple[tuple[str, int, int], ...]
-"""(field, least, most) of each number."""
+"""(field, minimum, maximum) for each numeric field."""
 
 
 def number_fault(operation: Operation, bounds: Bounds) -> str:
-    """Return which number of an operation is out of bounds; "" if none is.
+    """Return an error message for the first out-of-range field of an operation, or "".
 
-    Fields that the operation does not have, or that are no number, are passed over.
+    Missing and non-integer fields are skipped.
     """
     for field, low, high in bounds:
         number = getattr(operation, field, None)
@@ -94,57 +97,57 @@ def number_fault(operation: Operation, bounds: Bounds) -> str:
 
 
 class OperationRefused(Exception):
-    """A fault of an operation. A plan raises this, and the client gets the code and the text."""
+    """Raised by a plan to reject an operation. The client receives the code and the message."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
         self.code = code
 
     def answer(self, seq: int) -> RefusedAnswer:
-        """Return what the client is told about its operation with this seq."""
+        """Return the rejection to send to the client for the operation `seq`."""
         return RefusedAnswer(seq, self.code, str(self))
 
 
 def refuse_if(fault: str) -> None:
-    """Refuse an operation with this fault; "" stands for none."""
+    """Reject the operation with INVALID_ARGUMENT unless the error message `fault` is empty."""
     if fault:
         raise OperationRefused(Code.INVALID_ARGUMENT, fault)
 
 
 class Attempt(NamedTuple):
-    """A question, and what to do if it is refused."""
+    """A query with a fallback saga to run if the query is rejected."""
 
     query: Query
     otherwise: Callable[[], Saga]
 
 
 class Gather(NamedTuple):
-    """Several questions, and how their answers are joined."""
+    """Several queries and a function that merges their results."""
 
     queries: list[Query]
     join: Callable[[list[msgspec.Raw]], AnyAnswer]
     passes: Callable[[int, str], bool] = lambda code, text: False
-    """Whether a refusal (code, text) has nothing to do with the operation itself.
+    """Predicate for errors (code, text) that are unrelated to the operation itself.
 
-    If so, the operation gets no answer, and the client repeats it.
+    After such an error no response is sent, so the client retries the operation.
     """
 
 
 class Stale(NamedTuple):
-    """The answer may be out of date: ask again with the newest topology."""
+    """Signals that the result may be stale, so the plan must be redone with the latest topology."""
 
 
 STALE: Final = Stale()
 
 
 class Unneeded(NamedTuple):
-    """A command that changes nothing, if the newest topology agrees: then it is not written."""
+    """A command that is skipped if the latest topology confirms that it would change nothing."""
 
     send: Send
 
 
 class Missing(NamedTuple):
-    """The place does not know the queue that the command is for; nothing was done."""
+    """Signals that a command had no effect because its queue does not exist at the destination."""
 
 
 MISSING: Final = Missing()
@@ -152,11 +155,13 @@ MISSING: Final = Missing()
 
 Result: TypeAlias = ConfirmRecord | ReplyRecord | RefuseRecord
 Saga: TypeAlias = Generator[Send, ConfirmRecord | ReplyRecord | Missing, AnyAnswer]
-"""The steps of an operation. If a place refuses a step, the saga ends, and the client is told."""
+"""The steps of a multi-step operation. A rejected step ends the saga and is reported to the
+client.
+"""
 
 
 def used_twice(seq: int) -> OperationRefused:
-    """Return the refusal for a seq that a shard remembers for another operation."""
+    """Return the error for a seq that a shard has already recorded for a different operation."""
     return OperationRefused(Code.NOT_ALLOWED, f"seq {seq} was used for another operation")
 
 
@@ -170,4 +175,4 @@ class Caller:
     session: int
     vhost: str
     floor: int
-    node: str  #: that serves the session
+    node: str  #: node that serves the session

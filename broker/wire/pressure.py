@@ -1,7 +1,7 @@
-"""How much disk space and memory a node has left, and what uses them.
+"""Reports of a node's free disk space and memory, and of their largest consumers.
 
-Nodes exchange these reports, and the status shows them. Closed sets are sent as plain values, so
-that a later version can add one.
+Nodes exchange these reports, and they appear in the status. Enumerations are sent as plain values
+so that a later version can add members.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ MEMORY: Final = "memory"
 
 QUEUE: Final = "queue"
 RESULTS: Final = "results"
-CHORDS: Final = "chords"  #: open ones, and all else in the result store that cannot be evicted
+CHORDS: Final = "chords"  #: open chords and other values that cannot be evicted
 HISTORY: Final = "history"
 CACHE: Final = "cache"
 REMOVED: Final = "removed tasks"
 
 
 class Level(IntEnum):
-    """The pressure on a resource. `broker.sessions.admission` has what each level rejects."""
+    """The pressure on a resource. See `broker.sessions.admission` for what each level rejects."""
 
     NORMAL = 0
     LOW = 1
@@ -33,32 +33,32 @@ class Level(IntEnum):
 
 
 class Gauge(msgspec.Struct, frozen=True, kw_only=True):
-    """One resource of a node, in bytes."""
+    """The capacity and free space of one resource of a node, in bytes."""
 
     resource: str  #: disk, store or memory
     capacity: int
-    free: int  #: without what pending writes and the next checkpoint need
-    reserve: int  #: with less free, the level is full; 0: the resource rejects nothing
+    free: int  #: excludes the space needed by pending writes and the next checkpoint
+    reserve: int  #: below this much free space the level is full; 0: never rejects
     level: int = 0  #: 0 normal, 1 low, 2 full, 3 critical
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
-    """What one owner keeps on a node."""
+    """The space that one owner, such as a queue or the cache, uses on a node."""
 
     kind: str  #: queue, results, chords, history, cache or removed tasks
-    vhost: str = ""  #: of a queue
-    name: str = ""  #: of a queue; "": all queues that are too small to be listed
-    count: int  #: messages or values; of the history, blocks
+    vhost: str = ""  #: set for queues
+    name: str = ""  #: queue name; "": all queues that are too small to be listed
+    count: int  #: number of messages, values or history blocks
     bytes: int  #: on disk, estimated from a sample
-    memory: int = 0  #: bytes, roughly
+    memory: int = 0  #: approximate bytes
 
 
 class PressureReport(msgspec.Struct, frozen=True, array_like=True):
-    """What a node sends to its peers."""
+    """The resource report that a node sends to its peers."""
 
     gauges: tuple[Gauge, ...] = ()
-    unwritten: int = 0  #: bytes that wait to be committed in the shards that it leads
-    largest: Usage | None = None  #: the owner that uses most of the scarcest resource
+    unwritten: int = 0  #: uncommitted bytes in the shards that the node leads
+    largest: Usage | None = None  #: the largest user of the scarcest resource
 
 
 def bytes_text(count: int) -> str:

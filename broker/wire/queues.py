@@ -1,15 +1,15 @@
-"""The protocol for messages in queues, and for the consumers of queues.
+"""Protocol for publishing, consuming and managing the messages in queues.
 
-A message has a name for each stage of its way:
+A message is represented by a different type at each stage:
 
     Publish            Enqueue               Deliver              MessageDelivery
     client -> node     node -> shard's log   machine -> leader    node -> client
                        (stays there)         (an effect: the id)  (`Delivery` in the client)
 
-Its payload is opaque here. Python clients put a `Content` into it.
+The payload is opaque at this level. Python clients store a `Content` in it.
 
-An operation stands beside the command that it becomes. The protocol for the queues themselves is in
-`metadata.py`, except for what the shard of a queue has to know.
+Each operation is defined next to its command. Declaring and deleting queues is covered by
+`metadata.py`, except for the commands that go to a queue's own shard.
 """
 
 from __future__ import annotations
@@ -25,21 +25,23 @@ from broker.wire.base import Answer, Arguments, ClientCommand, ClientOperation, 
 from broker.wire.settings import QueueSettings
 
 AWAITED = 1 << 63
-"""A bit of a task's key: others wait for the task's end, because it is one of a group.
+"""Bit in a task key that marks a member of a group, whose final state other tasks depend on.
 
-If such a task is revoked, its message goes to a consumer, with a mark. The consumer reports this to
-the store of the results.
+When such a task is revoked, its message is still delivered, with a mark, so that the consumer can
+record the revocation in the result backend.
 """
 
 
 def task_key(task_id: str, *, awaited: bool = False) -> int:
-    """Return the key of a task for `Publish.options["key"]`: 63 bits of the BLAKE2b hash of its id.
+    """Return a task's key for `Publish.options["key"]`: 63 bits of the BLAKE2b hash of its id.
 
-    awaited: others wait for the task's end, because it is one of a group. If the task is revoked,
-    its message is not removed, but delivered with a mark. A search for a task finds it with either
-    key.
+    Among a billion messages, the probability of a collision is about 6%.
 
-    Among a billion messages, two ids have the same key with a probability of about 6 %.
+    Args:
+        task_id: The Celery task id.
+        awaited: Whether the task is in a group, so that other tasks depend on its final state.
+            Revoking such a task marks its message instead of removing it. Searches find the
+            task with either key.
     """
     key = int.from_bytes(blake2b(task_id.encode(), digest_size=8).digest(), "little") >> 1
     return key | AWAITED if awaited else key
@@ -51,7 +53,7 @@ def task_key(task_id: str, *, awaited: bool = False) -> int:
 class Publish(ClientOperation, frozen=True, tag=3):
     """Publish a message. Confirmed once it is in every matching queue.
 
-    mandatory: if no queue takes the message, it is refused with NO_ROUTE instead of dropped.
+    If `mandatory` is set, an unroutable message is rejected with NO_ROUTE instead of being dropped.
     """
 
     carries: ClassVar[bool] = True
@@ -64,7 +66,7 @@ class Publish(ClientOperation, frozen=True, tag=3):
 
 
 class Enqueue(ClientCommand, frozen=True, tag=10):
-    """Put one message into queues of this shard, at least one."""
+    """Add a message to one or more queues on this shard."""
 
     carries: ClassVar[bool] = True
     queues: tuple[int, ...]
@@ -87,7 +89,7 @@ class Consume(ClientOperation, frozen=True, tag=4):
 
 
 class Subscribe(ClientCommand, frozen=True, tag=11):
-    """Subscribe a consumer to a queue. It may hold `window` unsettled messages at a time."""
+    """Subscribe a consumer to a queue, with at most `window` messages in flight."""
 
     consumer: int
     queue: int
@@ -98,31 +100,31 @@ class Subscribe(ClientCommand, frozen=True, tag=11):
 
 
 class MessageDelivery(Answer, frozen=True, tag=6):
-    """A message for a consumer. It is void if its term is below the shard's highest."""
+    """Delivers a message to a consumer. It is stale if the shard has reached a higher term."""
 
     shard: int
     term: int
     consumer: int
     queue: int
     id: int
-    count: int  #: deliveries so far, this one included: > 1 means redelivered
+    count: int  #: number of deliveries, including this delivery; > 1 means redelivered
     exchange: str
     routing_key: str
     priority: int
     payload: bytes
-    token: int = 0  #: greater than those of all earlier deliveries of the message
-    revoked: bool = False  #: its task is revoked; the store of a group's results should be told
-    early: bool = False  #: it was scheduled, and somebody has made it ready before its time
-    ending: int = 0  #: an `Ending`, for which `revoked` is set too; 0: work on it
-    may_begin: bool = False  #: all nodes know `Outcome.BEGUN`
-    sent_ms: int = 0  #: Unix time of a task's publish; 0: it is no task, or the node is too old
-    detail: str = ""  #: of the ending, see `why_ended`
-    may_hold: bool = False  #: all nodes know `HoldMessage`
-    is_counted: bool = False  #: a rate waits to hear when the work begins: see `StartMessage`
+    token: int = 0  #: fencing token, greater than in any earlier delivery of the message
+    revoked: bool = False  #: the task was revoked, which its group's result backend must record
+    early: bool = False  #: the message was scheduled and was made ready ahead of time
+    ending: int = 0  #: an `Ending` (`revoked` is then also set); 0: run the task
+    may_begin: bool = False  #: all nodes support `Outcome.BEGUN`
+    sent_ms: int = 0  #: Unix time of the publish; 0: not a task, or the node is too old
+    detail: str = ""  #: detail of the ending; see `why_ended`
+    may_hold: bool = False  #: all nodes support `HoldMessage`
+    is_counted: bool = False  #: rate limited, so the consumer must send `StartMessage`
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):
-    """Set how many unsettled messages a consumer may hold (absolute). Confirmed."""
+    """Set a consumer's maximum number of in-flight messages, as an absolute value. Confirmed."""
 
     shard: int
     consumer: int
@@ -130,47 +132,47 @@ class CreditConsumer(ClientOperation, frozen=True, tag=6):
 
 
 class Credit(ClientCommand, frozen=True, tag=13):
-    """Set a consumer's window (an absolute number, effective at once)."""
+    """Set a consumer's prefetch window to an absolute value, effective immediately."""
 
     consumer: int
     window: int
 
 
 class Cancel(ClientOperation, frozen=True, tag=5):
-    """End a consumer. Confirmed after the last delivery to it has been sent."""
+    """Cancel a consumer. Confirmed after its last delivery has been sent."""
 
     shard: int
     consumer: int
 
 
 class Unsubscribe(ClientCommand, frozen=True, tag=12):
-    """End a consumer. Its messages stay checked out by its session until they are settled."""
+    """Cancel a consumer. Its messages stay in flight until the session settles them."""
 
     consumer: int
 
 
 class Cancelled(Answer, frozen=True, tag=8):
-    """The broker has ended this consumer, because its queue is gone."""
+    """Notifies the client that a consumer was canceled because its queue was deleted."""
 
     consumer: int
 
 
 class FetchMessage(ClientOperation, frozen=True, tag=9):
-    """Take one message without a consumer. Answer: `Fetched`, or a reply None."""
+    """Fetch one message without a consumer. Answer: `Fetched`, or a reply of None."""
 
     queue: str
 
 
 class Fetch(ClientCommand, frozen=True, tag=16):
-    """Check out one message without a consumer (basic.get). A repeat gets the same message."""
+    """Fetch one message without a consumer (basic.get). A retry returns the same message."""
 
     queue: int
 
 
 class Fetched(Answer, frozen=True, tag=7):
-    """The message that a `FetchMessage` has taken."""
+    """The message returned by a `FetchMessage`."""
 
-    revoked: ClassVar[bool] = False  #: as in `MessageDelivery`: who fetches runs no tasks
+    revoked: ClassVar[bool] = False  #: see `MessageDelivery`; fetching clients run no tasks
     early: ClassVar[bool] = False
     ending: ClassVar[int] = 0
     may_begin: ClassVar[bool] = False
@@ -183,7 +185,7 @@ class Fetched(Answer, frozen=True, tag=7):
     queue: int
     id: int
     count: int
-    ready: int  #: messages that are left
+    ready: int  #: number of ready messages remaining
     exchange: str
     routing_key: str
     priority: int
@@ -194,38 +196,40 @@ class Fetched(Answer, frozen=True, tag=7):
 class Outcome(IntEnum):
     """How a consumer settles a message."""
 
-    ACK = 0  #: done, remove it
-    REQUEUE = 1  #: back to its place in the queue; the next delivery is a redelivery
-    DROP = 2  #: rejected, not to be delivered again: a dead letter where an exchange is for it
-    RELEASE = 3  #: the application never got it: back as if not delivered
-    BEGUN = 4  #: its work has begun and is not to be repeated; it makes room in the window
-    ENDED = 5  #: the work that had begun is over, remove the message
+    ACK = 0  #: acknowledge and remove the message
+    REQUEUE = 1  #: return the message to its position; the next delivery is a redelivery
+    DROP = 2  #: reject without requeuing; dead-lettered if the queue has an exchange for that
+    RELEASE = 3  #: return the message as undelivered, because the application never saw it
+    BEGUN = 4  #: the task started and must not be rerun; frees a slot in the prefetch window
+    ENDED = 5  #: the started task finished, so remove the message
 
 
 class Ending(IntEnum):
-    """Why a message is delivered although nobody is to work on it.
+    """Why a message is delivered for finalization instead of execution.
 
-    The consumer ends the task as Celery would: with a result, callbacks and its part of a chord.
+    The consumer finalizes the task as Celery would: it stores a result, calls the callbacks and
+    completes the task's part of a chord.
     """
 
-    REVOKED = 1  #: it was revoked, and others wait for the end of its group
-    LOST = 2  #: its worker went away after the work had begun
-    UNDELIVERABLE = 3  #: it came back too often; afterwards it is a dead letter
-    # The message of these has been removed from its queue, and the broker has made their record.
+    REVOKED = 1  #: the task was revoked, and other tasks depend on its group
+    LOST = 2  #: the worker was lost after the task had started
+    UNDELIVERABLE = 3  #: the delivery limit was exceeded; it then becomes a dead letter
+    # For the following reasons, the message has been removed from its queue and the broker has
+    # created the history record.
     EXPIRED = 4
-    DROPPED = 5  #: by a full queue
+    DROPPED = 5  #: dropped by a full queue
     PURGED = 6
     DELETED = 7
-    WITHDRAWN = 8  #: it was revoked
+    WITHDRAWN = 8  #: the task was revoked
     QUEUE_DELETED = 9
-    MERGED = 10  #: deduplication has merged it into another call
+    MERGED = 10  #: merged into another call by deduplication
 
 
 REMOVED: Final = int(Ending.EXPIRED)
-"""The lowest `Ending` of a removed message."""
+"""The lowest `Ending` that refers to a removed message."""
 
 DEAD_LETTER: Final = "dead letter"
-"""The detail of an `Ending` whose message is in other queues now."""
+"""The `Ending` detail for a message that was dead-lettered to other queues."""
 
 _WHY: Final[Mapping[int, str]] = {
     Ending.EXPIRED: "expired",
@@ -238,9 +242,10 @@ _WHY: Final[Mapping[int, str]] = {
 
 
 def why_ended(ending: int, detail: str) -> str:
-    """Return why a message was removed, for people.
+    """Return a human-readable reason for the removal of a message.
 
-    detail: who did it, if anybody; for a merged call, the id of the task that does its work.
+    `detail` names who removed it, if known. For a merged call, it is the id of the task that runs
+    instead.
     """
     if ending == Ending.MERGED:
         return f"merged into {detail}"
@@ -251,43 +256,45 @@ def why_ended(ending: int, detail: str) -> str:
 
 
 ENDS_TASKS: Final = "x-ends-tasks"
-"""An argument of a consumer that is a worker of Celery: it can end tasks for an `Ending`."""
+"""Consumer argument by which a Celery worker declares that it can finalize tasks (`Ending`)."""
 
 ENDS_TASKS_LOGGED: Final = "ends-tasks"
-"""The same argument in a shard's log. A node writes it only if all nodes know `Outcome.BEGUN`.
+"""The name of `ENDS_TASKS` in the log, written only if all nodes support `Outcome.BEGUN`.
 
-Nodes of earlier releases write `ENDS_TASKS` into the log as it came. It means nothing there,
-because their replicas would not follow it.
+Nodes of earlier releases copy `ENDS_TASKS` into the log unchanged. That name must have no effect
+there, because their replicas would not honor it.
 """
 
 ENDS_REMOVED: Final = "x-ends-removed-tasks"
-"""An argument of a worker's consumer: it can also end tasks whose messages were removed.
+"""Consumer argument by which a worker declares that it can also finalize removed tasks.
 
-It means nothing before `EndsBegin`. So nodes of all releases write it into the log as it came.
+It has no effect before `EndsBegin`, so nodes of every release can copy it into the log unchanged.
 """
 
 BEAT_DUE: Final = "beat_due"
-"""The header with the due time of a periodic task, in ISO 8601: `self.request.beat_due`."""
+"""Header with a periodic task's due time in ISO 8601, available as `self.request.beat_due`."""
 
 WORKER: Final = "x-worker"
-"""An argument of a consumer: the name of its worker, such as w1@web1."""
+"""Consumer argument with the name of the worker, such as w1@web1."""
 
 WORKER_LOGGED: Final = "worker-host-pid"
-"""The same with the worker's process, as a node writes it into a log if all nodes know workers."""
+"""Logged form of `WORKER` that adds the host and pid. It is written only if all nodes support
+it.
+"""
 
 
 class SettleMessages(ClientOperation, frozen=True, tag=7):
-    """Settle messages of one queue, see `Outcome`. Confirmed."""
+    """Settle messages from one queue with an `Outcome`. Confirmed."""
 
     shard: int
     queue: int
     outcome: int
     ids: Ids
-    ends: tuple[bytes, ...] = ()  #: for each id an encoded `TaskEnd`, or b""
+    ends: tuple[bytes, ...] = ()  #: an encoded `TaskEnd` or b"" for each id
 
 
 class Settle(ClientCommand, frozen=True, tag=14):
-    """Settle those of these messages of one queue that this session holds."""
+    """Settle messages from one queue, ignoring any that are not in flight to this session."""
 
     queue: int
     outcome: int
@@ -296,55 +303,58 @@ class Settle(ClientCommand, frozen=True, tag=14):
 
 
 class AttachSession(ClientOperation, frozen=True, tag=8):
-    """Tell a shard which of its deliveries the client has, after a `Resync` or a resume. Confirmed.
+    """Report the client's in-flight deliveries to a shard after a `Resync` or resume. Confirmed.
 
-    The shard's leader sends again what else is checked out to the session. It also sends
-    `Cancelled` for each consumer that the client names and the shard does not know any more.
+    The shard leader resends any other messages that are in flight to the session. It also sends
+    `Cancelled` for each listed consumer that no longer exists.
     """
 
     shard: int
     held: Pairs  #: (queue id, message id)
-    consumers: Ids = ()  #: of this shard, none that is being cancelled
+    consumers: Ids = ()  #: consumers on this shard, except those being canceled
 
 
 class Attach(ClientCommand, frozen=True, tag=15):
-    """Name the deliveries of this shard that the client has, and its consumers.
+    """Reconcile the client's deliveries and consumers with this shard.
 
-    All other deliveries are sent again. So is the end of a consumer that the client still names.
+    Unlisted deliveries are resent, as is the cancellation of any listed consumer that no longer
+    exists.
     """
 
     held: tuple[tuple[int, int], ...]  #: (queue, message id)
     consumers: tuple[int, ...] = ()
 
 
-# --- messages that wait -------------------------------------------------------------------
+# --- waiting messages ---------------------------------------------------------------------
 
-# Messages that wait are ready, scheduled or parked. Ids of other messages are ignored.
+# A waiting message is ready, scheduled or parked. Ids of other messages are ignored.
 
 
 class PurgeQueue(ClientOperation, frozen=True, tag=16):
-    """Remove the messages that wait in a queue, except parked ones. Reply: how many."""
+    """Remove a queue's ready and scheduled messages. Reply: the number removed."""
 
     name: str
 
 
 class Purge(ClientCommand, frozen=True, tag=17):
-    """Remove the ready and scheduled messages of a queue; those checked out stay. Replies how
-    many."""
+    """Remove a queue's ready and scheduled messages. Returns the number removed.
+
+    In-flight messages are not affected.
+    """
 
     queue: int
-    by: str = ""  #: who asks for it, for the ends of tasks
+    by: str = ""  #: who requested the purge, recorded in the tasks' final state
 
 
 class RemoveMessages(ClientOperation, frozen=True, tag=20):
-    """Remove messages that wait in a queue: ready, scheduled or parked. Reply: how many."""
+    """Remove ready, scheduled or parked messages from a queue. Reply: the number removed."""
 
     queue: str
     ids: Ids
 
 
 class Remove(ClientCommand, frozen=True, tag=20):
-    """Remove messages that wait in a queue. Replies how many."""
+    """Remove waiting messages from a queue. Returns the number removed."""
 
     queue: int
     ids: tuple[int, ...]
@@ -352,82 +362,83 @@ class Remove(ClientCommand, frozen=True, tag=20):
 
 
 class WakeMessages(ClientOperation, frozen=True, tag=21):
-    """Make scheduled or parked messages ready. Reply: how many."""
+    """Make scheduled or parked messages ready. Reply: the number of messages affected."""
 
     queue: str
     ids: Ids
 
 
 class Wake(ClientCommand, frozen=True, tag=21):
-    """Make scheduled and parked messages ready, each at its place. Replies how many."""
+    """Make scheduled or parked messages ready at their original positions. Returns the count."""
 
     queue: int
     ids: tuple[int, ...]
 
 
 class MoveMessages(ClientOperation, frozen=True, tag=22):
-    """Publish messages that wait in a queue again, and remove them there. Reply: how many.
+    """Republish waiting messages and remove them from their queue. Reply: the number moved.
 
-    A message that no queue takes goes back to its place.
+    An unroutable message returns to its original position.
     """
 
     queue: str
     ids: Ids
     exchange: str
-    routing_key: str | None = None  #: None: each message's own
+    routing_key: str | None = None  #: None: keep each message's routing key
 
 
 class Move(ClientCommand, frozen=True, tag=22):
-    """Publish messages that wait in a queue again, elsewhere. Replies how many."""
+    """Republish a queue's waiting messages to an exchange. Returns the number moved."""
 
     queue: int
     ids: tuple[int, ...]
     exchange: str
-    routing_key: str | None  #: None: each message's own
+    routing_key: str | None  #: None: keep each message's routing key
 
 
 class RevokeTasks(ClientOperation, frozen=True, tag=23):
-    """Remove the messages with these keys from all replicated queues. Reply: (removed, marked).
+    """Remove messages by task key from all replicated queues. Reply: (removed, marked).
 
-    Messages that are checked out are marked: if one comes back, it is dropped.
+    In-flight messages are marked instead, and are dropped if they are requeued.
     """
 
     keys: Ids  #: see `task_key`
 
 
 class Revoke(ClientCommand, frozen=True, tag=23):
-    """Remove the messages with these keys from the queues of the shard. Replies (removed, marked).
+    """Remove messages by task key from this shard's queues. Returns (removed, marked).
 
-    Messages that wait are removed. Those checked out are marked: if one comes back, it is dropped.
+    Waiting messages are removed. In-flight messages are marked, and are dropped if they are
+    requeued.
     """
 
     keys: tuple[int, ...]  #: see `protocol.task_key`
-    vhost: str | None = None  #: only in its queues; None: in all
+    vhost: str | None = None  #: restrict to this virtual host; None: all
     by: str = ""  #: as in `Purge`
 
 
 class Browse(ClientOperation, frozen=True, tag=26):
-    """Look at a page of a queue's messages. Reply: a `PageView`."""
+    """Browse a page of a queue's messages. Reply: a `PageView`."""
 
     queue: str
     state: str = "ready"
-    after: tuple[int, ...] | None = None  #: `next` of the page before
-    limit: int = 100  #: messages on the page
-    task: str = ""  #: only Celery messages of this task
+    after: tuple[int, ...] | None = None  #: `next` from the previous page
+    limit: int = 100  #: maximum number of messages on the page
+    task: str = ""  #: only Celery messages with this task name
     task_id: str = ""  #: only the Celery message with this id
-    older_ms: int = 0  #: only those published so long ago
-    ids: Ids = ()  #: only these, whatever their state
-    preview: int = 200  #: characters of the body
+    older_ms: int = 0  #: only messages that are at least this old
+    ids: Ids = ()  #: only these messages, regardless of their state
+    preview: int = 200  #: number of body characters to include
 
 
 class FindTasks(ClientOperation, frozen=True, tag=27):
-    """Find the messages of these tasks, in all replicated queues of the virtual host.
+    """Find the messages of the given tasks in all replicated queues of the virtual host.
 
     Reply: a list of (task id, queue, message id, state). Only messages published with
     `options["key"]` are found.
 
-    removed: also find removed messages whose tasks have no end yet. Their state is `ENDING`, and
-    their `Ending` and its detail follow.
+    With `removed`, the search includes removed messages that are pending finalization. Their state
+    is `ENDING`, followed by their `Ending` and its detail.
     """
 
     task_ids: tuple[str, ...]
@@ -437,26 +448,26 @@ class FindTasks(ClientOperation, frozen=True, tag=27):
 ENDING: Final = "ending"
 
 
-# --- a queue at its shard -----------------------------------------------------------------
+# --- queue lifecycle on its shard ---------------------------------------------------------
 
 
 class QueueCreate(Command, frozen=True, tag=30):
-    """Make a queue known to its shard. Nothing happens if the shard knows it already."""
+    """Create a queue on its shard, unless it already exists there."""
 
     queue: int
     flags: int
     arguments: Arguments | None
     settings: QueueSettings | None = None
-    topology: int = 0  #: the version of the topology from which the settings are
+    topology: int = 0  #: topology version that the settings come from
     vhost: str = ""
     name: str = ""
 
 
 class Configure(Command, frozen=True, tag=36):
-    """Change the settings of a queue, because a policy was set or deleted.
+    """Change a queue's settings after a policy was set or deleted.
 
-    topology: the version of the topology from which the settings are. The command is void if it is
-    older than that of the present settings.
+    `topology` is the topology version that the settings come from. The command is ignored if the
+    current settings are newer.
     """
 
     queue: int
@@ -465,19 +476,19 @@ class Configure(Command, frozen=True, tag=36):
 
 
 class Count(ClientCommand, frozen=True, tag=19):
-    """Replies (ready, consumers) of a queue, in order with the session's other operations."""
+    """Return a queue's (ready, consumers) counts, in order with the session's other operations."""
 
     queue: int
 
 
 class Retire(Command, frozen=True, tag=37):
-    """Let nobody use a queue any more, unless somebody uses it now. Shard 0 will then remove it."""
+    """Retire a queue unless it is in use. The metadata shard then removes it."""
 
     queue: int
 
 
 class QueueDrop(ClientCommand, frozen=True, tag=18):
-    """Delete the content and the consumers of a queue. Session 0: the broker itself asks."""
+    """Delete a queue's messages and consumers. Session 0 means that the broker requested it."""
 
     queue: int
     if_unused: bool = False
@@ -486,10 +497,9 @@ class QueueDrop(ClientCommand, frozen=True, tag=18):
 
 
 class Transferred(Command, frozen=True, tag=35):
-    """Transfers that are over: those in `done` are in all their queues, `unroutable` ones in
-    none."""
+    """Complete transfers: `done` reached all their queues, and `unroutable` reached none."""
 
-    done: tuple[int, ...]  #: numbers of transfers
+    done: tuple[int, ...]  #: transfer numbers
     unroutable: tuple[int, ...] = ()
 
 
@@ -497,22 +507,22 @@ class Transferred(Command, frozen=True, tag=35):
 
 
 class EndsBegin(Command, frozen=True, tag=38):
-    """From now on, tasks of the shard whose messages are removed get an end."""
+    """Enable finalization of the tasks whose messages are removed from this shard."""
 
 
 class EndsSort(Command, frozen=True, tag=39):
-    """Count removed messages of the queue with this name, and keep some of them for a worker."""
+    """Record a queue's removed tasks in the history, and keep those that a worker must finalize."""
 
     vhost: str
     name: str
     ids: tuple[int, ...]
-    ends: tuple[bytes, ...]  #: for each id an encoded `TaskEnd`, or b""
-    awaited: tuple[int, ...]  #: the ids of the tasks for which somebody may wait
-    message_bytes: int = 0  #: of all these messages; replicas sweep when enough can be freed
+    ends: tuple[bytes, ...]  #: an encoded `TaskEnd` or b"" for each id
+    awaited: tuple[int, ...]  #: ids of the tasks whose result may be awaited
+    message_bytes: int = 0  #: total message size; replicas sweep when enough can be freed
 
 
 class EndsWake(Command, frozen=True, tag=28):
-    """Let workers look for the results of merged calls."""
+    """Deliver merged calls to workers, which check whether their results are available."""
 
     vhost: str
     name: str
@@ -520,68 +530,68 @@ class EndsWake(Command, frozen=True, tag=28):
 
 
 class EndsForget(Command, frozen=True, tag=29):
-    """Give up the removed tasks that have waited for a worker since before this time."""
+    """Discard removed tasks that have been waiting for a worker since before `before_ms`."""
 
     vhost: str
     name: str
     before_ms: int
-    has_queue: bool = True  #: otherwise the marked messages go too
+    has_queue: bool = True  #: if false, marked messages are discarded too
 
 
-# --- messages that go to another queue ------------------------------------------------------
+# --- transfers between queues ---------------------------------------------------------------
 
 
 DEATHS: Final = "x-death"
-"""The header or option with the list of a message's deaths, in RabbitMQ's format."""
+"""Header or option that lists a message's dead-letter events, in RabbitMQ's format."""
 FAILED_TASKS: Final = "celery.failed"
-"""The queue in which workers keep Celery's tasks that failed for good. It has no consumer."""
+"""Queue in which workers store permanently failed Celery tasks. It has no consumers."""
 
 
 class Reason(str, Enum):
     """Why a message leaves its queue."""
 
-    EXPIRED = "expired"  #: it waited for longer than it may
-    REJECTED = "rejected"  #: a consumer rejected it for good
+    EXPIRED = "expired"  #: its time to live elapsed
+    REJECTED = "rejected"  #: a consumer rejected it without requeuing
     MAXLEN = "maxlen"  #: the queue was full
-    DELIVERY_LIMIT = "delivery_limit"  #: it came back too often
-    MOVED = "moved"  #: an operator or a client asked for it
+    DELIVERY_LIMIT = "delivery_limit"  #: it was requeued too many times
+    MOVED = "moved"  #: an operator or client moved it
 
     def __str__(self) -> str:
         return self.value
 
 
 class Transfer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message that leaves its queue for others, as its shard's leader has to publish it."""
+    """A message that has left its queue and that the shard leader must republish."""
 
     number: int  #: 1, 2, ... in the order in which messages left queues of this shard
-    queue: int  #: where it was
+    queue: int  #: source queue
     id: int
     priority: int
-    count: int  #: how often it was delivered
+    count: int  #: number of deliveries
     reason: Reason
-    exchange: str  #: where it goes; "" is the default exchange
-    key: str | None  #: None: the message's own routing key
-    at_ms: int  #: entry time
-    # The old state of a moved message. If no queue takes the message, it goes back to this state.
+    exchange: str  #: destination; "" is the default exchange
+    key: str | None  #: None: keep the message's routing key
+    at_ms: int  #: timestamp of the log entry
+    # The previous state of a moved message, which is restored if the message is unroutable.
     due_ms: int | None = None
     expires_ms: int | None = None
     parked: Reason | None = None
-    # Stored here because the queue may be deleted before somebody asks for them.
+    # Copied here because the queue may be deleted before the transfer is published.
     vhost: str = ""
     name: str = ""
 
 
-# --- what a machine shows of its messages -------------------------------------------------
+# --- message states reported by the state machine -----------------------------------------
 
 
 class MessageState(str, Enum):
-    """The state of a message. In each queue it is in one state at a time."""
+    """The state of a message in a queue. A message in several queues has a state in each."""
 
-    READY = "ready"  #: it waits for a consumer
-    SCHEDULED = "scheduled"  #: it waits for its due time
-    CHECKED_OUT = "checked_out"  #: a session holds it
-    PARKED = "parked"  #: dead, and no exchange takes it; it stays until somebody decides
-    DEPARTING = "departing"  #: on its way to another queue
+    READY = "ready"  #: waiting for a consumer
+    SCHEDULED = "scheduled"  #: waiting for its due time
+    CHECKED_OUT = "checked_out"  #: in flight to a session
+    PARKED = "parked"  #: a dead letter with no destination, kept until it is retried or removed
+    DEPARTING = "departing"  #: being transferred to another queue
 
     def __str__(self) -> str:
         return self.value
@@ -589,11 +599,11 @@ class MessageState(str, Enum):
 
 STATES: Final = tuple(state.value for state in MessageState)
 STATE_TEXTS: Final = {"checked_out": "checked out", "parked": "dead"}
-"""What people read, where it is not the same."""
+"""Display names of the states whose name differs from their value."""
 
 
 class QueueTally(msgspec.Struct, frozen=True, array_like=True):
-    """How many messages a queue has in each state."""
+    """The number of messages in each state in a queue."""
 
     ready: int = 0
     scheduled: int = 0
@@ -601,30 +611,30 @@ class QueueTally(msgspec.Struct, frozen=True, array_like=True):
     parked: int = 0
     departing: int = 0
     consumers: int = 0
-    oldest_id: int = 0  #: of the messages that are ready; 0: none is
-    ready_bytes: int | None = None  #: None: not counted, as the queue has no limit in bytes
-    unended: int = 0  #: tasks that only need an end; they are in none of the states
+    oldest_id: int = 0  #: id of the oldest ready message; 0: none
+    ready_bytes: int | None = None  #: None: not tracked, because the queue has no byte limit
+    unended: int = 0  #: tasks pending finalization, which are not counted in any state
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True):
-    """A message in a queue, as one sees it without taking it."""
+    """A read-only view of a message's state in a queue."""
 
     id: int
     state: MessageState
     priority: int
-    count: int = 0  #: how often it has been delivered
-    due_ms: int | None = None  #: when a scheduled message will be ready
-    expires_ms: int | None = None  #: when it will be gone, unless it is checked out then
-    session: int = 0  #: who holds it ...
-    consumer: int = 0  #: ... and as which consumer; -1: fetched; -2: the work has begun
-    since: int = 0  #: the index of the entry that delivered it: its token
-    reason: Reason | None = None  #: why it is parked or leaves
-    revoked: bool = False  #: it waits for a consumer to say so: see `AWAITED`
-    lost: bool = False  #: its worker went away, and it waits for a consumer to say so
+    count: int = 0  #: number of deliveries
+    due_ms: int | None = None  #: when a scheduled message becomes ready
+    expires_ms: int | None = None  #: when the message expires, unless it is in flight then
+    session: int = 0  #: session to which the message is in flight
+    consumer: int = 0  #: consumer in that session; -1: fetched; -2: the task has started
+    since: int = 0  #: index of the entry that delivered it, which is its fencing token
+    reason: Reason | None = None  #: why it is parked or departing
+    revoked: bool = False  #: revoked, and waiting for a consumer to finalize it; see `AWAITED`
+    lost: bool = False  #: its worker was lost, and it is waiting for a consumer to finalize it
 
     @property
     def cursor(self) -> tuple[int, ...]:
-        """The place of the message in the order of its state. The next page begins behind it."""
+        """The message's sort position within its state. The next page starts after it."""
         match self.state:
             case MessageState.READY:
                 return self.priority, self.id
@@ -634,10 +644,11 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
                 return (self.id,)
 
 
-# --- what people see ----------------------------------------------------------------------
+# --- inspection ---------------------------------------------------------------------------
 
-# Plain data: the shard's leader fills it, msgpack carries it to the client, JSON to people. Times
-# are Unix time in ms; those of the past are those of entries, exact to about a second.
+# Views are plain data, produced by the shard leader, sent to the client as msgpack and shown as
+# JSON. Timestamps are Unix time in ms. Past timestamps come from log entries and are accurate to
+# about a second.
 #
 #     Browse    -> BrowseQuestion -> the queue's shard -> PageView of MessageViews
 #     FindTasks -> FindQuestion   -> every queue shard -> (key, queue, id, state) of each message
@@ -646,45 +657,45 @@ class Seen(msgspec.Struct, frozen=True, array_like=True):
 BROWSE: Final = "browse"
 FIND: Final = "find"
 COUNT: Final = "count"
-"""The kinds of these questions."""
+"""Query kinds of `BrowseQuestion`, `FindQuestion` and `CountQuestion`."""
 
 LIMIT_MAX: Final = 1000
-"""Messages on one page."""
+"""Maximum number of messages on a page."""
 
 LOOKED_MAX: Final = 1000
-"""Most messages looked at for one page, including those that a filter excludes."""
+"""Maximum number of messages scanned for one page, including messages that are filtered out."""
 
 PREVIEW_MAX: Final = 65_536
-"""Most characters of a body that are shown."""
+"""Maximum number of characters in a body preview."""
 
 CHOSEN_MAX: Final = 10_000
-"""Most messages that one operation removes, wakes or moves."""
+"""Maximum number of messages that one operation removes, wakes or moves."""
 
 TASKS_MAX: Final = 64
-"""Most tasks that one operation searches for."""
+"""Maximum number of tasks that one operation searches for."""
 
 REVOKED_MAX: Final = 1000
-"""Most tasks that one operation revokes."""
+"""Maximum number of tasks that one operation revokes."""
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
-    """The session that has a message checked out."""
+    """The session to which a message is in flight."""
 
     session: int
-    consumer: int  #: -1: it was fetched
-    node: str = ""  #: that serves the session; "" when it has just ended
-    host: str = ""  #: as the client says
+    consumer: int  #: -1: the message was fetched
+    node: str = ""  #: node that serves the session; "" if the session has just closed
+    host: str = ""  #: as reported by the client
     pid: str = ""
     since_ms: int = 0  #: Unix time of the delivery
 
 
 class Moment(msgspec.Struct, frozen=True, kw_only=True):
-    """An event in the life of a message."""
+    """An event in a message's timeline."""
 
     what: str  #: published, scheduled, due, delivered, died, checked_out, parked, ready, departing
-    at_ms: int | None = None  #: Unix time; None: not known
-    text: str = ""  #: for people
-    is_now: bool = False  #: it is how the message is; `at_ms` is when somebody has looked
+    at_ms: int | None = None  #: Unix time; None: unknown
+    text: str = ""  #: human-readable description
+    is_now: bool = False  #: this is the current state, and `at_ms` is the time of the query
 
 
 class MessageView(msgspec.Struct, frozen=True, kw_only=True):
@@ -694,46 +705,45 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     id: int
     state: str  #: ready, scheduled, checked_out, parked, departing
     priority: int
-    deliveries: int  #: so far
+    deliveries: int  #: number of deliveries so far
     published_ms: int
     age_ms: int
     exchange: str
     routing_key: str
-    bytes: int  #: of the payload
-    due_ms: int | None = None  #: of a scheduled message
+    bytes: int  #: payload size
+    due_ms: int | None = None  #: set for scheduled messages
     expires_ms: int | None = None
-    holder: Holder | None = None  #: of one that is checked out
-    token: int = 0  #: its fencing token, while it is checked out
-    reason: str = ""  #: why it is parked or leaves
-    revoked: bool = False  #: its task was; the next worker says so to those who wait for its group
-    task: str = ""  #: Celery's name of the task; "" when it is none
+    holder: Holder | None = None  #: set for in-flight messages
+    token: int = 0  #: fencing token of an in-flight message
+    reason: str = ""  #: why it is parked or departing
+    revoked: bool = False  #: the task was revoked; the next worker finalizes it for its group
+    task: str = ""  #: Celery task name; "" if the message is not a task
     task_id: str = ""
-    headers: dict[str, Any] = {}  #: long ones are cut
+    headers: dict[str, Any] = {}  #: long values are truncated
     properties: dict[str, Any] = {}
-    body: str = ""  #: the first characters of it; bytes that are no text are shown as \\xNN
+    body: str = ""  #: start of the body; bytes that are not valid text appear as \\xNN
     body_bytes: int = 0
     deaths: list[dict[str, Any]] = []  #: RabbitMQ's x-death list, newest first
-    timeline: list[Moment] = []  #: oldest first; the last one is now
-    running: bool = False  #: a worker runs its task, which is not to run again
-    lost: bool = (
-        False  #: that worker went away; the next one says so to those who wait for the task
-    )
+    timeline: list[Moment] = []  #: oldest first; the last event is the current state
+    running: bool = False  #: a worker is running the task, which will not be redelivered
+    lost: bool = False  #: the worker was lost; the next worker finalizes the task
 
 
 class PageView(msgspec.Struct, frozen=True, kw_only=True):
-    """A page of a queue's messages, and where the next page begins.
+    """A page of a queue's messages, with a cursor for the next page.
 
-    A page may be empty and have a next one: a filter found nothing among the messages looked at.
-    `next` is a place in the queue's order. So a message that stays in the queue is shown once.
+    An empty page can still have a next page, if the filter excluded every message that was scanned.
+    `next` is a position in the queue's order, so a message that stays in the queue appears exactly
+    once.
     """
 
     messages: list[MessageView]
-    next: tuple[int, ...] | None = None  #: None: there are no more
-    looked: int = 0  #: messages looked at, including those that a filter excluded
+    next: tuple[int, ...] | None = None  #: None: last page
+    looked: int = 0  #: number of messages scanned, including those that were filtered out
 
 
 class BrowseQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """`Browse`, as the queue's shard is asked."""
+    """The query that `Browse` sends to the queue's shard."""
 
     queue: int
     name: str
@@ -748,17 +758,17 @@ class BrowseQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CountQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """Ask how many ready messages and consumers a queue of the shard has."""
+    """A query for a queue's number of ready messages and consumers."""
 
     queue: int
     name: str
 
 
 class FindQuestion(msgspec.Struct, frozen=True, array_like=True):
-    """Ask which messages of the shard have one of these keys."""
+    """A query for the messages on a shard that have one of these task keys."""
 
     keys: tuple[int, ...]
-    removed_in: str | None = None  #: a virtual host: see `FindTasks.removed`
+    removed_in: str | None = None  #: virtual host whose removed tasks to include; see `FindTasks`
 
 
 _ConsumerOperation: TypeAlias = Consume | CreditConsumer | Cancel | SettleMessages | AttachSession
@@ -785,4 +795,4 @@ QUEUE_CHANGES: Final[Mapping[type[ClientOperation], type[MessageCommand]]] = {
     WakeMessages: Wake,
     MoveMessages: Move,
 }
-"""Operation on a queue or a consumer -> its command, which has the queue's id, not its name."""
+"""Maps each queue or consumer operation to its command, which identifies the queue by id."""

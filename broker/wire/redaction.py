@@ -23,8 +23,10 @@ _QUERY_PASSWORD: Final = re.compile(
 
 
 def redact(text: str) -> str:
-    """Return the text without passwords in URLs and without the arguments that Celery adds to
-    `MaxRetriesExceededError`. Call it before truncating, which could cut off a URL's `@`."""
+    """Mask passwords in URLs and remove the arguments from `MaxRetriesExceededError` messages.
+
+    Call this before truncating the text, which could cut off a URL's `@`.
+    """
     text = _RETRY_ARGUMENTS.sub(r"\1", text)
     text = _URL_PASSWORD.sub(rf"\1{MASK}", text)
     return _QUERY_PASSWORD.sub(rf"\1{MASK}", text)

@@ -1,9 +1,9 @@
-"""The protocol for results: values by key, counters and chords.
+"""Protocol for the result store: values, counters and chords.
 
-An operation stands beside the command that it becomes. In operations, `key` and `group` are names
-in the session's virtual host, of 1 to `key_bytes_max` bytes. In commands, these names and those of
-a chord's parts are digests of 15 bytes (see `broker.results.routes`). `ttl_ms` is a time to live in
-ms of entry time; 0 means none.
+Each operation is defined next to its command. In operations, `key` and `group` are names of 1 to
+`key_bytes_max` bytes in the session's virtual host. In commands, these names and the names of chord
+parts are 15-byte digests (see `broker.results.routes`). `ttl_ms` is a time to live, measured in log
+time, where 0 means no expiry.
 """
 
 from __future__ import annotations
@@ -26,50 +26,56 @@ class ToResults(Command, frozen=True):
 
 
 class PutResult(OnResult, frozen=True, tag=30):
-    """Store a value under a key. Reply: whether it was stored; False if a final value stays."""
+    """Store a value under a key. Reply: True, or False if an existing final value was kept."""
 
     carries: ClassVar[bool] = True
     key: str
     value: bytes
     ttl_ms: int = 0
     final: bool = False
-    unless_final: bool = True  #: False: also over a final value
+    unless_final: bool = True  #: False: overwrite even a final value
 
 
 class ResultPut(ToResults, ClientCommand, frozen=True, tag=110):
-    """Store a value under a key. Replies False if a final value stays, otherwise True."""
+    """Store a value under a key. Returns True, or False if an existing final value was kept."""
 
     carries: ClassVar[bool] = True
     key: bytes
     ttl_ms: int
     final: bool
-    unless_final: bool  #: whether a final value that is there stays
+    unless_final: bool  #: whether to keep an existing final value
     value: bytes  #: opaque to the broker
-    is_of_task: bool = False  #: a full store may evict it
+    is_of_task: bool = False  #: a task result, which a full store may evict
 
 
 class DeleteResult(OnResult, frozen=True, tag=31):
-    """Delete the value of a key. Reply: whether there was one."""
+    """Delete the value of a key. Reply: whether the value existed."""
 
     key: str
 
 
 class ResultDelete(ToResults, ClientCommand, frozen=True, tag=111):
-    """Delete the value of a key. Replies whether there was one."""
+    """Delete the value of a key. Returns whether the value existed."""
 
     key: bytes
 
 
 class IncrementResult(OnResult, frozen=True, tag=32):
-    """Add to a counter. Reply: its new number. The value of a counter is this number in decimal."""
+    """Increment a counter. Reply: the new count.
+
+    Reading the key returns the count as a decimal string.
+    """
 
     key: str
     by: int = 1
-    ttl_ms: int = 0  #: 0: as it was
+    ttl_ms: int = 0  #: 0: unchanged
 
 
 class ResultIncrement(ToResults, ClientCommand, frozen=True, tag=112):
-    """Add to a counter, which begins at 0. Replies the new number. ttl_ms 0: as it was."""
+    """Increment a counter, which starts at 0. Returns the new count.
+
+    A `ttl_ms` of 0 leaves the expiry unchanged.
+    """
 
     key: bytes
     by: int
@@ -77,36 +83,34 @@ class ResultIncrement(ToResults, ClientCommand, frozen=True, tag=112):
 
 
 class ExpireResult(OnResult, frozen=True, tag=33):
-    """Change the time to live of a value. Reply: whether there is a value."""
+    """Change the time to live of a value. Reply: whether the value exists."""
 
     key: str
     ttl_ms: int
 
 
 class ResultExpire(ToResults, ClientCommand, frozen=True, tag=113):
-    """Change the time to live of a value. Replies whether there is a value."""
+    """Change the time to live of a value. Returns whether the value exists."""
 
     key: bytes
     ttl_ms: int
 
 
 class GetResults(ClientOperation, frozen=True, tag=34):
-    """Read the values of keys. Reply: for each key its value, None, or 0.
+    """Read the values of keys. Reply: the value, None or 0 for each key.
 
-    0 means that there was no more room: ask for this key again.
+    0 means that the value did not fit in the response and must be requested again.
     """
 
     keys: Keys
 
 
 class WatchResults(ClientOperation, frozen=True, tag=35):
-    """Watch keys for new values. Reply: for each key (shard, term, id, value).
+    """Watch keys for new values. Reply: (shard, term, id, value) for each key.
 
-    Values are as for `GetResults`.
-
-    From then on a `Stored` comes for each value that is stored under these keys. This ends if the
-    shard's leader is not that of `term` any more, or if a link was lost. After a `Resync` of the
-    shard, send this operation again.
+    The values are as in `GetResults`. Afterward, the client receives a `Stored` for each value that
+    is stored under these keys. The watch ends when the leader of `term` is replaced or a connection
+    is lost, so resend this operation after a `Resync` for the shard.
     """
 
     keys: Keys
@@ -117,12 +121,12 @@ class Stored(Answer, frozen=True, tag=11):
 
     shard: int
     key: str
-    id: int  #: grows with each value of the key
+    id: int  #: increases with each new value of the key
     value: bytes
 
 
 class UnwatchResults(ClientOperation, frozen=True, tag=36):
-    """End what `WatchResults` with lower seqs began. Confirmed."""
+    """Cancel the watches that `WatchResults` operations with lower seqs created. Confirmed."""
 
     keys: Keys
 
@@ -131,38 +135,38 @@ class UnwatchResults(ClientOperation, frozen=True, tag=36):
 
 
 class StartChord(OnResult, frozen=True, tag=37):
-    """Begin a chord. Reply: its (count, size | None, claimed, ended)."""
+    """Start a chord. Reply: its progress as (count, size | None, claimed, ended)."""
 
     group: str
     size: int = 0  #: 0: not known yet
-    ttl_ms: int = 0  #: of the whole chord; 0: as it was
+    ttl_ms: int = 0  #: applies to the whole chord; 0: unchanged
 
 
 class ChordStart(ToResults, ClientCommand, frozen=True, tag=114):
-    """Set how many parts a chord has. A chord that has ended begins anew. Replies its progress."""
+    """Set the number of parts in a chord, restarting it if it has ended. Returns its progress."""
 
     group: bytes
     size: int  #: 0: not known yet
-    ttl_ms: int  #: of the whole chord, from here on; 0: as it was
+    ttl_ms: int  #: applies to the whole chord, starting now; 0: unchanged
 
 
 class AddChordPart(OnResult, frozen=True, tag=38):
     """Add a part to a chord. Reply: as for `StartChord`.
 
-    `claimed` means that this session, and no other, has to go on with the chord's values.
+    `claimed` means that this session alone is responsible for completing the chord.
     """
 
     carries: ClassVar[bool] = True
     group: str
     part: str
     value: bytes
-    index: int = -1  #: its place among the values; -1: behind those that have one
+    index: int = -1  #: position among the values; -1: after all values that have an index
     size: int = 0
     ttl_ms: int = 0
 
 
 class ChordPart(ToResults, ClientCommand, frozen=True, tag=115):
-    """Add a part to a chord, unless it has a part of this name. Replies its progress."""
+    """Add a part to a chord, unless a part with this name exists. Returns the chord's progress."""
 
     carries: ClassVar[bool] = True
     group: bytes
@@ -174,8 +178,7 @@ class ChordPart(ToResults, ClientCommand, frozen=True, tag=115):
 
 
 class GrowChord(OnResult, frozen=True, tag=41):
-    """Let a chord have one part more than its size. A name counts once. Reply: as for
-    `StartChord`."""
+    """Increase a chord's size by one, at most once per part name. Reply: as for `StartChord`."""
 
     group: str
     part: str
@@ -183,7 +186,7 @@ class GrowChord(OnResult, frozen=True, tag=41):
 
 
 class ChordGrow(ToResults, ClientCommand, frozen=True, tag=117):
-    """Let a chord have one part more than its size. A name counts once. Replies its progress."""
+    """Increase a chord's size by one, at most once per part name. Returns the chord's progress."""
 
     group: bytes
     part: bytes
@@ -191,23 +194,24 @@ class ChordGrow(ToResults, ClientCommand, frozen=True, tag=117):
 
 
 class GetChordValues(OnResult, frozen=True, tag=39):
-    """Read some of a chord's values, in order. Reply: (values, where to go on or None)."""
+    """Read a page of a chord's values, in order. Reply: (values, next `start` or None)."""
 
     group: str
     start: int = 0
     progress: bool = False
-    """Reply no values, but ([], None, progress): as for `StartChord`, or None without a chord.
-    Nodes of earlier versions reply values."""
+    """Return ([], None, progress) instead of values. The progress is as in `StartChord`, or None if
+    the chord does not exist. Nodes of earlier versions ignore this flag and return values.
+    """
 
 
 class EndChord(OnResult, frozen=True, tag=40):
-    """End a chord and drop its values. Reply: None. That it has ended is remembered for its ttl."""
+    """End a chord and drop its values. Reply: None. A tombstone remains for the chord's TTL."""
 
     group: str
 
 
 class ChordEnd(ToResults, ClientCommand, frozen=True, tag=116):
-    """End a chord and drop its values. That it has ended is remembered for its ttl."""
+    """End a chord and drop its values. A tombstone remains for the chord's TTL."""
 
     group: bytes
 
@@ -220,17 +224,18 @@ class ResultsEvict(ToResults, frozen=True, tag=140):
 
 
 class ResultsSeal(ToResults, frozen=True, tag=141):
-    """Move results from memory into a block, which is this command. See `broker.results.archive`.
+    """Move results from memory into an archive block, whose data is stored in this command.
 
-    A slot stays vacant if its record has changed since the leader read it.
+    A slot stays vacant if its record has changed since the leader read it. See
+    `broker.results.archive`.
     """
 
-    keys: bytes  #: the digest of each slot, joined
+    keys: bytes  #: the concatenated digests of all slots
     records: bytes
     value: bytes  #: the values, in compressed pages
     stale: tuple[int, ...]  #: slots that stay vacant in any case
     skipped: bytes  #: digests of results that stay in memory permanently
-    fingerprints: bytes  #: of the keys, for the index
+    fingerprints: bytes  #: key fingerprints for the index
 
 
 class ResultRecall(ToResults, frozen=True, tag=142):
@@ -261,4 +266,4 @@ RESULT_CHANGES: Final[Mapping[type[ClientOperation], type[ResultCommand]]] = {
     GrowChord: ChordGrow,
     EndChord: ChordEnd,
 }
-"""Operation on results -> its command, which has digests instead of names."""
+"""Maps each result operation to its command, which uses digests instead of names."""

@@ -1,38 +1,38 @@
-"""Settings of queues and options of single messages, with the checks of their values.
+"""Parsing and validation of queue settings and per-message options.
 
-A queue's settings come from its arguments and from the policy that matches it:
+A queue's settings come from its arguments and from the matching policy:
 
-argument, in a policy without `x-`   value                                    when both say it
-x-message-ttl                        ms, from 0                               the smaller
-x-expires                            ms, from 1                               the smaller
-x-max-length                         ready messages, from 0                   the smaller
-x-max-length-bytes                   bytes of ready messages, from 0          the smaller
-x-delivery-limit                     returns, from 0                          the smaller
+argument (policy: without `x-`)      value                                    if both are set
+x-message-ttl                        ms, at least 0                           the smaller
+x-expires                            ms, at least 1                           the smaller
+x-max-length                         ready messages, at least 0               the smaller
+x-max-length-bytes                   bytes of ready messages, at least 0      the smaller
+x-delivery-limit                     requeues, at least 0                     the smaller
 x-overflow                           drop-head, reject-publish(-dlx)          the argument
 x-dead-letter-exchange               name, "" is the default exchange         the argument
-x-dead-letter-routing-key            key                                      the argument
-x-deduplication-window               ms, from 0                               the argument
+x-dead-letter-routing-key            routing key                              the argument
+x-deduplication-window               ms, at least 0                           the argument
 x-single-active-consumer             true or false                            not in a policy
 x-max-priority                       1 to 255; above 9 means 9                not in a policy
 paused, only in a policy             true or false
 x-running, x-rate and others         see `key_limits.py`
 
-Any other argument is kept and shown, but has no effect. In a policy it is an error. RabbitMQ 4 has
-values that mean "no limit": `without_unlimited` leaves them out.
+Any other argument is stored and displayed but has no effect, whereas an unknown policy setting is
+an error. `without_unlimited` removes the values that mean "no limit" in RabbitMQ 4.
 
-The options of a message are in `Publish.options`:
+Message options are passed in `Publish.options`:
 
-    ttl_ms         int, how long the message may wait to be delivered
-    dead_ttl_ms    int, the same, but only in queues that make it a dead letter then; in others
-                   consumers get the message however late, and decide
-    not_before_ms  int, Unix time before which nobody gets the message
-    dedup_id       str, each queue takes only one message with this id within the window
-    dedup_ms       int, that window; without it the queue's own window applies
-    dedup_task     str, the id of its task: a node adds it, so that merged calls get its result
+    ttl_ms         int, how long the message may wait for delivery
+    dead_ttl_ms    int, like ttl_ms, but only in queues that dead-letter expired messages; other
+                   queues deliver the message regardless of its age and let the consumer decide
+    not_before_ms  int, Unix time before which the message is not delivered
+    dedup_id       str, each queue accepts only one message with this id within the window
+    dedup_ms       int, the deduplication window; defaults to the queue's window
+    dedup_task     str, the task id, added by the node so that merged calls get its result
     key            int, 0 to 2^64 - 1, see `task_key`
 
-Any other option is passed on as it is. Routers refuse wrong values before they get into a log. A
-wrong value that is in a log nevertheless is ignored.
+Any other option is passed through unchanged. Routers reject invalid values before they reach the
+log, and an invalid value that is in the log anyway is ignored.
 """
 
 from __future__ import annotations
@@ -51,20 +51,21 @@ from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 PRIORITY_MAX = 9
 DEDUP_MS = 300_000
 NUMBER_MAX = (1 << 53) - 1
-"""The largest number in any setting. JSON carries it exactly; in milliseconds it is 285,000
-years."""
+"""Maximum value of any numeric setting. JSON represents it exactly, and in milliseconds it is
+285,000 years.
+"""
 
 
 NAME_SHOWN = 64
-"""Most characters of an unknown name in a refusal, because refusals are remembered."""
+"""Maximum length of an unknown name quoted in a rejection, because rejections are stored."""
 
 
 class Overflow(IntEnum):
-    """What a queue does at its own limit."""
+    """What a queue does when it reaches its length limit."""
 
     DROP_HEAD = 0  #: drop the oldest message of the lowest priority
-    REJECT_PUBLISH = 1  #: refuse the new message
-    REJECT_PUBLISH_DLX = 2  #: refuse the new message, and make it a dead letter
+    REJECT_PUBLISH = 1  #: reject the new message
+    REJECT_PUBLISH_DLX = 2  #: reject the new message and dead-letter it
 
 
 OVERFLOWS = {
@@ -75,25 +76,25 @@ OVERFLOWS = {
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True):
-    """How a queue treats its messages; None is no limit."""
+    """The effective settings of a queue. None means unlimited."""
 
-    ttl_ms: int | None = None  #: of a message that is ready
-    expires_ms: int | None = None  #: of the queue, unused
-    length_max: int | None = None  #: ready messages
-    bytes_max: int | None = None  #: of ready messages
+    ttl_ms: int | None = None  #: time to live of a ready message
+    expires_ms: int | None = None  #: idle time after which the queue is deleted
+    length_max: int | None = None  #: maximum number of ready messages
+    bytes_max: int | None = None  #: maximum total size of the ready messages
     overflow: int = Overflow.DROP_HEAD
     dead_exchange: str | None = None  #: "" is the default exchange
-    dead_key: str | None = None  #: None: the message's own routing key
-    delivery_limit: int | None = None  #: returns that a message survives
+    dead_key: str | None = None  #: None: keep the message's routing key
+    delivery_limit: int | None = None  #: maximum number of times that a message is requeued
     single_active: bool = False
     priority_max: int = PRIORITY_MAX
-    dedup_ms: int = DEDUP_MS  #: how long a `dedup_id` is remembered; 0: not at all
-    paused: bool = False  #: the queue takes messages and delivers none
-    limits: KeyLimits | None = None  #: on running tasks and their starts
+    dedup_ms: int = DEDUP_MS  #: deduplication window; 0: disabled
+    paused: bool = False  #: the queue accepts messages but does not deliver them
+    limits: KeyLimits | None = None  #: concurrency and rate limits
 
 
 class _Number(NamedTuple):
-    """A whole number within bounds."""
+    """The inclusive bounds and the unit of an integer setting."""
 
     least: int
     most: int
@@ -101,13 +102,13 @@ class _Number(NamedTuple):
 
 
 class _Rule(NamedTuple):
-    """The rule for one setting: its field, its values, and how argument and policy are combined."""
+    """The definition of a setting: its field, valid values and precedence."""
 
     field: str
     values: type[str] | type[bool] | tuple[str, ...] | _Number
     in_policies: bool = True
     in_arguments: bool = True
-    smaller: bool = False  #: the smaller one of argument and policy applies; otherwise the argument
+    smaller: bool = False  #: the smaller of argument and policy wins; otherwise the argument
 
 
 _COUNT = _Number(0, NUMBER_MAX)
@@ -126,35 +127,34 @@ RULES: Mapping[str, _Rule] = {
     "max-priority": _Rule("priority_max", _Number(1, 255), in_policies=False),
     "paused": _Rule("paused", bool, in_arguments=False),
 }
-"""By the name in a policy. A queue's argument has `x-` before this name."""
+"""Rules by policy setting name. Queue arguments have the prefix `x-`."""
 
 POLICY_SETTINGS = (*(name for name, rule in RULES.items() if rule.in_policies), *KEY_SETTINGS)
-"""All settings of a policy for queues."""
+"""Names of all policy settings for queues."""
 POLICY_NUMBERS = tuple(
     name
     for name in POLICY_SETTINGS
     if name in KEY_NUMBERS or (name in RULES and isinstance(RULES[name].values, _Number))
 )
-"""Settings of a policy whose value is a number."""
+"""Names of the numeric policy settings."""
 POLICY_FLAGS = tuple(
     name for name, rule in RULES.items() if rule.in_policies and rule.values is bool
 )
-"""Settings of a policy whose value is true or false."""
+"""Names of the boolean policy settings."""
 
 _DEFAULTS = QueueSettings()
 _OVERFLOW_NAMES = {value: name for name, value in OVERFLOWS.items()}
 
 
 _UNLIMITED: Mapping[str, int] = {"x-delivery-limit": -1, "x-max-priority": 0}
-"""Arguments with which queues of RabbitMQ do without a limit that they have here only if they ask
-for it."""
+"""Argument values that disable a limit in RabbitMQ. In RaftMQ, these limits are off by default."""
 
 
 def without_unlimited(arguments: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """Return a queue's arguments without those that only turn a limit off; None if none are left.
+    """Return a queue's arguments without those that only disable a limit, or None if none remain.
 
-    This happens before a declaration gets into a log. `settings_of` refuses such values, and must
-    go on doing so: it decides in `apply`, and nodes of two versions have to decide the same.
+    This runs before a declaration reaches the log. `settings_of` must keep rejecting such values,
+    because it runs in `apply`, where nodes of different versions have to reach the same decision.
     """
     left = {
         name: value
@@ -167,11 +167,10 @@ def without_unlimited(arguments: Mapping[str, Any] | None) -> dict[str, Any] | N
 def settings_of(
     arguments: Mapping[str, object] | None, policy: Mapping[str, object] | None = None
 ) -> QueueSettings | str:
-    """Return the settings, or what is wrong with an argument. The text is the same on every
-    replica.
+    """Combine a queue's declared arguments with its policy's settings.
 
-    arguments: those of the queue's declaration. policy: the settings of the policy that applies to
-    the queue.
+    Return the effective settings, or an error message if a value is invalid. The message is
+    identical on every replica.
     """
     arguments = arguments or {}
     values: dict[str, Any] = {}
@@ -204,10 +203,10 @@ def described(settings: QueueSettings) -> dict[str, int | str | bool]:
 
 
 def setting_fault(name: str, value: object) -> str:
-    """Return what is wrong with one setting of a policy for queues; "" if nothing is."""
+    """Return an error message for an invalid queue policy setting, or "" if it is valid."""
     rule = RULES.get(name)
     if rule is None or not rule.in_policies:
-        # The text is part of a shard's state: it names the settings of the first version.
+        # This message is replicated state, so it lists only the settings of the first version.
         known = ", ".join(
             name for name, rule in RULES.items() if rule.in_policies and rule.in_arguments
         )
@@ -218,9 +217,10 @@ def setting_fault(name: str, value: object) -> str:
 
 
 def unknown_setting(settings: Iterable[str]) -> str:
-    """Return what is wrong with the first setting that no policy for queues has; "" if none is.
+    """Return an error message for the first unknown queue policy setting, or "".
 
-    Routers refuse it before it gets into a log. So this text may name settings of any version.
+    Routers run this check before the command reaches the log, so the message may list the settings
+    of any version.
     """
     for name in settings:
         if name not in POLICY_SETTINGS:
@@ -232,7 +232,7 @@ def unknown_setting(settings: Iterable[str]) -> str:
 
 
 def _fault(rule: _Rule, value: object) -> str:
-    """Return what is wrong with a value; "" if nothing is."""
+    """Return an error message if `value` violates `rule`, or "" if it is valid."""
     values = rule.values
     if isinstance(values, _Number):
         if type(value) is not int:
@@ -250,7 +250,7 @@ def _fault(rule: _Rule, value: object) -> str:
 
 
 def _value(rule: _Rule, value: object) -> object:
-    """Return a valid value in the form that `QueueSettings` has."""
+    """Convert a valid value to its representation in `QueueSettings`."""
     if rule.field == "overflow":
         return int(OVERFLOWS[str(value)])
     if rule.field == "priority_max":
@@ -259,7 +259,7 @@ def _value(rule: _Rule, value: object) -> object:
     return value
 
 
-# --- what a message asks for itself -------------------------------------------------------
+# --- message options ----------------------------------------------------------------------
 
 _NUMBERS: Mapping[str, int] = {
     "ttl_ms": NUMBER_MAX,
@@ -268,11 +268,11 @@ _NUMBERS: Mapping[str, int] = {
     "dedup_ms": NUMBER_MAX,
     "key": (1 << 64) - 1,
 }
-"""Option -> its largest value."""
+"""Maximum value of each numeric option."""
 
 
 def options_fault(options: Mapping[str, object], name_bytes_max: int) -> str:
-    """Return what is wrong, with the name of the option; "" if nothing is."""
+    """Return an error message for the first invalid message option, or "" if all are valid."""
     for name, value in options.items():
         most = _NUMBERS.get(name)
         if most is not None:
@@ -296,15 +296,15 @@ KEY_MAX = (1 << 64) - 1
 
 
 class MessageOptions(NamedTuple):
-    """The options of a message that its queues have to know."""
+    """The message options that affect how a queue handles the message."""
 
     due_ms: int | None  #: Unix time in ms before which the message is not ready
-    ttl_ms: int | None  #: how long the message may be ready
-    dead_ttl_ms: int | None  #: the same, in queues that then make it a dead letter
+    ttl_ms: int | None  #: how long the message may wait once it is ready
+    dead_ttl_ms: int | None  #: like `ttl_ms`, but only in queues that dead-letter on expiry
     key: int | None  #: see `protocol.task_key`
     dedup_hash: int | None  #: hash of the deduplication id
-    dedup_ms: int | None  #: the window for this id; None: that of the queue
-    key_name: str = ""  #: see `keys.py`
+    dedup_ms: int | None  #: deduplication window; None: the queue's window
+    key_name: str = ""  #: fairness key; see `keys.py`
     is_exempt: bool = False  #: see `keys.EXEMPT`
 
 
@@ -318,7 +318,7 @@ def options_of(options: Mapping[str, object]) -> MessageOptions:
         ttl_ms=_number(options.get("ttl_ms")),
         dead_ttl_ms=_number(options.get("dead_ttl_ms")),
         key=_number(options.get("key")),
-        # A hash of 8 bytes, because there may be a million in a queue.
+        # Store only an 8-byte hash, because a queue may track a million ids.
         dedup_hash=_hash(dedup) if type(dedup) is str else None,
         dedup_ms=_number(options.get("dedup_ms")),
         key_name=key_name if type(key_name) is str else "",

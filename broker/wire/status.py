@@ -1,8 +1,8 @@
-"""The status of the cluster as one node sees it, for /status and for the command line.
+"""The cluster status as seen by one node, for /status and the command line.
 
-This is plain data: the engine fills it, and JSON carries it. Every node knows all sessions and
-queues, because shard 0 is on every node. The counts of a queue are those of the node's own replica
-of the queue's shard. So the leader of this shard has the newest counts.
+The status is plain data that the engine produces and that is sent as JSON. Every node can list all
+sessions and queues, because every node hosts the metadata shard. Queue counts come from the node's
+own replica of the queue's shard, so the shard leader has the most recent counts.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from broker.wire.pressure import Gauge, Usage
 from broker.wire.tasks import Deploy, GoneWorker
 
 LATELY_MS: Final = 300_000
-"""What `TaskStatus` calls lately, to a minute."""
+"""Length of the "recent" window in `TaskStatus`, accurate to a minute."""
 FAILING_SHARE: Final = 10
-"""A task is failing if one in so many of its runs fails."""
+"""A task counts as failing if at least one in this many runs fails."""
 GONE_MS: Final = 3_600_000
 
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Another node of the cluster, as this one sees it."""
+    """A peer, as seen by this node."""
 
     node: str
     connected: bool
-    last_heard_ms: int | None = None  #: since its last frame; None: never heard of
+    last_heard_ms: int | None = None  #: time since its last frame; None: no frame received
     client_address: str = ""  #: host:port for clients; "" until known
     clock_ahead_ms: int | None = None
-    """Its time of day minus this node's, less the time that its report was on its way."""
+    """The peer's wall clock minus this node's, less the transit time of the peer's report."""
 
 
 class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One Raft group, as this node's replica sees it."""
+    """The state of this node's replica of a Raft group."""
 
     shard: int
     role: str  #: leader, follower, candidate, pre-candidate, learner
@@ -44,18 +44,18 @@ class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):
     term: int
     commit: int
     applied: int
-    last: int  #: index of the last entry of this node's log
-    first: int = 1  #: index of the first entry that the log still has, or would have
-    receiving: str = ""  #: the node that sends a snapshot of it, while it comes
-    departures: int = 0  #: messages on their way to other queues
-    results: int = 0  #: values, counters, chords and their parts: `results_per_shard_max` of them
-    in_service: bool = False  #: this node leads it, and has applied all that came before its term
-    locks: int = 0  #: held, waited for, or not granted again yet
+    last: int  #: index of the last entry in this node's log
+    first: int = 1  #: index of the first entry that is not compacted
+    receiving: str = ""  #: node from which a snapshot is being received
+    departures: int = 0  #: messages being transferred to other queues
+    results: int = 0  #: values, counters, chords and parts; limited by `results_per_shard_max`
+    in_service: bool = False  #: this node is the leader and has applied all earlier terms
+    locks: int = 0  #: locks that are held, awaited or temporarily unavailable
     lock_waiters: int = 0
     lock_leases: int = 0
-    cached: int = 0  #: keys of caches
+    cached: int = 0  #: number of cache keys
     results_archived: int = 0  #: older results, which are only on disk
-    results_evicted: int = 0  #: because the shard was full, since this node started
+    results_evicted: int = 0  #: results evicted from a full shard since this node started
 
 
 class SessionStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,17 +64,18 @@ class SessionStatus(msgspec.Struct, frozen=True, kw_only=True):
     id: int
     vhost: str
     user: str
-    node: str  #: that serves its client
-    epoch: int  #: 1 + how often it was resumed
-    client: dict[str, str]  #: what it said of itself: hostname, pid, product, ...
-    connected: bool  #: false: lost, and in its grace
+    node: str  #: node that serves the client
+    epoch: int  #: 1 + the number of times that the session was resumed
+    client: dict[str, str]  #: client properties: hostname, pid, product, ...
+    connected: bool  #: false: disconnected and in its grace period
     info: dict[str, Any] = {}
-    """What the client says of itself while it runs. /status knows this of the node's own clients
-    alone."""
+    """Information that the client reports at run time. /status includes it only for the node's own
+    clients.
+    """
 
 
 class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A queue and how many messages are in which state."""
+    """A queue and its number of messages in each state."""
 
     vhost: str
     name: str
@@ -85,36 +86,38 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     ready: int
     checked_out: int
     consumers: int
-    scheduled: int = 0  #: wait for their time
-    parked: int = 0  #: dead, and kept here until somebody decides
-    departing: int = 0  #: on their way to another queue
-    oldest_age_s: float | None = None  #: of the message that is ready for longest; None: none is
-    ready_bytes: int | None = None  #: None: not counted, as the queue has no limit in bytes
-    publish_rate: float = 0.0  #: messages per second, over the last 5; where the queue is led
+    scheduled: int = 0  #: waiting for their due time
+    parked: int = 0  #: dead letters kept in this queue until they are retried or removed
+    departing: int = 0  #: being transferred to another queue
+    oldest_age_s: float | None = None  #: longest wait of a ready message; None: none are ready
+    ready_bytes: int | None = None  #: None: not tracked, because the queue has no byte limit
+    publish_rate: float = 0.0  #: messages per second over the last 5 s, measured on the leader
     deliver_rate: float = 0.0
     ack_rate: float = 0.0
-    arguments: dict[str, Any] = {}  #: as it was declared
-    policy: str = ""  #: the name of the one that applies; "" for none
+    arguments: dict[str, Any] = {}  #: as declared
+    policy: str = ""  #: name of the policy that applies, or ""
     settings: dict[str, Any] = {}
-    """The result of arguments and policy, by argument name without `x-` and without the
-    defaults."""
-    paused_since_ms: int | None = None  #: None: it is not paused, or nobody knows
-    paused_by: str = ""  #: the user; "": the same, or there are no users
-    keys: int | None = None  #: that the queue knows; None: it has neither keys nor limits
-    largest_keys: list[KeyCount] = []  #: those with the most ready messages, 20 at most
+    """Effective settings from the arguments and the policy, by argument name without `x-`. Defaults
+    are omitted.
+    """
+    paused_since_ms: int | None = None  #: None: not paused, or the time is unknown
+    paused_by: str = ""  #: user name; "": not paused, unknown, or there are no users
+    keys: int | None = None  #: number of fairness keys; None: the queue has no keys or limits
+    largest_keys: list[KeyCount] = []  #: up to 20 keys with the most ready messages
     demand: int | None = None
-    """How many more worker slots would get work, given pauses, holds and limits. None: the node
-    that counts does not report it."""
+    """Number of additional worker slots that would receive work, given pauses, holds and limits.
+    None if the counting node does not report it.
+    """
     unfinalized: int = 0  #: removed or lost tasks whose final state a worker has yet to store
 
     @property
     def is_paused(self) -> bool:
-        """Whether the queue delivers nothing, by its name or by a policy."""
+        """Whether delivery is paused, either directly or by a policy."""
         return bool(self.settings.get("paused"))
 
     @property
     def pause_text(self) -> str:
-        """Since when it is paused, and by whom, as far as that is known."""
+        """A phrase that states since when and by whom the queue is paused, if known."""
         since = (
             "" if self.paused_since_ms is None else f" since {moment_text(self.paused_since_ms)}"
         )
@@ -131,127 +134,130 @@ class ExchangeStatus(msgspec.Struct, frozen=True, kw_only=True):
     auto_delete: bool
     internal: bool
     arguments: dict[str, Any]
-    policy: str  #: the name of the one that applies; "" for none
+    policy: str  #: name of the policy that applies, or ""
 
 
 class BindingStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A binding. Bindings of the default exchange are not listed."""
 
     vhost: str
-    exchange: str  #: where it leads from
+    exchange: str  #: source exchange
     routing_key: str
-    queue: str  #: where it leads; "": to an exchange
-    destination: str  #: the name of that exchange
+    queue: str  #: destination queue; "": the destination is an exchange
+    destination: str  #: destination exchange
     arguments: dict[str, Any]
 
 
 class WholeArguments(msgspec.Struct, frozen=True, kw_only=True):
-    """Arguments that are too long, too deep or too odd for the other lists."""
+    """The exact encoding of arguments that the other listings truncate or cannot represent."""
 
     vhost: str
     kind: str  #: exchange, queue or binding
-    names: tuple[str, ...]  #: its name; of a binding: exchange, routing key, queue, destination
-    shown: dict[str, Any]  #: what the other lists have
+    names: tuple[str, ...]  #: the name; for a binding: exchange, routing key, queue, destination
+    shown: dict[str, Any]  #: the arguments as they appear in the other listings
     packed: bytes  #: the arguments in MessagePack
 
 
 class PolicyStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A policy. Of those that match a name, the one with the highest priority applies."""
+    """A policy. If several policies match a name, the highest priority wins."""
 
     vhost: str
     name: str
     pattern: str
     apply_to: str  #: queues, exchanges, all
     priority: int
-    settings: dict[str, Any]  #: by the names of arguments, without `x-`
+    settings: dict[str, Any]  #: keyed by argument name without `x-`
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A node in the list of the cluster's nodes."""
+    """A node in the cluster's membership list."""
 
     node: str
     address: str  #: host:port for peers
     state: str  #: joining, member, leaving, removed
-    known: bool  #: it has been in contact: its disk is registered
-    connected: bool  #: the node that is asked hears it, or is it
-    votes: list[int]  #: shards
-    learns: list[int]  #: shards it has a copy of without a vote
-    page: str = ""  #: host:port of its web page; "": not known
-    leads: list[int] = []  #: shards
-    drained: bool = False  #: it leads no shards while others can
-    zone: str = ""  #: what may fail together with it
+    known: bool  #: the node has made contact and its disk is registered
+    connected: bool  #: the node is reachable from the reporting node, or is that node
+    votes: list[int]  #: shards in which it is a voter
+    learns: list[int]  #: shards in which it is a non-voting replica
+    page: str = ""  #: host:port of its dashboard; "": unknown
+    leads: list[int] = []  #: shards that it leads
+    drained: bool = False  #: it leads no shards as long as other nodes can
+    zone: str = ""  #: its failure domain
 
 
 class ShardMove(msgspec.Struct, frozen=True, kw_only=True):
-    """A shard whose copies move if the cluster is rebalanced."""
+    """A shard whose replicas would move if the cluster were rebalanced."""
 
     shard: int
-    comes: list[str]  #: nodes that get a copy
-    goes: list[str]  #: nodes that have one, and delete it when the others have theirs
-    bytes: int | None = None  #: about the size of one copy; null: its leader has not said it
+    comes: list[str]  #: nodes that gain a replica
+    goes: list[str]  #: nodes that delete their replica once the new replicas are ready
+    bytes: int | None = None  #: approximate size of a replica; null: not reported by the leader
 
 
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The list of nodes, and how far the Raft groups have followed it."""
+    """The cluster membership and the progress of the Raft groups toward it."""
 
     version: int
-    settled: bool  #: every shard is where this version wants it
-    moving: list[int]  #: shards that are not, as far as this node has heard
+    settled: bool  #: every shard has reached this membership version
+    moving: list[int]  #: shards that have not reached it, according to this node
     nodes: list[MemberStatus]
-    cluster: str = ""  #: its name
-    chosen: dict[int, str] = {}  #: shard -> the node that `raftmq cluster transfer` let lead it
+    cluster: str = ""  #: cluster name
+    chosen: dict[int, str] = {}  #: shard -> leader chosen with `raftmq cluster transfer`
     uneven: list[ShardMove] = []  #: what `raftmq cluster rebalance` would move, without sizes
 
 
 class LostWorker(msgspec.Struct, frozen=True, kw_only=True):
-    """A worker that went away without a goodbye."""
+    """A worker that disconnected unexpectedly."""
 
-    worker: str  #: its name, such as w1@web1
+    worker: str  #: worker name, such as w1@web1
     program: str
     pid: str
     host: str
-    at_ms: int  #: when the cluster noticed it, in Unix time
-    returned: int | None = None  #: messages that went back; None: not known
-    lost: int | None = None  #: tasks that it ran and that failed with it
+    at_ms: int  #: Unix time at which the cluster detected the loss
+    returned: int | None = None  #: number of requeued messages; None: unknown
+    lost: int | None = None  #: number of running tasks that failed as a result
 
 
 class Signs(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node has noticed about itself: see `broker.findings`."""
+    """A node's health indicators; see `broker.findings`."""
 
-    commit_ms: float = 0.0  #: mean time to write a turn to disk, in the last 5 minutes
+    commit_ms: float = 0.0  #: mean time to persist a loop iteration, over the last 5 minutes
     elections: int = 0
-    """Times that it became the leader of a shard that was not handed over, in 5 minutes."""
-    cache_lapses: int = 0  #: leases that delayed writes to caches, in the last 5 minutes
+    """Number of times in the last 5 minutes that the node became a shard leader without a
+    handover.
+    """
+    cache_lapses: int = 0  #: leases that delayed cache writes in the last 5 minutes
     snapshots_failed: int = 0  #: in the last hour
-    lock_waiters_more: int = 0  #: more waits for locks that it leads than 5 minutes ago
-    damaged_records: int = 0  #: since its start, as all that follows
+    lock_waiters_more: int = 0  #: increase in lock waiters on the shards it leads, over 5 minutes
+    damaged_records: int = 0  #: since the node started, like `audits_different`
     audits_different: int = 0
-    certificate_left_s: float | None = None  #: until it expires; None: there is none
-    disk_free: float | None = None  #: share of the data directory's disk, 0 to 1; None: not known
-    version: str = ""  #: of the node; "": of a version that does not say
+    certificate_left_s: float | None = None  #: time until expiry; None: no certificate
+    disk_free: float | None = None  #: free fraction of the data directory's disk; None: unknown
+    version: str = ""  #: node version; "": an older version that does not report it
     behind: dict[int, dict[str, int]] = {}
-    """By shard that it leads: which nodes lack entries, and how many."""
-    files_open: int = 0  #: files and connections; 0: not known
-    files_max: int = 0  #: so many may be; 0: not known, or there is no limit
-    tasks_lost: int = 0  #: running tasks whose worker went away, in the last hour
-    lost_workers: list[LostWorker] = []  #: of the last day, the newest first
-    slow_write_ms: float = 0.0  #: what a write takes, while the disk counts as slow; else 0
-    stalled_s: int = 0  #: how long a write has hung, if that keeps the node out of service; else 0
-    write_ms: float = 0.0  #: median of the last writes, or the longer one under way; 0: not known
+    """For each shard that the node leads, the number of entries by which each replica lags."""
+    files_open: int = 0  #: open files and connections; 0: unknown
+    files_max: int = 0  #: limit on open files; 0: unknown or unlimited
+    tasks_lost: int = 0  #: running tasks whose worker was lost in the last hour
+    lost_workers: list[LostWorker] = []  #: workers lost in the last day, newest first
+    slow_write_ms: float = 0.0  #: write latency while the disk is considered slow, otherwise 0
+    stalled_s: int = 0  #: duration of a hung write that keeps the node out of service, otherwise 0
+    #: median recent write latency, or the pending write's if longer; 0: unknown
+    write_ms: float = 0.0
     no_room: str = ""  #: why the node rejects new messages, and what to do; "": it accepts them
-    store_free: float | None = None  #: share of `store_bytes_max`, 0 to 1; None: not known
+    store_free: float | None = None  #: free fraction of `store_bytes_max`; None: unknown
     awaits_finalization: bool = False  #: all nodes are upgraded, but new features are held back
-    throttled: float = 0.0  #: share of the last minute for which a CPU limit suspended the node
+    throttled: float = 0.0  #: fraction of the last minute in which a CPU limit suspended the node
     resources: list[Gauge] = []
-    usage: list[Usage] = []  #: the largest queues and all other owners, the largest first
+    usage: list[Usage] = []  #: the largest queues and all other owners, largest first
     full_in_s: float | None = None
     """When the disk or the data file will reach its reserve, at the rate of the last hour."""
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):
-    """What a node has counted as a leader in the last hour, in rows of 10 s, the oldest first.
+    """Message counts for the last hour on the shards that a node led, in 10 s rows, oldest first.
 
-    Messages in memory queues, such as events and replies, do not count.
+    Messages in memory queues, such as events and replies, are excluded.
     """
 
     newest: int = 0  #: Unix time at the end of the newest row, in units of 10 s
@@ -259,64 +265,64 @@ class Hour(msgspec.Struct, frozen=True, array_like=True):
     delivered: list[int] = []
     acked: list[int] = []
     ready: list[int] = []  #: at the end of each row
-    boot: int = 0  #: of the process that has counted; 0: a node of an older version
+    boot: int = 0  #: boot id of the process that counted; 0: an older version
 
 
 class TaskStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How one task name does in one shard."""
+    """Statistics for one task name on one shard."""
 
     vhost: str
     task: str
-    states: dict[str, int] = {}  #: all runs so far, by how they ended
+    states: dict[str, int] = {}  #: number of runs so far, by outcome
     ran_total_s: float = 0.0
-    ended: int = 0  #: runs that succeeded or failed for good lately, or since it began to fail
+    ended: int = 0  #: successes and final failures, recently or since the task started failing
     failed: int = 0
-    failing_since_ms: int | None = None  #: None: it is well
+    failing_since_ms: int | None = None  #: None: the task is healthy
     failed_in_a_row: int = 0
-    failed_ms: int | None = None  #: of the last failure, as the next two
+    failed_ms: int | None = None  #: time of the last failure, which the next two fields describe
     error: str = ""
     message: str = ""
-    timed: int = 0  #: runs with a duration, lately
-    ran_s: float = 0.0  #: these together
-    usual_timed: int = 0  #: the same of earlier runs, which count half each day
+    timed: int = 0  #: number of recent runs with a duration
+    ran_s: float = 0.0  #: total duration of those runs
+    usual_timed: int = 0  #: like `timed` for earlier runs, with a half-life of one day
     usual_ran_s: float = 0.0
-    retried: int = 0  #: runs in the last minutes that asked for a retry
-    crashed: int = 0  #: runs in the last minutes whose process died, and whose task ran again
+    retried: int = 0  #: recent runs that requested a retry
+    crashed: int = 0  #: recent runs whose process died and whose task was rerun
 
 
 class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):
-    """What one shard knows of tasks: see `broker.findings.task_checks`."""
+    """The task statistics of one shard; see `broker.findings.task_checks`."""
 
     now_ms: int
     tasks: list[TaskStatus] = []
-    workers: list[GoneWorker] = []  #: that died, or lost tasks, in the last hour
-    deploys: list[Deploy] = []  #: the last ones, on shard 0
+    workers: list[GoneWorker] = []  #: workers that died or lost tasks in the last hour
+    deploys: list[Deploy] = []  #: recent deploy markers; only on the metadata shard
     history_tasks: int = 0
     history_bytes: int = 0
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The complete status, as one node sees it."""
+    """The complete cluster status, as seen by one node."""
 
     version: str
     node: str
-    boot: int  #: differs from one start of this node to the next
+    boot: int  #: boot id, which changes each time the node starts
     cluster: str
-    ready: bool  #: serves clients now
+    ready: bool  #: whether the node is serving clients
     reason: str  #: why it is not ready; "" when it is
     peers: list[PeerStatus]
     shards: list[ShardStatus]
     sessions: list[SessionStatus]
     queues: list[QueueStatus]
     cache: DirectoryView = DirectoryView()
-    client_address: str = ""  #: host:port where clients are to connect; "": untold
-    pid: int = 0  #: of its process; 0: of a version that does not say
-    tls: bool = False  #: all of its ports speak TLS too
+    client_address: str = ""  #: host:port that clients should connect to; "": not reported
+    pid: int = 0  #: process id; 0: an older version that does not report it
+    tls: bool = False  #: all of the node's ports also accept TLS
     open_to_everybody: str = ""
-    """Why everybody who reaches the node can use it, and what to do; "" if it is not so."""
+    """A warning, with a remedy, if anyone who can reach the node can use it. Otherwise ""."""
     signs: Signs = Signs()
-    limits: dict[str, int] = {}  #: of the cluster; {}: of a version that does not say
-    tasks: dict[int, ShardTasks] = {}  #: by shard that this node keeps
+    limits: dict[str, int] = {}  #: cluster limits; {}: an older version that does not report them
+    tasks: dict[int, ShardTasks] = {}  #: for each shard that this node hosts
 
 
 _decoder = msgspec.json.Decoder(NodeStatus)
@@ -328,7 +334,7 @@ def encode_status(status: NodeStatus) -> bytes:
 
 
 def decode_status(body: bytes) -> NodeStatus:
-    """Raise `msgspec.DecodeError` when `body` is not the JSON of a status."""
+    """Decode a node status from JSON. Raise `msgspec.DecodeError` if `body` is invalid."""
     return _decoder.decode(body)
 
 
@@ -336,39 +342,38 @@ _cluster_decoder = msgspec.json.Decoder(ClusterStatus)
 
 
 def encode_cluster(status: ClusterStatus) -> bytes:
-    """Return the list of nodes as JSON, as /cluster/members serves it."""
+    """Return the cluster membership as JSON, as /cluster/members serves it."""
     return msgspec.json.encode(status)
 
 
 def decode_cluster(body: bytes) -> ClusterStatus:
-    """Raise `msgspec.DecodeError` when `body` is not the JSON of a cluster's status."""
+    """Decode a cluster status from JSON. Raise `msgspec.DecodeError` if `body` is invalid."""
     return _cluster_decoder.decode(body)
 
 
-# --- texts --------------------------------------------------------------------------------
+# --- formatting ---------------------------------------------------------------------------
 
 
 def printable(text: str) -> str:
-    """Replace what is not printable: a name from an application must not move the cursor."""
+    """Replace unprintable characters, so that application input cannot control the terminal."""
     return "".join(c if c.isprintable() else "?" for c in text)
 
 
 def excerpt(text: str, most: int = 64) -> str:
-    """Return the beginning of an unknown sender's text in one line, with escapes if not
-    printable."""
+    """Truncate untrusted text to `most` characters, and escape unprintable characters."""
     short = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text[:most])
     return short if len(text) <= most else f"{short}..."
 
 
 def process_text(pid: str, host: str) -> str:
-    """Return in which process a client runs, as far as it has said; "" if it has not."""
+    """Return a " (process PID on HOST)" suffix for a client, or "" if it reported neither."""
     if not (pid or host):
         return ""
     return f" (process {printable(pid) or '?'} on {printable(host) or '?'})"
 
 
 def age_text(seconds: float | None) -> str:
-    """Return an age in the largest unit that fits about twice: 3s, 12m, 5h, 2d."""
+    """Format an age in the largest unit that gives a value of at least 2: 3s, 12m, 5h, 2d."""
     if seconds is None:
         return "-"
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60)):
@@ -378,7 +383,7 @@ def age_text(seconds: float | None) -> str:
 
 
 def moment_text(unix_ms: int) -> str:
-    """Return a time for people. A time that no calendar has is returned as a number."""
+    """Format a Unix time in UTC, or as a number if it is outside the calendar's range."""
     try:
         time = datetime.fromtimestamp(unix_ms / 1000, timezone.utc)
     except (ValueError, OverflowError, OSError):

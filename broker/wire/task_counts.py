@@ -1,9 +1,9 @@
-"""What is counted of one task name in one slice of time, and how slices are packed.
+"""Per-task statistics for a time slice, and the encoding of slices into pages.
 
-Durations are counted in buckets, four for each power of two. So counts of several slices and shards
-can be added, and a median from them is wrong by an eighth at most.
+Durations are recorded in a histogram with four buckets per power of two. Histograms from different
+slices and shards can therefore be added, and a median is accurate to within 12.5%.
 
-    page = zlib of msgpack [[beginning of a slice, {task name: TaskCounts}], ...]
+    page = zlib of msgpack [[start of a slice, {task name: TaskCounts}], ...]
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ _FAILED: Final = frozenset(FAILED)
 
 
 class TaskCounts(msgspec.Struct, array_like=True):
-    """The runs of one task name."""
+    """Statistics for the runs of one task name."""
 
     states: list[int] = msgspec.field(default_factory=lambda: [0] * len(EndState))
-    """How many ended in each `EndState`."""
-    ran_us: int = 0  #: all runs together
-    ran: dict[int, int] = {}  #: bucket of microseconds -> runs
-    waited: dict[int, int] = {}  #: bucket of milliseconds -> runs
-    failed_ms: int = 0  #: when the last one failed; the next three are of that one
+    """Number of runs for each `EndState`."""
+    ran_us: int = 0  #: total run time
+    ran: dict[int, int] = {}  #: run time histogram: bucket of microseconds -> runs
+    waited: dict[int, int] = {}  #: wait time histogram: bucket of milliseconds -> runs
+    failed_ms: int = 0  #: time of the last failure, which the next three fields describe
     failed_id: str = ""
     error: str = ""
     message: str = ""
 
     @property
     def failed(self) -> int:
-        """How many failed for good."""
+        """Number of runs that failed permanently."""
         return sum(self.states[state] for state in FAILED)
 
     def count(self, end: TaskEnd, now_ms: int) -> None:
-        """Count one run. Hot path: each replica does this for each task."""
+        """Count one run. This is a hot path, because every replica calls it for every task."""
         state, ran_us, waited_ms = end.state, end.ran_us, end.waited_ms
         self.states[state] += 1
         if ran_us >= 0:
@@ -53,7 +53,7 @@ class TaskCounts(msgspec.Struct, array_like=True):
             self.error, self.message = end.error, end.message
 
     def add(self, other: TaskCounts) -> None:
-        """Count the runs of another slice or shard too."""
+        """Merge in the statistics of another slice or shard."""
         self.states = list(map(int.__add__, self.states, other.states))
         self.ran_us = min(self.ran_us + other.ran_us, 1 << 62)
         for own, more in ((self.ran, other.ran), (self.waited, other.waited)):
@@ -65,7 +65,7 @@ class TaskCounts(msgspec.Struct, array_like=True):
 
 
 def add_counts(into: dict[str, TaskCounts], more: Mapping[str, TaskCounts]) -> None:
-    """Add counts by their task names. `into` shares no object with `more` afterwards."""
+    """Merge `more` into `into` by task name, without sharing objects between them."""
     for name, counts in more.items():
         own = into.get(name)
         if own is None:
@@ -74,13 +74,13 @@ def add_counts(into: dict[str, TaskCounts], more: Mapping[str, TaskCounts]) -> N
 
 
 def bucket_of(duration: int) -> int:
-    """Return the bucket of a duration. Those below 8 have one each."""
+    """Return the histogram bucket of a duration. Values below 8 each have their own bucket."""
     shift = duration.bit_length() - 3
     return duration if shift <= 0 else (shift << 2) + (duration >> shift)
 
 
 def middle_of(bucket: int) -> float:
-    """Return the duration that stands for all of a bucket."""
+    """Return the duration at the midpoint of a histogram bucket."""
     if bucket < 8:
         return bucket
     shift = (bucket >> 2) - 1
@@ -88,7 +88,7 @@ def middle_of(bucket: int) -> float:
 
 
 def quantile(buckets: Mapping[int, int], share: float) -> float | None:
-    """Return the duration that this share of the runs did not exceed; None if there are none."""
+    """Return the `share` quantile (0 to 1) of a histogram, or None if it is empty."""
     left = share * sum(buckets.values())
     for bucket in sorted(buckets):
         left -= buckets[bucket]
@@ -102,11 +102,11 @@ _decode_page: Final = msgspec.msgpack.Decoder(list[tuple[int, dict[str, TaskCoun
 
 
 def pack_page(slices: Iterable[tuple[int, bytes]]) -> bytes:
-    """Return a page. slices: the beginning of each, and its encoded counts."""
+    """Compress (start time, encoded counts) pairs into a page."""
     listed = [(start_ms, msgspec.Raw(counts)) for start_ms, counts in slices]
     return zlib.compress(msgspec.msgpack.encode(listed), 1)
 
 
 def unpack_page(page: bytes) -> list[tuple[int, dict[str, TaskCounts]]]:
-    """Return the beginning of each slice of a page, and its counts by task name."""
+    """Decode a page into (start time, counts by task name) pairs."""
     return _decode_page(zlib.decompress(page))

@@ -1,6 +1,6 @@
-"""How a task ended, as its worker says when it settles the task's message.
+"""The record of a task run, which the worker sends when it settles the task's message.
 
-The record is encoded once, by the worker. The same bytes go into the log and into the history.
+The worker encodes the record once, and the same bytes are stored in the log and the task history.
 """
 
 from __future__ import annotations
@@ -14,48 +14,48 @@ import msgspec
 from msgspec import Meta
 
 NAME_MAX: Final = 255
-"""Characters of a name or an id."""
+"""Maximum length of a name or id, in characters."""
 ARGUMENTS_MAX: Final = 1024
 MESSAGE_MAX: Final = 500
 TRACEBACK_MAX: Final = 8192
 KEPT_BYTES_MAX: Final = 64 << 10
-"""A task whose message is larger cannot be run again from the history."""
+"""Maximum size of a message that is kept so that its task can be retried from the history."""
 FOLLOWERS_MAX: Final = 8
 
 RESULT_KEY: Final = "celery-task-meta-"
-"""The prefix of a task's id in the key of its result."""
+"""Prefix that precedes the task id in a result key."""
 
 DJANGO_RUNNER: Final = "raftmq.run_django_task"
 """The Celery task that runs every `django.tasks` task. Its `shadow` is the real task's name."""
 
 UNKNOWN: Final = -1
-"""In place of a duration, if the task did not run or nobody knows how long."""
+"""Placeholder for a duration if the task did not run or the duration is unknown."""
 
 
 class EndState(IntEnum):
-    """How one run of a task ended."""
+    """The outcome of one run of a task."""
 
     SUCCESS = 0
     FAILURE = 1
-    RETRY = 2  #: it runs again, with the same id
-    REJECTED = 3  #: it raised `Reject` without `requeue`, or no worker knows it
+    RETRY = 2  #: the task will run again with the same id
+    REJECTED = 3  #: it raised `Reject` without `requeue`, or it is not registered
     REVOKED = 4  #: also if it expired, or was purged, deleted or dropped
-    LOST = 5  #: its worker went away, or it came back too often
-    IGNORED = 6  #: it raised `Ignore`, as a task does that replaces itself
-    MERGED = 7  #: deduplication has merged it into another call
+    LOST = 5  #: its worker was lost, or it exceeded the delivery limit
+    IGNORED = 6  #: it raised `Ignore`, as a task does when it replaces itself
+    MERGED = 7  #: merged into another call by deduplication
 
 
 STATE_NAMES: Final = tuple(state.name.lower() for state in EndState)
-"""What people and JSON call the states, by their numbers."""
+"""State names for display and JSON, indexed by state number."""
 FAILED: Final = (EndState.FAILURE, EndState.REJECTED, EndState.LOST)
-"""The states of a task that has failed for good."""
+"""The states of a permanently failed task."""
 
 _Name = Annotated[str, Meta(max_length=NAME_MAX)]
 _Number = Annotated[int, Meta(ge=UNKNOWN, le=1 << 53)]
 
 
 class KeptMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The message of a failed task, with which it can run again."""
+    """The message of a failed task, kept so that the task can be retried."""
 
     exchange: _Name
     routing_key: _Name
@@ -64,41 +64,41 @@ class KeptMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Follower(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A task that is sent only after another one has ended: see `followers.py`."""
+    """A task that is sent only after another task finishes; see `followers.py`."""
 
     task_id: _Name
     task: _Name
-    header_id: _Name = ""  #: if it is the body of a chord: the group that it waits for
-    group_id: _Name = ""  #: the group of which it is a part
+    header_id: _Name = ""  #: for a chord body, the id of the group that it waits for
+    group_id: _Name = ""  #: the group that the task belongs to
     group_index: _Number = UNKNOWN
 
     @property
     def ids(self) -> tuple[str, str, str]:
-        """The ids by which somebody may ask for it."""
+        """The ids by which the task can be looked up."""
         return self.task_id, self.header_id, self.group_id
 
 
 class TaskEnd(msgspec.Struct, array_like=True, gc=False):
-    """One run of a task."""
+    """The record of one run of a task."""
 
     task: _Name
     task_id: _Name
     state: EndState
     ran_us: _Number = UNKNOWN
-    waited_ms: _Number = UNKNOWN  #: from its publish, or its ETA, until it began
-    sent_ms: _Number = 0  #: Unix time of its publish; 0: it was never sent
+    waited_ms: _Number = UNKNOWN  #: time from the publish or the ETA to the start of the run
+    sent_ms: _Number = 0  #: Unix time of the publish; 0: the task was never sent
     worker: _Name = ""
     arguments: Annotated[str, Meta(max_length=ARGUMENTS_MAX)] = ""  #: from Celery's `argsrepr`
     retries: _Number = 0
     parent_id: _Name = ""
-    root_id: _Name = ""  #: "": its own id
+    root_id: _Name = ""  #: "": the task is its own root
     group_id: _Name = ""
-    key: _Name = ""  #: its header `x-key`
-    error: _Name = ""  #: the name of the exception's class
-    message: Annotated[str, Meta(max_length=MESSAGE_MAX)] = ""  #: of the error, or why it ended
+    key: _Name = ""  #: fairness key from the `x-key` header
+    error: _Name = ""  #: name of the exception class
+    message: Annotated[str, Meta(max_length=MESSAGE_MAX)] = ""  #: error message or reason
     traceback: Annotated[str, Meta(max_length=TRACEBACK_MAX)] = ""
     kept: KeptMessage | None = None
-    group_index: _Number = UNKNOWN  #: its place in its group, from 0
+    group_index: _Number = UNKNOWN  #: zero-based position in its group
     followers: Annotated[tuple[Follower, ...], Meta(max_length=FOLLOWERS_MAX)] = ()
 
 
@@ -108,7 +108,7 @@ CHORD_ERROR: Final = "ChordError"
 
 
 def is_failed_body(sent_ms: int | None, error: str) -> bool:
-    """Return whether a record is that of a chord's body that failed without being sent."""
+    """Return whether a record describes a chord body that failed without being sent."""
     return not sent_ms and error == CHORD_ERROR
 
 
@@ -126,12 +126,14 @@ encode_end: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
 END_BYTES_MAX: Final = 128 << 10
 LATER_BYTES_MAX: Final = 512
-"""Of fields that only a later version knows. This bounds how deep they are nested: where a decoder
-gives up depends on the Python and on the caller's stack, and all replicas must decide alike."""
+"""Maximum size of the fields that only a later version understands. This bounds their nesting
+depth: the depth at which a decoder fails depends on the Python version and the call stack, and all
+replicas must reach the same result.
+"""
 
 
 def decode_end(data: bytes) -> TaskEnd | None:
-    """Return the record in these bytes; None if they are none, or exceed a limit."""
+    """Decode a run record. Return None if the data is invalid or exceeds a limit."""
     if len(data) > END_BYTES_MAX:
         return None
     try:
@@ -151,7 +153,7 @@ def end_of(
     ran_us: int = UNKNOWN,
     waited_ms: int = UNKNOWN,
 ) -> TaskEnd:
-    """Return the record of a run, without an error. headers: of Celery's message, unchecked."""
+    """Build a run record, without error details, from unvalidated Celery message headers."""
     get = headers.get
     id, root_id, retries = name_of(get("id")), get("root_id"), get("retries")
     name, shadow = name_of(get("task")), get("shadow")
@@ -181,19 +183,19 @@ def end_of(
 
 
 def index_of(value: object) -> int:
-    """Return a task's place in its group, from an unchecked value."""
+    """Convert an unvalidated value to a group index, or to `UNKNOWN` if it is invalid."""
     return value if type(value) is int and 0 <= value <= 1 << 53 else UNKNOWN
 
 
 def name_of(value: object) -> str:
-    """Return a name or an id that fits into a record, from an unchecked value.
+    """Convert an unvalidated value to a name or id that fits in a record.
 
-    A longer one is shortened and ends with a hash, so that different ids stay different.
+    A value that is too long is truncated and ends with a hash, so that distinct ids stay distinct.
     """
     if value is None:
         return ""
     if type(value) is str and len(value) <= NAME_MAX and value.isascii():
-        return value  # nearly all
+        return value  # the common case
     data = str(value).encode(errors="backslashreplace")
     if len(text := data.decode()) <= NAME_MAX:
         return text
@@ -211,7 +213,7 @@ def _arguments(args: object, kwargs: object) -> str:
 
 
 def cut(text: str, most: int) -> str:
-    """Return at most so many characters of a text, in a form that UTF-8 can encode."""
+    """Truncate a string to `most` characters, escaping any that UTF-8 cannot encode."""
     if not text.isascii():
         text = text[: most + 1].encode(errors="backslashreplace").decode()
     return text if len(text) <= most else f"{text[: most - 1]}…"

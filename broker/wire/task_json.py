@@ -21,7 +21,7 @@ UNREADABLE = (ValueError, msgspec.DecodeError, RecursionError)
 def decode_task_json(data: bytes | str, kind: Any, *, exact: bool = False) -> Any:
     """Decode JSON as the type `kind`, or raise one of `UNREADABLE`.
 
-    exact: keep lone surrogates, for values that are sent to a task again. By default they are
+    Set `exact` to keep lone surrogates in values that are sent to a task again. By default they are
     escaped, so that the value can be printed and returned over HTTP.
     """
     try:

@@ -1,10 +1,10 @@
-"""The protocol for what the cluster knows of tasks: their history and numbers, workers, deploys.
+"""Protocol for the task history, task statistics, departed workers and deploy markers.
 
     Settle(ends) --> the queue's shard: rows and slices --its leader--> HistorySeal, NumbersSeal
-    SearchHistory, ListFailures, CountTasks --> every shard, a step each --> an answer with `next`
+    SearchHistory, ListFailures, CountTasks --> every shard, one step each --> response with `next`
 
-A long search takes several operations. `after` and `next` have one number for each shard: where it
-goes on there, or 0 if it has nothing more.
+A long search takes several operations. The cursors `after` and `next` contain one number per shard:
+the position at which to continue, or 0 if the shard has no more results.
 """
 
 from __future__ import annotations
@@ -22,97 +22,98 @@ from broker.wire.task_ends import EndState, TaskEnd
 DAY_MS: Final = 24 * 3_600_000
 HISTORY_MS: Final = 7 * DAY_MS
 HISTORY_BYTES: Final = 1 << 30
-"""The limits of the history, until somebody sets others."""
+"""Default age and size limits of the task history."""
 HISTORY_MS_MAX: Final = 3660 * DAY_MS
 HISTORY_BYTES_LEAST: Final = 1 << 20
 HISTORY_BYTES_MAX: Final = 16 << 30
 RECORDS_MAX: Final = 1000
-"""Tasks on one page."""
+"""Maximum number of tasks on a page."""
 
 FINE_MS: Final = 10_000
 COARSE_MS: Final = 300_000
 SPANS_MS: Final = {FINE_MS: 3_600_000, COARSE_MS: 7 * DAY_MS}
-"""The length of a slice of time -> for how long its numbers are kept."""
+"""Retention time of the statistics for each slice length."""
 OTHER_TASKS: Final = "(other tasks)"
-"""The name under which tasks count if a shard has too many names."""
+"""Name under which tasks are counted once a shard has too many distinct task names."""
 
 _Cursor = Annotated[tuple[Annotated[int, Meta(ge=0)], ...], Meta(max_length=4096)]
 
 
-# --- the history --------------------------------------------------------------------------
+# --- task history -------------------------------------------------------------------------
 
 
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Which ended tasks somebody wants. A task must meet all that is given."""
+    """Search criteria for finished tasks. A task must match every field that is set."""
 
-    since_ms: int = 0  #: it ended at this Unix time or later
-    until_ms: int = 0  #: it ended before this time; 0: no limit
-    states: tuple[EndState, ...] = ()  #: one of these
-    task: str = ""  #: its whole name, or the end of it behind a dot; `*` stands for any text
+    since_ms: int = 0  #: finished at or after this Unix time
+    until_ms: int = 0  #: finished before this Unix time; 0: no limit
+    states: tuple[EndState, ...] = ()  #: any of these states
+    task: str = ""  #: full or short task name; `*` is a wildcard
     queue: str = ""
     worker: str = ""
     key: str = ""
-    error: str = ""  #: the name of the exception's class, in any case
-    cause: str = ""  #: as `FailureCause.cause` has it
+    error: str = ""  #: name of the exception class, case-insensitive
+    cause: str = ""  #: a `FailureCause.cause`
     text: str = ""
-    """Each of these words is in its name, arguments, worker, key or error, in any case. Or this is
-    its id, or that of its parent, root or group."""
+    """Words that must all occur, ignoring case, in the task's name, arguments, worker, fairness key
+    or error. Alternatively, the id of the task or of its parent, root or group.
+    """
     task_id: str = ""
-    root_id: str = ""  #: this task, and all that followed from it
+    root_id: str = ""  #: this task and all of its descendants
     group_id: str = ""
-    parent_id: str = ""  #: this task has sent it
-    leads_to: str = ""  #: this waits for it: its group, or one of `TaskEnd.followers`
+    parent_id: str = ""  #: tasks sent by this task
+    leads_to: str = ""  #: tasks that this id depends on, as their group or in `TaskEnd.followers`
 
 
 def is_named(name: str, wanted: str) -> bool:
-    """Whether a task's name is what `TaskFilter.task` asks for."""
+    """Return whether a task name matches a `TaskFilter.task` pattern."""
     pattern = wanted.replace("[", "[[]").replace("?", "[?]")
     return fnmatchcase(name, pattern) or fnmatchcase(name, f"*.{pattern}")
 
 
 class EndedTask(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A row of the history."""
+    """A row of the task history."""
 
-    ended_ms: int  #: the time of the entry with its settlement
+    ended_ms: int  #: timestamp of the log entry that settled the task
     vhost: str
     queue: str
     end: TaskEnd
 
 
 class SearchHistory(ClientOperation, frozen=True, tag=100):
-    """Find ended tasks of the virtual host, the newest first. Reply: a `FoundTasks`."""
+    """Search the virtual host's finished tasks, newest first. Reply: a `FoundTasks`."""
 
     filter: TaskFilter
-    after: _Cursor = ()  #: `next` of the answer before
+    after: _Cursor = ()  #: `next` from the previous response
     limit: int = 100
     tracebacks: bool = False
-    messages: bool = False  #: without this, the payload of a `KeptMessage` is empty
+    messages: bool = False  #: if false, the payload of each `KeptMessage` is empty
 
 
 class FoundTasks(msgspec.Struct, frozen=True, array_like=True):
-    """What one step of a search has found. It may be nothing although there is more."""
+    """The results of one search step. A step can be empty even though more results follow."""
 
     rows: list[EndedTask]
-    next: tuple[int, ...] | None  #: None: there are no more
-    left: int = 0  #: tasks that are still to be looked at
+    next: tuple[int, ...] | None  #: None: the search is complete
+    left: int = 0  #: number of tasks still to be scanned
 
 
 class FailureCause(msgspec.Struct, kw_only=True):
-    """The runs of one task that failed for the same cause."""
+    """A summary of the runs of one task that failed with the same cause."""
 
     task: str
     cause: str  #: the error and its message, with `#` in place of numbers and ids
-    error: str  #: the name of the exception's class
-    message: str  #: of the last one
+    error: str  #: name of the exception class
+    message: str  #: error message of the latest failure
     count: int
     first_ms: int
     last_ms: int
-    example_id: str  #: the id of the last one
+    example_id: str  #: task id of the latest failure
     folded: bool = False
-    """True: this sums up the causes that are not listed, so `cause` is only a label."""
+    """Whether this entry is the sum of unlisted causes, in which case `cause` is only a label."""
 
     def add(self, other: FailureCause) -> None:
-        """Count more failures with the same cause."""
+        """Merge in further failures with the same cause."""
         self.count += other.count
         self.first_ms = min(self.first_ms, other.first_ms)
         if other.last_ms > self.last_ms:
@@ -121,7 +122,7 @@ class FailureCause(msgspec.Struct, kw_only=True):
 
 
 def add_causes(known: dict[tuple[str, str], FailureCause], more: Iterable[FailureCause]) -> None:
-    """Count more failures. known: by task and cause."""
+    """Merge failures into `known`, which is keyed by (task, cause)."""
     for failure in more:
         same = known.setdefault((failure.task, failure.cause), failure)
         if same is not failure:
@@ -129,15 +130,15 @@ def add_causes(known: dict[tuple[str, str], FailureCause], more: Iterable[Failur
 
 
 class ListFailures(ClientOperation, frozen=True, tag=101):
-    """Count failed tasks of the virtual host by their causes. Reply: a `FoundCauses`."""
+    """Count the virtual host's failed tasks by cause. Reply: a `FoundCauses`."""
 
     filter: TaskFilter
     after: _Cursor = ()
-    fold: bool = False  #: the client has too many causes, so shards may fold the rare ones
+    fold: bool = False  #: the client has too many causes, so shards may fold rare causes
 
 
 class FoundCauses(msgspec.Struct, frozen=True, array_like=True):
-    """What one step has counted. A cause may come several times."""
+    """The failure causes counted in one search step. A cause can occur more than once."""
 
     causes: list[FailureCause]
     next: tuple[int, ...] | None
@@ -145,65 +146,68 @@ class FoundCauses(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HistorySeal(Command, frozen=True, tag=130):
-    """Replace the oldest rows in a shard's memory by this block, which stays in the log.
+    """Replace a shard's oldest in-memory history rows with a block that is stored in the log.
 
-    Nothing happens unless `first` is the number of the oldest row.
+    The command is ignored unless `first` is the number of the oldest row.
     """
 
     first: int
     count: int
-    summary: bytes  #: what a search needs to pass over the block: see `tasks/blocks.py`
+    summary: bytes  #: lets a search skip the block; see `tasks/blocks.py`
     value: bytes  #: the rows, compressed
 
 
 class HistoryTrim(Command, frozen=True, tag=131):
-    """Forget the rows with lower numbers, and the numbers of slices that are too old."""
+    """Delete the history rows numbered below `before`, and the statistics that have expired."""
 
     before: int
-    is_off: bool = False  #: forget all rows, and add none
+    is_off: bool = False  #: delete all rows and stop recording
     limits_index: int = 0
-    """The entry of shard 0 that has set the limits. After a later one, nothing happens."""
+    """Metadata shard entry that set the limits. The command is ignored if they have changed
+    since.
+    """
 
 
 class KeepHistory(ClientOperation, frozen=True, tag=102):
-    """Set the limits of the cluster's history. Confirmed."""
+    """Set the limits of the cluster's task history. Confirmed."""
 
-    keep_ms: int | None = None  #: 0: keep no history; None: as before
-    bytes_max: int | None = None  #: on the disk of each node
+    keep_ms: int | None = None  #: 0: disable the history; None: unchanged
+    bytes_max: int | None = None  #: disk space per node
 
 
 class HistoryKeep(ClientCommand, frozen=True, tag=132):
-    """Set the limits of the history, on shard 0."""
+    """Set the limits of the task history on the metadata shard."""
 
     keep_ms: int | None
     bytes_max: int | None
 
 
 class ShowHistory(ClientOperation, frozen=True, tag=103):
-    """Ask how large the history is, in all virtual hosts. Reply: a `HistorySize`."""
+    """Get the size of the task history across all virtual hosts. Reply: a `HistorySize`."""
 
 
 class HistorySize(msgspec.Struct, frozen=True, kw_only=True):
-    """The limits of the cluster's history, and what it has."""
+    """The limits and the current size of the cluster's task history."""
 
-    keep_ms: int = HISTORY_MS  #: 0: no history is kept
+    keep_ms: int = HISTORY_MS  #: 0: the history is disabled
     bytes_max: int = HISTORY_BYTES
     tasks: int = 0
     bytes: int = 0
-    oldest_ms: int | None = None  #: when the oldest task in it ended
+    oldest_ms: int | None = None  #: when the oldest recorded task finished
 
 
 class AnnounceAgain(ClientOperation, frozen=True, tag=108):
-    """Say in the audit log that the client is about to send failed tasks again. Confirmed."""
+    """Record in the audit log that the client is about to retry failed tasks. Confirmed."""
 
-    chosen: Annotated[dict[str, str | int], Meta(max_length=32)]  #: by which filters
+    chosen: Annotated[dict[str, str | int], Meta(max_length=32)]  #: the filters that were used
     tasks: int
 
 
 class RecordRun(ClientOperation, frozen=True, tag=109):
-    """Add a run to the history that no settlement can report. Confirmed.
+    """Add a run that no settlement can report to the task history. Confirmed.
 
-    That is the body of a failed chord, which has no message, and a run whose worker was lost.
+    This applies to the body of a failed chord, which has no message, and to a run whose worker was
+    lost.
     """
 
     queue: str
@@ -218,11 +222,11 @@ class RunRecord(ClientCommand, frozen=True, tag=135):
     end: bytes
 
 
-# --- numbers for each task name -------------------------------------------------------------
+# --- task statistics ------------------------------------------------------------------------
 
 
 class CountTasks(ClientOperation, frozen=True, tag=104):
-    """Get the slices with the numbers of the virtual host's tasks. Reply: a `FoundSlices`."""
+    """Get the virtual host's task statistics as time slices. Reply: a `FoundSlices`."""
 
     step_ms: int  #: one of `SPANS_MS`
     since_ms: int = 0
@@ -230,7 +234,7 @@ class CountTasks(ClientOperation, frozen=True, tag=104):
 
 
 class FoundSlices(msgspec.Struct, frozen=True, array_like=True):
-    """Slices as the shards keep them. The client adds them up: see `task_counts.py`."""
+    """Time slices as the shards store them. The client aggregates them; see `task_counts.py`."""
 
     pages: list[bytes]
     next: tuple[int, ...] | None
@@ -238,9 +242,9 @@ class FoundSlices(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NumbersSeal(Command, frozen=True, tag=133):
-    """Replace the oldest slices in a shard's memory by this page, which stays in the log.
+    """Replace a shard's oldest in-memory time slices with a page that is stored in the log.
 
-    Nothing happens unless `first_ms` is the beginning of the oldest slice.
+    The command is ignored unless `first_ms` is the start of the oldest slice.
     """
 
     step_ms: int
@@ -249,47 +253,48 @@ class NumbersSeal(Command, frozen=True, tag=133):
     value: bytes  #: a map from virtual hosts to their `pages`, as in `FoundSlices`
 
 
-# --- workers that went ----------------------------------------------------------------------
+# --- departed workers -----------------------------------------------------------------------
 
 
 class ListGoneWorkers(ClientOperation, frozen=True, tag=105):
-    """List the workers of the virtual host that went in the last day, the newest first.
+    """List the virtual host's workers that disconnected in the last day, newest first.
 
     Reply: a list of `GoneWorker`.
     """
 
 
 class LostTask(msgspec.Struct, kw_only=True):
-    """A task that a worker had when it went away."""
+    """A task that was in flight to a worker when the worker disconnected."""
 
     queue: str
-    message: int  #: the id of its message there
-    task_id: str = ""  #: "": no other worker has ended it yet
+    message: int  #: message id in that queue
+    task_id: str = ""  #: "": no other worker has finalized the task yet
     task: str = ""
 
 
 class GoneWorker(msgspec.Struct, kw_only=True):
-    """A worker that has left the cluster, and what became of its tasks."""
+    """A worker that has left the cluster, and what happened to its tasks."""
 
-    worker: str  #: its name, such as w1@web1
+    worker: str  #: worker name, such as w1@web1
     host: str
     pid: str
     vhost: str
     session: int
-    since_ms: int  #: when it began to consume
-    at_ms: int = 0  #: when the cluster noticed that it was gone
-    goodbye: bool = False  #: it closed its connection. Otherwise it was killed or cut off
-    reason: str = ""  #: why its session ended; "": not known
-    returned: int = 0  #: messages that went back to their queues
-    lost: int = 0  #: tasks that it ran, and that failed with it
-    tasks: list[LostTask] = []  #: the first of them
+    since_ms: int  #: when it started consuming
+    at_ms: int = 0  #: when the cluster detected that it was gone
+    goodbye: bool = False  #: it disconnected cleanly, as opposed to being killed or cut off
+    reason: str = ""  #: why its session was closed; "": unknown
+    returned: int = 0  #: number of requeued messages
+    lost: int = 0  #: number of running tasks that failed as a result
+    tasks: list[LostTask] = []  #: the first few of those tasks
     went_back: list[LostTask] = []
-    """The oldest of the returned ones, if it said no goodbye. With late acknowledgement it has run
-    some of these, and they run again."""
+    """The oldest requeued messages, if the worker disconnected unexpectedly. With late
+    acknowledgement it had already started some of these tasks, and they will run again.
+    """
 
 
 def merged_workers(parts: Iterable[GoneWorker]) -> list[GoneWorker]:
-    """Return each worker once, with what it had in all shards; the one that went last first."""
+    """Merge per-shard records into one record per worker, most recently departed first."""
     workers: dict[int, GoneWorker] = {}
     for part in parts:
         known = workers.get(part.session)
@@ -310,19 +315,19 @@ def merged_workers(parts: Iterable[GoneWorker]) -> list[GoneWorker]:
 
 
 class TasksRevoked(Answer, frozen=True, tag=20):
-    """Somebody has revoked these tasks, and a worker holds one of them: perhaps this one.
+    """Notifies workers that these tasks were revoked while in flight to one of the workers.
 
-    Only consumers that have named their worker get this. It is not repeated if it is lost.
+    Only consumers that have declared a worker name receive this. It is not resent if it is lost.
     """
 
     keys: tuple[int, ...]  #: see `task_key`
 
 
-# --- deploys --------------------------------------------------------------------------------
+# --- deploy markers -------------------------------------------------------------------------
 
 
 class Deploy(msgspec.Struct, frozen=True, kw_only=True):
-    """The moment at which a new version of an application began to run."""
+    """A deploy marker: the time at which a new version of an application started running."""
 
     name: str  #: such as a commit or a version
     at_ms: int
@@ -331,7 +336,7 @@ class Deploy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MarkDeploy(ClientOperation, frozen=True, tag=106):
-    """Note a deploy in the virtual host. Reply: its time."""
+    """Record a deploy marker in the virtual host. Reply: its timestamp."""
 
     name: str
     note: str = ""
@@ -339,7 +344,7 @@ class MarkDeploy(ClientOperation, frozen=True, tag=106):
 
 
 class DeployMark(ClientCommand, frozen=True, tag=134):
-    """Note a deploy, on shard 0. Replies its time."""
+    """Record a deploy marker on the metadata shard. Returns its timestamp."""
 
     vhost: str
     name: str
@@ -348,7 +353,7 @@ class DeployMark(ClientCommand, frozen=True, tag=134):
 
 
 class ListDeploys(ClientOperation, frozen=True, tag=107):
-    """List the deploys of the virtual host, the newest first. Reply: a list of `Deploy`."""
+    """List the virtual host's deploy markers, newest first. Reply: a list of `Deploy`."""
 
 
 _HistoryOperation: TypeAlias = (

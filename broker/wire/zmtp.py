@@ -1,7 +1,7 @@
-"""Encodes and decodes the bytes of one ZeroMQ connection, without its socket.
+"""Sans-I/O encoder and decoder for one ZeroMQ connection.
 
-The protocol is ZMTP 3.1 with the mechanism NULL: https://rfc.zeromq.org/spec/37/. Both sides send
-greeting and READY without waiting for the other.
+The protocol is ZMTP 3.1 with the NULL mechanism: https://rfc.zeromq.org/spec/37/. Each side sends
+its greeting and READY without waiting for the other.
 
     greeting, 64 bytes --> READY, a command --> messages, PING and PONG, PROOF, ERROR
             \\------------------\\------------------\\--> ZmtpError: close the connection
@@ -10,8 +10,9 @@ greeting and READY without waiting for the other.
              size u8, or u64 big-endian when long
              body
 
-Nodes add to ZeroMQ's protocol what others pass over: a property `Proof` of READY, by which they
-know one another, and the command PROOF with a new one. ERROR says why a link is closed.
+Nodes use two extensions that other implementations ignore: the `Proof` property of READY, which
+authenticates a peer, and the PROOF command, which replaces that proof. ERROR gives the reason for
+closing a connection.
 """
 
 from __future__ import annotations
@@ -28,14 +29,18 @@ COMMAND_BYTES_MAX: Final = 8192
 IDENTITY_BYTES_MAX: Final = 255
 REASON_BYTES_MAX: Final = 240
 CONTEXT_BYTES_MAX: Final = 16
-"""Limit for the context of a PING, which the PONG repeats."""
+"""Maximum size of the context in a PING, which the PONG echoes."""
 GREETING_BYTES: Final = 64
 STRANGER_BYTES_MAX: Final = 64 << 10
-"""Limit for a message from an unknown sender. A `Hello` fits, and so does a request to join."""
+"""Maximum size of a message from an unknown sender. It is enough for a `Hello` or a join
+request.
+"""
 PIECES_MAX: Final = 64
-"""So many pieces of a short message are joined: each takes more memory than it has bytes."""
+"""Number of fragments at which a short message's fragments are joined, because the memory overhead
+of a tiny fragment exceeds its size.
+"""
 BEGINNING_BYTES: Final = 32
-"""How much of a larger message is read to recognize the sender."""
+"""Number of bytes read from an oversized message to identify its sender."""
 
 _SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f"
 _GREETING: Final = _SIGNATURE + b"\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -47,17 +52,17 @@ _PROOF: Final = b"\x05PROOF"
 _ERROR: Final = b"\x05ERROR"
 
 PING: Final = bytes((COMMAND, 7)) + _PING + bytes(2)
-"""The time to live is 0, which means none: each side checks its links by itself."""
+"""An encoded PING. Its time to live is 0 (none), because each side monitors its own connections."""
 
 assert len(_GREETING) == GREETING_BYTES
 
 
 class ZmtpError(ValueError):
-    """These bytes are not ZeroMQ's protocol, or not the part of it that is supported here."""
+    """The data is not valid ZMTP, or it uses an unsupported part of the protocol."""
 
 
 def framed(message: bytes) -> bytes:
-    """Return the bytes of a message that has one part."""
+    """Encode a single-part message as a frame."""
     size = len(message)
     if size <= SHORT_BYTES_MAX:
         return bytes((0, size)) + message
@@ -65,15 +70,15 @@ def framed(message: bytes) -> bytes:
 
 
 def heading(size: int) -> bytes:
-    """Return the header of a long message that has one part.
+    """Return the frame header for a long single-part message.
 
-    This is for senders that do not join header and message.
+    This lets a sender write the header and the body without concatenating them.
     """
     return b"\x02" + size.to_bytes(8, "big")
 
 
 def opening(socket_type: bytes, identity: bytes = b"", proof: bytes = b"") -> bytes:
-    """Return what each side sends first, without waiting for the other."""
+    """Return the greeting and READY command with which each side opens a connection."""
     ready = _READY + _property(b"Socket-Type", socket_type) + _property(b"Identity", identity)
     if proof:
         ready += _property(b"Proof", proof)
@@ -81,12 +86,12 @@ def opening(socket_type: bytes, identity: bytes = b"", proof: bytes = b"") -> by
 
 
 def proving(proof: bytes) -> bytes:
-    """Return the command with another proof for a link that is in use."""
+    """Return the PROOF command, which replaces the proof on an established connection."""
     return _as_command(_PROOF + proof)
 
 
 def refusing(why: str) -> bytes:
-    """Return the command that says why a link will be closed."""
+    """Return the ERROR command, which gives the reason for closing a connection."""
     reason = why.encode("ascii", "replace")[:REASON_BYTES_MAX]
     return _as_command(_ERROR + bytes((len(reason),)) + reason)
 
@@ -101,7 +106,7 @@ def _property(name: bytes, value: bytes) -> bytes:
 
 
 class Wire:
-    """Decodes the incoming bytes of one connection: pass them to `receive` as they come."""
+    """Incremental decoder for one connection. Pass incoming bytes to `receive` as they arrive."""
 
     __slots__ = (
         "_body",
@@ -122,47 +127,47 @@ class Wire:
     )
 
     def __init__(self, types: frozenset[bytes], message_bytes_max: int) -> None:
-        """types: the socket types that the other end may have."""
-        self.ready = False  #: the other side has sent READY, so messages may be sent to it
-        self.identity = b""  #: what the other side calls itself, which proves nothing; b"": nothing
-        self.proof = b""  #: by which a node of this cluster is known; b"": none
-        self.refusal = ""  #: why the other side closes this link; "": it has not said
-        self.answers = b""  #: the answer to the last PING; the sender of the answer empties this
+        """Create a decoder that accepts a remote socket of one of the given `types`."""
+        self.ready = False  #: the remote side has sent READY and can receive messages
+        self.identity = b""  #: the remote side's unauthenticated identity; b"": none
+        self.proof = b""  #: authenticates a node of this cluster; b"": none
+        self.refusal = ""  #: reason from the remote side's ERROR command; "": none
+        self.answers = b""  #: pending PONG for the last PING; the caller clears it after sending
         self._types = types
         self._message_bytes_max = self._unasked_bytes_max = message_bytes_max
         self._knows: Callable[[bytes], bool] | None = None
         self._greeted = False
-        self._more = False  #: inside a message that has several parts
-        self._parts: list[bytes] = []  #: pieces of an incomplete frame
-        self._body: list[bytes] = []  #: pieces of an incomplete long message, without its header
+        self._more = False  #: inside a multipart message
+        self._parts: list[bytes] = []  #: fragments of an incomplete frame
+        self._body: list[bytes] = []  #: fragments of an incomplete long message, without its header
         self._have = self._wanted = 0
 
     def limit_strangers(self, knows: Callable[[bytes], bool]) -> None:
-        """Refuse messages above `STRANGER_BYTES_MAX` until the sender is known.
+        """Reject messages larger than `STRANGER_BYTES_MAX` until the sender is identified.
 
-        knows: called with the beginning of a larger message, before the rest is collected. Returns
-        whether the sender is known.
+        `knows` is called with the start of a larger message, before the rest is buffered, and
+        returns whether the sender is known.
         """
         self._knows = knows
         self._unasked_bytes_max = min(STRANGER_BYTES_MAX, self._message_bytes_max)
 
     @property
     def incomplete_bytes(self) -> int:
-        """The whole size of the frame that is arriving; 0 between two frames."""
+        """The total size of the partially received frame, or 0 between frames."""
         return self._wanted if self._body or self._parts else 0
 
     def end(self) -> None:
-        """Forget `knows`, because no more bytes come. It refers to the owner of this wire."""
+        """Drop the `knows` callback on close, because it refers back to this decoder's owner."""
         self._knows = None
 
     def receive(self, data: bytes) -> list[bytes]:
-        """Return the messages that these bytes complete; b"" for a message of several parts.
+        """Consume incoming bytes and return the messages that they complete.
 
-        Raise `ZmtpError` if the connection must be closed.
+        A multipart message is returned as b"". Raise `ZmtpError` if the connection must be closed.
         """
         messages: list[bytes] = []
         if self._body:
-            # A large message comes in many pieces. They are copied once, when all have come.
+            # A large message arrives in many fragments, which are copied only once, at the end.
             missing = self._wanted - self._have
             if len(data) < missing:
                 self._body.append(data)
@@ -226,12 +231,12 @@ class Wire:
         return messages
 
     def _join_some(self, pieces: list[bytes]) -> None:
-        """Join the pieces of a message that a stranger may send, if there are many."""
+        """Join excess fragments of a message that is small enough to be from an unknown sender."""
         if len(pieces) >= PIECES_MAX and self._wanted <= STRANGER_BYTES_MAX:
             pieces[:] = [b"".join(pieces)]
 
     def _keep(self, data: bytes, place: int, wanted: int) -> None:
-        """Keep the beginning of a frame until `wanted` bytes of it have come."""
+        """Buffer the start of a frame until `wanted` bytes of it have arrived."""
         rest = data[place:] if place else data
         self._parts.append(rest)
         self._have, self._wanted = len(rest), wanted
@@ -271,14 +276,14 @@ class Wire:
         if not self.ready:
             self._be_ready(body)
         elif body.startswith(_PING):
-            # After several PINGs at once, one answer is enough: they only ask for a sign of life.
+            # PINGs only check liveness, so a single PONG is enough for several of them.
             context = body[7 : 7 + CONTEXT_BYTES_MAX]
             self.answers = bytes((COMMAND, 5 + len(context))) + _PONG + context
         elif body.startswith(_PROOF):
             self.proof = body[len(_PROOF) :]
         elif body.startswith(_ERROR):
             self.refusal = body[len(_ERROR) + 1 :].decode("ascii", "replace")
-        # PONG needs no answer: any data is a sign of life. Other commands are not supported.
+        # PONG needs no handling, because any data proves liveness. Other commands are ignored.
 
     def _be_ready(self, body: bytes) -> None:
         if not body.startswith(_READY):
@@ -288,7 +293,7 @@ class Wire:
             raise ZmtpError("a socket of another type")
         self.identity = properties.get(b"identity", b"")
         self.proof = properties.get(b"proof", b"")
-        # ZeroMQ keeps those that begin with 0 for itself.
+        # ZeroMQ reserves identities that start with a zero byte.
         if len(self.identity) > IDENTITY_BYTES_MAX or self.identity[:1] == b"\0":
             raise ZmtpError("an identity that nobody may have")
         self.ready = True
