@@ -1,4 +1,7 @@
-"""A queue in a checkpoint, without message bodies. Queues that behave alike have equal states."""
+"""Converts a queue to and from its checkpoint state, which excludes message bodies.
+
+The state is canonical: queues that behave identically have equal states.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +33,12 @@ class ReadyIdsState(msgspec.Struct, frozen=True, array_like=True):
     """The ready messages of one priority."""
 
     priority: int
-    packed: bytes  #: all ids that are ready, ascending
-    counts: list[tuple[int, int]]  #: (id, count) of those that have been delivered, in id order
+    packed: bytes  #: ids of all ready messages, ascending
+    counts: list[tuple[int, int]]  #: (id, deliveries) of requeued messages, sorted by id
 
 
 class QueueState(msgspec.Struct, frozen=True, array_like=True):
-    """A queue in a checkpoint."""
+    """The checkpoint state of a queue."""
 
     id: int
     flags: int
@@ -55,18 +58,18 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     retired: bool = False
     ends_tasks: bool = False
-    turns: TurnsState | None = None  #: None: it has neither keys nor limits
+    turns: TurnsState | None = None  #: None: the queue has no fairness keys or limits
 
 
 _ALIKE: Final = (
     *("id", "flags", "arguments", "settings", "settings_index", "used", "touched_ms", "told"),
     *("vhost", "name", "retired", "ends_tasks"),
 )
-"""The fields that are stored as the queue has them."""
+"""Fields that are copied unchanged between a `Queue` and its checkpoint state."""
 
 
 def queue_state(queue: Queue) -> QueueState:
-    """Return the state of a queue. How the queue came to this state makes no difference."""
+    """Return a queue's checkpoint state, which does not depend on the queue's history."""
     counts = sorted(queue.counts.items())
     active = queue.rotation.active
     return converted(
@@ -97,8 +100,11 @@ def queue_from(
     due_queues: DueQueues,
     ends: ShardEnds,
 ) -> tuple[Queue, list[Subscription]]:
-    """Return the queue and its former consumers, of which the queue itself only knows the
-    messages."""
+    """Restore a queue from a checkpoint, and return it with its former consumers.
+
+    The former consumers are returned separately because the queue refers to them only through their
+    in-flight messages.
+    """
     queue = Queue(
         context=context,
         transfers=transfers,

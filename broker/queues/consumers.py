@@ -1,12 +1,12 @@
-"""Choose the consumer of a queue that gets the next message.
+"""Selects the consumer that receives a queue's next message.
 
-ranks     consumer priority -> consumers with room in their windows, served in turns:
-              the first is served next; a consumer that gets room joins at the end
-    first     the rank of the highest priority that has any consumer; no other rank is served
-    active    the only consumer served, if the queue has a single active consumer: the oldest
-              one of the highest priority, until that consumer is gone
+ranks     consumer priority -> consumers with free prefetch capacity, served round-robin;
+          a consumer that regains capacity joins at the end
+first     the highest-priority rank that is not empty; no other rank is served
+active    with a single active consumer, the only consumer served: the oldest consumer of
+          the highest priority, until it is canceled
 
-If all consumers have the same priority, there is one rank.
+If all consumers have the same priority, there is only one rank.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from broker.wire.commands import Arguments
 from broker.wire.settings import QueueSettings
 
 COUNT_SHIFT = 4
-COUNT_MAX = (1 << 20) - 1  #: a higher number of deliveries is stored as this one
+COUNT_MAX = (1 << 20) - 1  #: delivery counts are capped at this value
 
 Held: TypeAlias = dict[int, int]
-"""Message id -> since << SINCE_SHIFT | count << COUNT_SHIFT | priority: one int per message.
+"""In-flight messages: message id -> since << SINCE_SHIFT | count << COUNT_SHIFT | priority.
 
-since: the index of the entry that delivered the message, below 2^40. count: the number of its
-deliveries.
+`since` is the index of the entry that delivered the message (below 2^40), and `count` is the number
+of deliveries.
 """
 
 
 def count_in(held: int) -> int:
-    """Return how often the message was delivered."""
+    """Extract the delivery count from a packed `Held` value."""
     return held >> COUNT_SHIFT & COUNT_MAX
 
 
-@dataclass(slots=True, eq=False)  # compared by identity: a rotation is searched for the object
+@dataclass(slots=True, eq=False)  # compared by identity when searching a rotation
 class Subscription:
-    """A session's subscription to a queue, or what is left of it: a former consumer.
+    """A session's subscription to a queue, either active or a former consumer.
 
-    A former consumer holds messages but gets no more: its window is 0. It ends when all of them are
-    settled. The messages that a session fetches one by one are also held by a former consumer,
-    though it was never subscribed.
+    A former consumer has a window of 0, so it receives no more messages, and it is removed once its
+    in-flight messages are settled. Messages that a session fetches individually also belong to a
+    former consumer, although it never subscribed.
     """
 
     session: int
@@ -52,14 +52,14 @@ class Subscription:
     queue: int
     window: int
     exclusive: bool = False
-    priority: int = 0  #: higher ones are served first
+    priority: int = 0  #: higher priorities are served first
     arguments: Arguments | None = None
     held: Held = field(default_factory=dict)
     waiting: bool = False  #: whether the consumer is in its queue's rotation
 
 
 class ConsumerState(msgspec.Struct, frozen=True, array_like=True):
-    """A consumer in a checkpoint. The state of its queue lists it."""
+    """The checkpoint state of a consumer, which is part of its queue's state."""
 
     session: int
     id: int
@@ -67,13 +67,13 @@ class ConsumerState(msgspec.Struct, frozen=True, array_like=True):
     exclusive: bool
     priority: int
     arguments: Arguments | None
-    held: list[int]  #: message ids, ascending ...
-    counts: list[int]  #: ... and their values in `Held`: flat, because there may be a million
+    held: list[int]  #: message ids, ascending
+    counts: list[int]  #: their `Held` values, in a flat list because there may be a million
 
 
 def consumer_state(consumer: Subscription) -> ConsumerState:
     held = sorted(consumer.held)
-    if held == list(consumer.held):  # the usual case, and far quicker
+    if held == list(consumer.held):  # the common case, and much faster
         counts = list(consumer.held.values())
     else:
         counts = [consumer.held[id] for id in held]
@@ -90,7 +90,7 @@ def consumer_from(state: ConsumerState, queue: int) -> Subscription:
 
 @dataclass(slots=True)
 class Rotation:
-    """The consumers of one queue that can take messages, in the order in which they are served."""
+    """The consumers of a queue that can accept messages, in delivery order."""
 
     single: bool = False
     paused: bool = False  #: no consumer is served
@@ -99,12 +99,12 @@ class Rotation:
     ranks: dict[int, deque[Subscription]] = field(default_factory=dict)
 
     def __iter__(self) -> Iterator[Subscription]:
-        """Yield the consumers in the order in which they would be served."""
+        """Yield the consumers in delivery order."""
         for priority in sorted(self.ranks, reverse=True):
             yield from self.ranks[priority]
 
     def join(self, consumer: Subscription) -> None:
-        """Add a consumer that has room in its window and is not in the rotation."""
+        """Add a consumer that has free prefetch capacity and is not yet in the rotation."""
         if self.paused or (self.single and consumer is not self.active):
             return
         consumer.waiting = True
@@ -118,14 +118,14 @@ class Rotation:
             self.first = rank
 
     def leave(self, consumer: Subscription) -> None:
-        """Take out a consumer that has no room any more, or is gone."""
+        """Remove a consumer whose prefetch window is full or that was canceled."""
         consumer.waiting = False
         self.ranks[consumer.priority].remove(consumer)
         if not self.first:
             self.choose()
 
     def choose(self) -> None:
-        """Make the next rank the first, because all consumers of the first rank have left."""
+        """Select the highest non-empty rank after the current rank has become empty."""
         if len(self.ranks) < 2:
             return
         for priority in sorted(self.ranks, reverse=True):
@@ -136,9 +136,9 @@ class Rotation:
         self.first = deque()
 
     def appoint(self, consumers: Iterable[Subscription]) -> None:
-        """Choose the single active consumer, if the queue has that setting and no active consumer.
+        """Choose the single active consumer, if the queue uses that mode and has none.
 
-        consumers: all consumers of the queue, the oldest first.
+        `consumers` must contain all of the queue's consumers, oldest first.
         """
         if not self.single or self.active is not None:
             return
@@ -151,14 +151,14 @@ class Rotation:
             self.join(active)
 
     def dismiss(self, consumer: Subscription) -> None:
-        """Forget a consumer that is gone."""
+        """Remove a canceled consumer, which also stops being the active consumer."""
         if consumer.waiting:
             self.leave(consumer)
         if self.active is consumer:
             self.active = None
 
     def configure(self, settings: QueueSettings, consumers: Iterable[Subscription]) -> None:
-        """Serve a single active consumer from now on, or all consumers, or none for a while."""
+        """Apply the single-active-consumer and pause settings, rebuilding the rotation."""
         single, paused = settings.single_active, settings.paused
         if (single, paused) == (self.single, self.paused):
             return

@@ -1,4 +1,4 @@
-"""Change messages for their next queue: as dead letters, or because somebody moves them."""
+"""Rewrites messages that are dead-lettered or moved to another queue."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ from msgspec.structs import replace
 from broker.protocol import Content, ProtocolError, decode_content, encode_content
 from broker.wire.queues import DEATHS, Enqueue, Reason, Transfer
 
-# --- Write the deaths of a message into its headers, in RabbitMQ's format ---
+# --- Dead-letter headers, in RabbitMQ's format ---
 #
-#     x-death         [{count, reason, queue, time, exchange, routing-keys}, ...], newest first;
-#                     with `original-expiration` if the message had a time to live of its own;
-#                     one entry for each queue and reason: `count` grows, the other fields stay
-#                     as they were at the first of these deaths
-#     x-first-death-  queue, reason and exchange of the first death; never changed
-#     x-last-death-   queue, reason and exchange of the newest death
+#     x-death         [{count, reason, queue, time, exchange, routing-keys}, ...], newest first,
+#                     plus `original-expiration` if the message had its own time to live;
+#                     one entry per queue and reason: a repeat increments `count` and leaves
+#                     the other fields unchanged
+#     x-first-death-  queue, reason and exchange of the first event; never changed
+#     x-last-death-   queue, reason and exchange of the latest event
 #
-# These headers are in the `Content` of the message. A message published in another format gets
-# `x-death` in its options alone.
+# These headers are stored in the message's `Content`. A message in any other format gets only
+# `x-death`, in its options.
 #
-# A time to live, a delay and a deduplication id were meant for the queue in which the message died.
-# So the dead letter does not have them.
+# The time to live, delay and deduplication id applied to the original queue, so they are removed
+# from the dead letter.
 #
-# The option `died_in` lists the queues in which the message died without a consumer, since a
-# consumer had it last. This list is an option, because a client that publishes a message again
-# copies its headers but not its options.
+# The option `died_in` lists the queues that have dead-lettered the message since it last reached a
+# consumer. It is an option rather than a header because a client that republishes a message copies
+# its headers but not its options.
 
 
 AUTOMATIC: Final = (Reason.EXPIRED, Reason.MAXLEN)
-"""Reasons that need no consumer. A message that dies of these alone may circulate for ever."""
+"""Dead-letter reasons that involve no consumer, and so could make a message cycle forever."""
 
 _SPENT_BY_MOVING = ("dedup_id", "dedup_ms", "dedup_task", "died_in")
 _SPENT = ("ttl_ms", "dead_ttl_ms", "not_before_ms", *_SPENT_BY_MOVING)
 
 
 class _DeathTable(msgspec.Struct):
-    """The fields read from an entry of `x-death`, which anybody may have written."""
+    """The fields that are read from an `x-death` entry, which is untrusted input."""
 
     queue: str
     reason: str
@@ -46,12 +46,12 @@ class _DeathTable(msgspec.Struct):
 
 
 def moved(message: Enqueue) -> Enqueue:
-    """Return a message that somebody moves: unchanged, and free to go where it has been before."""
+    """Return a moved message, without its deduplication and cycle-detection options."""
     return replace(message, options=_without(message.options, _SPENT_BY_MOVING))
 
 
 def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
-    """Return the message with this death added to its earlier ones."""
+    """Return the message as a dead letter, with this event added to its `x-death` list."""
     options = message.options
     kept, content = _without(options, _SPENT), _content_of(message.payload)
     if death.reason in AUTOMATIC:
@@ -75,10 +75,10 @@ def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
 
 
 def goes_round(message: Enqueue, death: Transfer) -> bool:
-    """Whether the message circulates between queues without ever reaching a consumer.
+    """Return whether the message is cycling between queues without reaching a consumer.
 
-    That is so if the message died in this queue before, without a consumer, and since then only of
-    the `AUTOMATIC` reasons.
+    This is the case if the same queue dead-lettered it before without delivering it, and every
+    event since then had one of the `AUTOMATIC` reasons.
     """
     if death.reason not in AUTOMATIC or death.count:
         return False

@@ -1,4 +1,4 @@
-"""Finds messages that a queue has already got, by the deduplication ids of their publishers."""
+"""Detects duplicate messages in a queue by their publisher-assigned deduplication ids."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from broker.structures.due_times import NEVER, DueTimes, due_times_from
 from broker.structures.sorted_ids import SortedPairs
 
 _FORGOTTEN_MAX = 1_000
-"""Most old deduplication ids that one step forgets.
+"""Maximum number of expired deduplication ids removed in one step.
 
-This is more than one step adds, so all of them go in time.
+This is more than a step adds, so the cleanup always catches up.
 """
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _LOW_BITS = (1 << 64) - 1
 
 
 class FirstCall(NamedTuple):
-    """The task that does the work for all calls with its deduplication id."""
+    """The task that runs on behalf of all calls with the same deduplication id."""
 
     message: int
     task_id: str
@@ -30,14 +30,16 @@ class FirstCall(NamedTuple):
 
 @dataclass(slots=True)
 class FirstCalls:
-    """The first call for each hash that came with a task. With a UUID that takes 48 bytes."""
+    """The first task for each deduplication hash. An entry with a UUID task id takes 48 bytes."""
 
     messages: SortedPairs = field(default_factory=SortedPairs)
     highs: SortedPairs = field(default_factory=SortedPairs)  #: the two halves of a UUID
     lows: SortedPairs = field(default_factory=SortedPairs)
-    others: dict[int, str] = field(default_factory=dict)  #: task ids that are no UUIDs
+    others: dict[int, str] = field(default_factory=dict)  #: task ids that are not UUIDs
     merged: DueTimes = field(default_factory=DueTimes)
-    """The merged calls, until their window is over. A second publish of one is no new call."""
+    """Merged calls, kept until their window ends so that a repeated publish is not counted
+    twice.
+    """
 
     def add(self, hash: int, first: FirstCall) -> None:
         self.messages.add(hash, first.message)
@@ -66,19 +68,19 @@ class FirstCalls:
 
 @dataclass(slots=True)
 class SeenIds:
-    """The deduplication ids that a queue remembers, as hashes."""
+    """The hashes of the deduplication ids that a queue has seen."""
 
     times: DueTimes = field(default_factory=DueTimes)
-    """Hash -> time until which a second message with this id is a duplicate."""
+    """Maps each hash to the end of its deduplication window."""
     firsts: FirstCalls = field(default_factory=FirstCalls)
 
     def __len__(self) -> int:
         return len(self.times)
 
     def is_duplicate(self, hash: int, now: int) -> bool:
-        """Whether a message with this deduplication id came and its time window is not over.
+        """Return whether this deduplication id was seen and its window is still open.
 
-        Forget other ids whose time window is over, a bounded number of them.
+        As a side effect, remove a bounded number of expired ids.
         """
         forgotten = self.times.pop_due(now, _FORGOTTEN_MAX)
         for old in forgotten if len(self.firsts.messages) else ():
@@ -95,9 +97,13 @@ class SeenIds:
             self.firsts.add(hash, first)
 
     def merge(self, hash: int, task_id: str, key: int, most: int) -> FirstCall | None:
-        """Return the call into which a duplicate is merged; None if it is no further call.
+        """Return the call that a duplicate is merged into, or None if it is not a new call.
 
-        key: of the duplicate's task. most: so many merged calls are remembered.
+        Args:
+            hash: The hash of the deduplication id.
+            task_id: The duplicate's task id.
+            key: The duplicate's task key.
+            most: The maximum number of merged calls to track.
         """
         first, until = self.firsts.get(hash), self.times.due_of(hash)
         merged = self.firsts.merged
@@ -111,7 +117,7 @@ class SeenIds:
 
 
 class FirstCallsState(msgspec.Struct, frozen=True, array_like=True):
-    """The first calls in a checkpoint."""
+    """The checkpoint state of `FirstCalls`."""
 
     pairs: list[tuple[bytes, bytes]]
     others: list[tuple[int, str]]

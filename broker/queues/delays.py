@@ -1,4 +1,4 @@
-"""Messages of a queue that are not ready before their time."""
+"""Tracks a queue's scheduled messages, which become ready at their due time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class ScheduledMessages:
     """The scheduled messages of one queue."""
 
     scheduled: list[DueTimes | None] = field(default_factory=_due_times)
-    """For each priority: id -> due time. The items are made when first used."""
+    """Due times by message id, for each priority. Each item is created on first use."""
 
     def schedule(self, id: int, priority: int, due: int) -> None:
         times = self.scheduled[priority]
@@ -30,21 +30,21 @@ class ScheduledMessages:
         return sum(len(each) for each in self.scheduled if each is not None)
 
     def due_of(self, id: int) -> tuple[int, int] | None:
-        """Return (priority, due time) of a scheduled message."""
+        """Return (priority, due time) of a message, or None if it is not scheduled."""
         for priority, times in enumerate(self.scheduled):
             if times is not None and (due := times.due_of(id)) is not None:
                 return priority, due
         return None
 
     def unschedule(self, id: int) -> tuple[int, int] | None:
-        """Take a message out of the schedule; return its (priority, due time)."""
+        """Remove a message from the schedule, and return its (priority, due time) or None."""
         found = self.due_of(id)
         if found is not None and (times := self.scheduled[found[0]]) is not None:
             times.remove(id)
         return found
 
     def pop_due(self, now: int, limit: int) -> list[tuple[int, int, int]]:
-        """Take out the messages due by now: (priority, id, due time) in the order of delivery."""
+        """Remove up to `limit` due messages. Return (priority, id, due) in delivery order."""
         found: list[tuple[int, int, int]] = []
         for priority in range(PRIORITY_MAX, -1, -1):
             times = self.scheduled[priority]

@@ -1,7 +1,7 @@
-"""Tells a queue which task a message with a deduplication id is.
+"""Adds the task id to the options of a message that has a deduplication id.
 
-The machine must not read that from the payload: whether deeply nested headers can be decoded
-depends on the caller's stack, so replicas could differ.
+The state machine must not read the id from the payload. Whether deeply nested headers can be
+decoded depends on the call stack, so replicas could diverge.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from broker.wire.task_ends import NAME_MAX
 
 
 def with_task_id(operation: Publish) -> Publish:
-    """Return the publish with the option `dedup_task`, if its message is a task of Celery."""
+    """Return the publish with the option `dedup_task` added, if the message is a Celery task."""
     options = operation.options or {}
     headers = headers_of(operation.payload) if "key" in options else {}
     id = headers.get("id")

@@ -1,4 +1,4 @@
-"""The state machine for the queues of one shard: commands change them, views read them."""
+"""The replicated state machine for one shard's queues, with its commands and read-only views."""
 
 from __future__ import annotations
 
@@ -58,10 +58,10 @@ from broker.wire.settings import (
 from broker.wire.task_ends import NAME_MAX
 
 DUE_MAX = 4_000
-"""Most messages that one entry processes because they are due."""
+"""Maximum number of due messages processed per log entry."""
 
 USE_MS = 60_000
-"""A use of a queue is recorded unless one was within this time."""
+"""Minimum interval at which counting a queue is recorded in the log as a use."""
 
 _OUTCOMES = tuple(int(outcome) for outcome in c.Outcome)
 _ACK, _BEGUN, _ENDED = int(c.Outcome.ACK), int(c.Outcome.BEGUN), int(c.Outcome.ENDED)
@@ -69,7 +69,7 @@ _DROP = int(c.Outcome.DROP)
 
 
 class QueueMachine(Machine):
-    """The state of the queues of one shard, as the entries of its log have made it."""
+    """The state of one shard's queues, built by applying the entries of its log."""
 
     for_clients = (c.Subscribe, c.Unsubscribe, c.Credit, c.Attach, c.Fetch, c.Count)
 
@@ -111,7 +111,7 @@ class QueueMachine(Machine):
             self._state.pass_time(DUE_MAX)
 
     def end_entry(self, ids_between: Callable[[int, int], array[int]]) -> None:
-        """Forget some keys whose messages are gone."""
+        """Run incremental cleanup of finalization state, fairness keys and task keys."""
         if self._state.ends.by_name:
             self._state.ends.tidy()
         if self._state.keyed:
@@ -134,30 +134,30 @@ class QueueMachine(Machine):
         return queue in self._state.queues
 
     def queues(self) -> Iterator[int]:
-        """The ids of this shard's queues, oldest first."""
+        """Return the ids of this shard's queues, oldest first."""
         return iter(self._state.queues)
 
     def bodiless_count(self) -> int:
         return sum(queue.seen_count for queue in self._state.queues.values())
 
     def settings(self, queue: int) -> tuple[QueueSettings, int]:
-        """Return the settings of a known queue, and the entry of shard 0 from which they are."""
+        """Return an existing queue's settings and the metadata shard index they come from."""
         found = self._state.queues[queue]
         return found.settings, found.settings_index
 
     def counts(self, queue: int) -> tuple[int, int, int]:
-        """Return (ready, checked out, consumers) of a queue; zeros if the queue is not known."""
+        """Return a queue's (ready, in flight, consumers) counts, or zeros if it is unknown."""
         found = self._state.queues.get(queue)
         if found is None:
             return 0, 0, 0
         return found.ready, held_count(found), len(found.consumers)
 
     def count(self, queue: int, now_ms: int) -> tuple[int, int] | None:
-        """Return (ready, consumers) of a queue; None if only a command can tell.
+        """Return a queue's (ready, consumers) counts, or None if a `Count` command is needed.
 
-        That is so if the queue is not known, is retired, or expires if nobody uses it. To be
-        counted is a use, and only a command can record a use. A queue without consumers needs a
-        record now and then, because a policy may let it expire later.
+        A command is needed if the queue is unknown, retired or subject to idle expiry, because
+        counting is a use and only a command can record it. A queue without consumers also needs an
+        occasional record, because a policy may give it an expiry later.
         """
         found = self._state.queues.get(queue)
         if found is None or found.retired or found.expires_at() is not None:
@@ -167,7 +167,7 @@ class QueueMachine(Machine):
         return found.ready, len(found.consumers)
 
     def has_ready(self, queue: int) -> bool:
-        """Whether the queue has messages that only wait for a consumer with room."""
+        """Return whether the queue has messages that are waiting only for consumer capacity."""
         found = self._state.queues.get(queue)
         if found is None:
             return False
@@ -177,7 +177,7 @@ class QueueMachine(Machine):
         return unended is not None and bool(unended.waiting or unended.marked)
 
     def has_workers(self, queue: int) -> bool:
-        """Whether workers of Celery have ever consumed from a queue."""
+        """Return whether a Celery worker has ever consumed from the queue."""
         found = self._state.queues.get(queue)
         return found is not None and found.ends_tasks
 
@@ -188,11 +188,11 @@ class QueueMachine(Machine):
 
     @property
     def unended(self) -> Mapping[tuple[str, str], Unended]:
-        """The tasks that need an end, by virtual host and name of their queue."""
+        """The pending finalizations, by (virtual host, queue name)."""
         return self._state.ends.by_name
 
     def find_removed(self, key: int, vhost: str) -> list[tuple[str, int, int, str]]:
-        """Return (queue name, id, `Ending`, detail) of the removed messages with this key."""
+        """Return (queue name, id, `Ending`, detail) of each removed message with this task key."""
         here = [(name, each) for (host, name), each in self.unended.items() if host == vhost]
         ids = self._state.keys.find_any((key & ~AWAITED, key | AWAITED)) if here else []
         return [
@@ -203,36 +203,34 @@ class QueueMachine(Machine):
         ]
 
     def tally(self, queue: int) -> QueueTally:
-        """Return how many messages of a queue are in each state; zeros if the queue is not
-        known."""
+        """Return a queue's message counts by state, or zeros if the queue is unknown."""
         found = self._state.queues.get(queue)
         return QueueTally() if found is None else tally(found)
 
     def demand(self, queue: int, now_ms: int) -> int:
-        """Return how many more worker slots a queue could use; 0 if the queue is not known."""
+        """Return how many more worker slots a queue could use, or 0 if it is unknown."""
         found = self._state.queues.get(queue)
         return 0 if found is None else demand_of(found, now_ms)
 
     def turns(self, queue: int) -> Turns | None:
-        """Return the keys of a queue, only to be read; None if it has neither keys nor limits."""
+        """Return a queue's scheduler for reading, or None if it has no fairness keys or limits."""
         found = self._state.queues.get(queue)
         return found.turns if isinstance(found, KeyedQueue) else None
 
     def browse(
         self, queue: int, state: MessageState, after: tuple[int, ...] | None, limit: int
     ) -> tuple[list[Seen], tuple[int, ...] | None]:
-        """Return a page of a queue, and the cursor from which the next page begins: see
-        pages.py."""
+        """Return a page of a queue's messages and the next page's cursor; see `pages.py`."""
         found = self._state.queues.get(queue)
         return ([], None) if found is None else browse(found, state, after, limit)
 
     def seen(self, queue: int, id: int) -> Seen | None:
-        """Return a message, whatever its state; None if it is not in this queue."""
+        """Return the state of a message, or None if it is not in this queue."""
         found = self._state.queues.get(queue)
         return None if found is None else seen(found, id)
 
     def find(self, key: int) -> list[tuple[int, int, MessageState]]:
-        """Return (queue, id, state) of the messages with this key, by id and then by queue."""
+        """Return (queue, id, state) of each message with this task key, by id and then queue."""
         queues = self._state.queues
         return [
             (queue, id, found.state)
@@ -242,41 +240,41 @@ class QueueMachine(Machine):
         ]
 
     def pending_transfers(self, after: int, limit: int) -> list[Transfer]:
-        """Return the transfers with the lowest numbers above `after`, `limit` of them at most."""
+        """Return the first `limit` pending transfers with numbers above `after`."""
         return self._state.transfers.after(after, limit)
 
     @property
     def transfer_count(self) -> int:
-        """How many transfers are outstanding, including those of deleted queues."""
+        """The number of pending transfers, including those from deleted queues."""
         return len(self._state.transfers)
 
     @property
     def transfer_floor(self) -> int:
-        """The lowest number of an outstanding transfer; the next number if there is none."""
+        """The lowest pending transfer number, or the next number if none are pending."""
         return self._state.transfers.floor
 
     @property
     def transfer_numbers(self) -> range:
-        """The numbers from the lowest outstanding transfer to the next one, which is not in it."""
+        """The range from the lowest pending transfer number to the next number, exclusive."""
         return range(self._state.transfers.floor, self._state.transfers.next)
 
     def is_unused(self, queue: int) -> bool:
-        """Whether this queue may be deleted because nobody uses it any more."""
+        """Return whether the queue may be deleted because it is no longer in use."""
         found = self._state.queues.get(queue)
         return found is not None and found.is_unused
 
     def unused_queues(self) -> list[int]:
-        """Return the queues that may be deleted for that reason, and the retired ones."""
+        """Return the ids of the queues that are unused or retired."""
         queues = self._state.queues.values()
         return [queue.id for queue in queues if queue.is_unused or queue.retired]
 
     def is_retired(self, queue: int) -> bool:
-        """Whether this queue is retired: nobody may use it, as if it were deleted."""
+        """Return whether the queue is retired, which clients observe as deleted."""
         found = self._state.queues.get(queue)
         return found is not None and found.retired
 
     def holds(self, queue: int, id: int) -> bool:
-        """Whether this message is in the queue, in any state, or is leaving it."""
+        """Return whether a message is in the queue, in any state including departing."""
         state = self._state
         found = state.queues.get(queue)
         if found is not None and found.holds(id):
@@ -290,31 +288,31 @@ class QueueMachine(Machine):
         return chain(waiting, self._state.transfers.ids(queue))
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        """Return the messages of [low, high] in any queue and any state: ascending, each once.
+        """Return the distinct ids in [low, high] of messages in any queue or state, ascending.
 
-        The cost grows with the number of ids returned and of messages checked out.
+        The cost is proportional to the number of ids returned plus the number of in-flight
+        messages.
         """
         parts = self._queued_between(low, high)
         for unended in self.unended.values():
             unended.between(low, high, parts)
         if len(parts) == 1:
             return parts[0]
-        # One message may be in several queues.
+        # A message can be in several queues.
         return array("Q", sorted(set(chain.from_iterable(parts))))
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many these are, at a lower cost. A message counts once for each of its
-        queues."""
+        """Count the messages in [low, high], once per queue. Cheaper than `ids_between`."""
         state = self._state
         queued = sum(queue.count_between(low, high) for queue in state.queues.values())
         queued += sum(unended.count_between(low, high) for unended in self.unended.values())
         return queued + state.transfers.count_between(low, high)
 
     def removed_between(self, low: int, high: int) -> set[int]:
-        """Return the removed tasks of [low, high] that wait for a worker, and are nowhere else.
+        """Return the removed tasks in [low, high] that exist only to be finalized by a worker.
 
-        The same message may still be in another queue, be parked, or be on its way to one. A
-        merged call does not count, because its workflow continues.
+        This excludes messages that are also in another queue, parked or being transferred. It also
+        excludes merged calls, because their workflows continue.
         """
         waiting = (ids for each in self.unended.values() for _, ids in each.waiting.groups)
         removed = {id for ids in waiting for id in ids.between(low, high)}
@@ -338,9 +336,9 @@ class QueueMachine(Machine):
         return parts
 
     def checkouts(self, session: int) -> list[tuple[int, int, int]]:
-        """Return (queue, consumer, message id) of all messages that a session holds.
+        """Return (queue, consumer, message id) of every message in flight to a session.
 
-        Consumer -1 means that the session fetched the message, -2 that it works on it.
+        Consumer -1 means that the message was fetched, and -2 that its task has started.
         """
         found = self._state.sessions.get(session)
         if found is None:
@@ -348,7 +346,7 @@ class QueueMachine(Machine):
         return [(holder.queue, holder.id, id) for holder in found.all() for id in holder.held]
 
     def is_current(self, delivery: fx.Deliver) -> bool:
-        """Return whether the session still holds the message by this delivery."""
+        """Return whether this delivery is still in flight to its session."""
         queue = self._state.queues.get(delivery.queue)
         holder = None if queue is None else queue.checked_out.get(delivery.id)
         if holder is None or holder.session != delivery.session:
@@ -356,8 +354,10 @@ class QueueMachine(Machine):
         return holder.held[delivery.id] >> SINCE_SHIFT == delivery.token
 
     def held_by(self, session: int) -> list[tuple[int, bool]]:
-        """Return how many messages each consumer of a session holds, and whether their tasks run
-        and will not run again."""
+        """Return (in-flight count, started) for each of a session's consumers.
+
+        `started` means that the tasks are running and will not be redelivered.
+        """
         found = self._state.sessions.get(session)
         holders = () if found is None else found.all()
         return [(len(holder.held), holder.id == WORKER_ID) for holder in holders]
@@ -383,9 +383,9 @@ class QueueMachine(Machine):
     # --- commands -------------------------------------------------------------------------
 
     def answer_again(self, command: Any, answer: Remembered) -> Remembered:
-        """Repeat an answer, unless the session no longer holds the message that it fetched.
+        """Replay a stored response, unless it is a fetched message that is no longer in flight.
 
-        The message may have been settled since, or be gone with its queue.
+        The message may have been settled or deleted with its queue in the meantime.
         """
         if not isinstance(answer, fx.MessageFetched):
             return answer
@@ -396,7 +396,7 @@ class QueueMachine(Machine):
         return fx.Reply(answer.session, answer.seq, None)
 
     def _create(self, command: c.QueueCreate) -> None:
-        """Create a queue, unless the machine has it already."""
+        """Create a queue, unless it already exists."""
         state = self._state
         if command.queue in state.queues:
             return
@@ -418,7 +418,7 @@ class QueueMachine(Machine):
             state.with_keys(queue)
 
     def _configure(self, command: c.Configure) -> None:
-        """Change the settings of a queue, unless its settings are newer."""
+        """Change a queue's settings, unless its current settings are at least as recent."""
         queue = self._state.queues.get(command.queue)
         if queue is not None and command.topology > queue.settings_index:
             if command.settings.limits is not None:
@@ -427,14 +427,14 @@ class QueueMachine(Machine):
             queue.deliver()
 
     def _retire(self, command: c.Retire) -> None:
-        """Retire a queue, unless somebody uses it."""
+        """Retire a queue, unless it is in use."""
         queue = self._state.queues.get(command.queue)
         if queue is not None and queue.is_unused and not queue.retired:
             queue.retire()
             self._context.effects.append(fx.Retired(queue.id))
 
     def _transferred(self, command: c.Transferred) -> None:
-        """Remove transfers that have arrived, and take back those for which there is no queue."""
+        """Remove completed transfers, and return unroutable messages to their source queues."""
         transfers, queues = self._state.transfers, self._state.queues
         for number in command.done:
             transfer = transfers.remove(number)
@@ -449,7 +449,7 @@ class QueueMachine(Machine):
                 self._note_dead(transfer)
 
     def _note_dead(self, transfer: Transfer | None) -> None:
-        """Give the task of a message an end, if it has left its queue without a worker."""
+        """Schedule finalization for a task that was dead-lettered without reaching a worker."""
         if transfer is not None and transfer.reason in ENDINGS:
             cause = cause_at(self._context.now_ms, ENDINGS[transfer.reason], DEAD_LETTER)
             self._state.ends.note(transfer.vhost, transfer.name, transfer.id, cause)
@@ -457,7 +457,7 @@ class QueueMachine(Machine):
     def _begin_ends(self, command: c.EndsBegin) -> None:
         self._state.ends.is_on = True
         for queue in self._state.queues.values():
-            for consumer in queue.consumers.values():  # it may have come before the upgrade
+            for consumer in queue.consumers.values():  # it may have subscribed before the upgrade
                 queue.note_worker(consumer)
 
     def _change_unended(self, command: c.EndsSort | c.EndsWake | c.EndsForget) -> None:
@@ -465,7 +465,7 @@ class QueueMachine(Machine):
         unended = self.unended.get((vhost, name))
         if unended is None:
             return
-        marked: list[int] = []  # those that may be given up
+        marked: list[int] = []  # marked messages that may be discarded
         match command:
             case c.EndsSort():
                 self._sort(command, unended)
@@ -483,7 +483,7 @@ class QueueMachine(Machine):
                 queue.deliver()
 
     def _sort(self, command: c.EndsSort, unended: Unended) -> None:
-        """Count each of these tasks, unless an earlier command has."""
+        """Classify removed tasks and record them in the history, skipping any already handled."""
         self._context.freed_bytes += command.message_bytes
         awaited, room = frozenset(command.awaited), WAITING_MAX - len(unended.waiting)
         for id, end in zip(command.ids, command.ends, strict=False):
@@ -497,7 +497,7 @@ class QueueMachine(Machine):
         special = command.session < 0
         key = None
         if options:
-            # Most tasks have a key as their only option. That needs no special treatment.
+            # Most tasks have the task key as their only option, which the fast path handles.
             key = options.get("key") if len(options) == 1 else None
             special = special or type(key) is not int or not 0 <= key <= KEY_MAX
         queues: list[Queue] = []
@@ -524,12 +524,11 @@ class QueueMachine(Machine):
         return None
 
     def _enqueue_specially(self, command: c.Enqueue, queues: list[Queue]) -> Answer:
-        """Enqueue a message that has special options, or that goes to a queue with special
-        settings.
+        """Enqueue a message on the slow path, which handles options and queue settings.
 
-        A message that another shard transfers has a session below 0. That shard accepted the
-        message, so it is never refused here. It is not taken for a duplicate either, because it may
-        be the same message.
+        A message transferred from another shard has a negative session. That shard already accepted
+        it, so it is never rejected here. It is not deduplicated either, because it could be treated
+        as a duplicate of itself.
         """
         if any(queue.retired for queue in queues):
             return MISROUTED
@@ -569,7 +568,7 @@ class QueueMachine(Machine):
         return None
 
     def _give_key(self, queue: Queue, options: MessageOptions) -> Queue:
-        """Give the message that comes its key; return the queue that goes on from here."""
+        """Assign the incoming message's fairness key, and return the queue to use from now on."""
         if not (options.key_name and has_room_for(queue, options.key_name)):
             return queue
         keyed = self._state.with_keys(queue)
@@ -577,7 +576,7 @@ class QueueMachine(Machine):
         return keyed
 
     def _refusal(self, queue: Queue, options: MessageOptions) -> str:
-        """Return why this queue refuses a message; "" if it does not."""
+        """Return why the queue rejects a message, or "" if it accepts the message."""
         limits = self._context.limits
         if (waiting := queue.ready + queue.scheduled) >= limits.ready_per_queue_max:
             return _full(waiting)
@@ -598,7 +597,7 @@ class QueueMachine(Machine):
         state, holder = self._state, command.session
         queue = state.queues.get(command.queue)
         if queue is None:
-            return None  # and so are its messages
+            return None  # the queue was deleted along with its messages
         if command.outcome == _BEGUN:
             self._begin(command, queue)
         else:
@@ -617,14 +616,14 @@ class QueueMachine(Machine):
         return None
 
     def _note_ends(self, command: c.Settle, queue: Queue) -> None:
-        """Tell the ledger of the runs whose messages the session still holds, each once."""
+        """Record one run in the ledger for each message that is still in flight to the session."""
         ended, checked_out = self._context.ledger.ended, queue.checked_out
         is_final = command.outcome == _DROP and self._context.features >= Feature.FAIR_SHARES
         for id, end in dict(zip(command.ids, command.ends, strict=False)).items():
             holder = checked_out.get(id)
             if not end or holder is None or holder.session != command.session:
                 continue
-            if queue.ending_of(id) < REMOVED:  # otherwise the task has been counted
+            if queue.ending_of(id) < REMOVED:  # removed tasks have already been recorded
                 ended(queue.vhost, queue.name, id, end)
                 if is_final and queue.attributes is not None and id in queue.attributes.revoked:
                     queue.settle(command.session, _ACK, (id,))  # too late to count as revoked
@@ -643,7 +642,7 @@ class QueueMachine(Machine):
     # --- consumers ------------------------------------------------------------------------
 
     def _usable(self, queue: int) -> Queue | None:
-        """Return a queue that clients may use; None if it is gone or retired."""
+        """Return a queue that clients may use, or None if it is deleted or retired."""
         found = self._state.queues.get(queue)
         return None if found is None or found.retired else found
 
@@ -700,11 +699,11 @@ class QueueMachine(Machine):
             session.former_consumers[queue.id, consumer.id] = consumer
         if queue.auto_delete and not queue.consumers:
             self._context.effects.append(fx.QueueUnused(queue.id))
-        queue.deliver()  # another one may be the single active consumer now
+        queue.deliver()  # another consumer may have become the single active consumer
 
     def _credit(self, command: c.Credit) -> None:
         consumer = self._state.session(command.session).consumers.get(command.consumer)
-        if consumer is not None:  # otherwise it has ended meanwhile
+        if consumer is not None:  # it may have been canceled in the meantime
             queue = self._state.queues[consumer.queue]
             queue.set_window(consumer, self._window(command.window))
             queue.deliver()
@@ -714,12 +713,12 @@ class QueueMachine(Machine):
 
     def _attach(self, command: c.Attach) -> Answer:
         session = self._state.session(command.session)
-        held = frozenset(command.held)  # for lookups, never iterated
-        # In the order in which they were delivered: by entry, priority and age.
+        held = frozenset(command.held)  # only for lookups, because set order is not deterministic
+        # Resend in the original delivery order: by entry, priority and age.
         missing = [
             (packed >> SINCE_SHIFT, -(packed & PRIORITY_MASK), id, holder, count_in(packed))
             for holder in session.all()
-            if holder.id >= 0  # fetched ones are sent again if their Fetch is repeated
+            if holder.id >= 0  # fetched messages are resent when their Fetch is retried
             for id, packed in holder.held.items()
             if (holder.queue, id) not in held
         ]
@@ -731,7 +730,7 @@ class QueueMachine(Machine):
             self._context.effects.append(
                 fx.Deliver(session.id, holder.id, holder.queue, id, count, since, *ending)
             )
-        self._context.effects += [  # their queues were deleted while the client was away
+        self._context.effects += [  # their queues were deleted while the client was disconnected
             fx.ConsumerEnded(session.id, consumer)
             for consumer in command.consumers
             if consumer not in session.consumers
@@ -759,7 +758,7 @@ class QueueMachine(Machine):
             fx.MessageFetched(session.id, command.seq, queue.id, id, count, queue.ready, token)
         )
 
-    # --- whole queues ---------------------------------------------------------------------
+    # --- queue-wide commands --------------------------------------------------------------
 
     def _purge(self, command: c.Purge) -> Answer:
         queue = self._usable(command.queue)
@@ -786,7 +785,7 @@ class QueueMachine(Machine):
                 count = queue.wake(ids)
             case c.Move():
                 count = queue.move(ids, command.exchange, command.routing_key)
-        queue.deliver()  # what was in the way may be gone
+        queue.deliver()  # a message that blocked delivery may have been removed
         return count
 
     def _revoke(self, command: c.Revoke) -> Answer:
@@ -815,7 +814,7 @@ class QueueMachine(Machine):
         queue.note_waiting(Ending.QUEUE_DELETED, command.by)
         if (unended := queue.unended) is not None:
             for id in [id for id in unended.out if id in queue.checked_out]:
-                del unended.out[id]  # its worker ends the task, but cannot settle the message
+                del unended.out[id]  # its worker finalizes the task but cannot settle the message
                 unended.forget(id)
         if command.session:
             self._state.queues[queue.id] = queue.emptied()
@@ -831,11 +830,11 @@ class QueueMachine(Machine):
         return Last(count)
 
     def end_session(self, session_id: int) -> None:
-        """Remove the consumers of a session, and return its messages to their places."""
+        """Remove a session's consumers and requeue its in-flight messages."""
         session = self._state.sessions.pop(session_id, None)
         if session is None:
             return
-        left = {consumer.queue for consumer in session.consumers.values()}  # asked, never iterated
+        left = {consumer.queue for consumer in session.consumers.values()}  # only for lookups
         holders = session.all()
         self._withdraw_deliveries(session_id, holders)
         self._note_held(session_id, holders)
@@ -851,7 +850,7 @@ class QueueMachine(Machine):
                 self._context.effects.append(fx.QueueUnused(uid))
 
     def _note_held(self, session: int, holders: tuple[Subscription, ...]) -> None:
-        """Tell the ledger what becomes of the messages of a session that ends."""
+        """Record in the ledger which of a closing session's messages are requeued or lost."""
         returned: list[Held] = []
         lost: list[Held] = []
         for each in holders:
@@ -860,9 +859,10 @@ class QueueMachine(Machine):
         self._context.ledger.worker_had(session, returned, lost)
 
     def _withdraw_deliveries(self, session: int, holders: tuple[Subscription, ...]) -> None:
-        """Remove the deliveries of this same entry to the session that ends.
+        """Cancel the deliveries that the current entry made to a closing session.
 
-        Other consumers get these messages with the same token. So the session must not get them.
+        Other consumers will receive these messages with the same fencing token, so the closing
+        session must not receive them too.
         """
         index = self._context.index
         if any(packed >> SINCE_SHIFT == index for each in holders for packed in each.held.values()):
@@ -877,13 +877,13 @@ class QueueMachine(Machine):
 
 
 def _task_id(options: Mapping[str, object] | None) -> str:
-    """Return the id of the task in a message with a deduplication id; "" if it has none."""
+    """Return the task id from a message's `dedup_task` option, or "" if there is none."""
     id = (options or {}).get("dedup_task")
     return id if type(id) is str and len(id) <= NAME_MAX else ""
 
 
 def _ttl_ms(options: MessageOptions, queue: Queue) -> int | None:
-    """Return how long a message may be ready in this queue; None if there is no limit."""
+    """Return the message's own time to live in this queue, or None if it has none."""
     if options.dead_ttl_ms is None or queue.settings.dead_exchange is None:
         return options.ttl_ms
     return (

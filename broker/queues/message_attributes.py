@@ -1,17 +1,17 @@
-"""Attributes of a queue's messages: expiry times, sizes, revocations and others.
+"""Optional per-message attributes in a queue, such as expiry times, sizes and revocations.
 
 Most messages have none of them.
 
-scheduled   due times, see `delays.py`
-expiries    id -> expiry time, for messages that are ready or scheduled
-out         id -> expiry time, for messages checked out: it counts if the message comes back
-sizes       id -> bytes, for messages that are ready, scheduled or checked out; only while the
-            queue has a limit in bytes
-parked      dead messages that could go nowhere else
-revoked     messages checked out that are dropped if they come back
-voided      message -> `Ending`: it is delivered, so that its task gets an end, and nobody works on
-            it; in any state. If workers consume from the queue, it waits in `finalize/` instead
-seen        deduplication ids, see `deduplication.py`
+scheduled   due times; see `delays.py`
+expiries    id -> expiry time, for ready and scheduled messages
+out         id -> expiry time, for in-flight messages; it applies again after a requeue
+sizes       id -> bytes, for ready, scheduled and in-flight messages; tracked only while the
+            queue has a byte limit
+parked      dead letters that have no destination
+revoked     in-flight messages that are dropped if they are requeued
+voided      id -> `Ending`, for messages in any state that are delivered only for finalization;
+            in a queue with Celery workers, these wait in `finalize/` instead
+seen        deduplication ids; see `deduplication.py`
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _REVOKED = int(Ending.REVOKED)
 
 
 class Parked(NamedTuple):
-    """What the queue knows of a parked message."""
+    """The state of a parked message."""
 
     priority: int
     deliveries: int
@@ -52,14 +52,14 @@ class Attributes(ScheduledMessages):
     expiries: DueTimes = field(default_factory=DueTimes)
     out: dict[int, int] = field(default_factory=dict)
     sizes: SortedPairs = field(default_factory=SortedPairs)
-    ready_bytes: int = 0  #: total of the ready messages whose size is known
+    ready_bytes: int = 0  #: total size of the ready messages whose size is known
     parked: dict[int, Parked] = field(default_factory=dict)
     revoked: dict[int, None] = field(default_factory=dict)
     voided: dict[int, int] = field(default_factory=dict)
     seen: SeenIds = field(default_factory=SeenIds)
 
     def next_due(self) -> int | None:
-        """Return when the next message becomes due or expires."""
+        """Return when the next message becomes due or expires, or None."""
         earliest = NEVER
         for times in (*self.scheduled, self.expiries):
             if times is not None and (due := times.next_due()) is not None:
@@ -69,7 +69,7 @@ class Attributes(ScheduledMessages):
     # --- sizes ----------------------------------------------------------------------------
 
     def size_of(self, id: int) -> int:
-        """Return the size of a message; 0 if it is not known."""
+        """Return the size of a message, or 0 if it is not tracked."""
         return self.sizes.second_of(id) or 0 if len(self.sizes) else 0
 
     def forget_size(self, id: int) -> None:
@@ -77,12 +77,12 @@ class Attributes(ScheduledMessages):
             self.sizes.discard(id, size)
 
     def forget_sizes(self) -> None:
-        """Forget all sizes, because the queue has no limit in bytes any more."""
+        """Discard all sizes, because the queue no longer has a byte limit."""
         self.sizes.clear()
         self.ready_bytes = 0
 
     def forget(self, id: int) -> None:
-        """Forget a message that was checked out and is gone."""
+        """Discard the attributes of an in-flight message that has left the queue."""
         if self.out:
             self.out.pop(id, None)
         if self.revoked:
@@ -92,7 +92,7 @@ class Attributes(ScheduledMessages):
         self.forget_size(id)
 
     def of_checked_out(self, ids: Collection[int]) -> Attributes:
-        """Return the attributes that remain if all ready and scheduled messages are removed."""
+        """Return the attributes that remain after a purge, given the in-flight message `ids`."""
         left = Attributes(out=self.out, parked=self.parked, revoked=self.revoked, seen=self.seen)
         left.voided = {id: ending for id, ending in self.voided.items() if id in ids}
         if len(self.sizes):
@@ -101,10 +101,10 @@ class Attributes(ScheduledMessages):
                     left.sizes.add(id, size)
         return left
 
-    # --- all that is here -----------------------------------------------------------------
+    # --- scheduled and parked messages ----------------------------------------------------
 
     def holds(self, id: int) -> bool:
-        """Whether this message is scheduled or parked here."""
+        """Return whether a message is scheduled or parked."""
         return id in self.parked or self.due_of(id) is not None
 
     def messages(self) -> Iterator[int]:
@@ -115,14 +115,14 @@ class Attributes(ScheduledMessages):
                 yield from times
 
     def between(self, low: int, high: int, found: list[array[int]]) -> None:
-        """Add the ids of [low, high] that are scheduled or parked, in ascending parts."""
+        """Append the scheduled and parked ids in [low, high] to `found`, as sorted arrays."""
         parts = [each.between(low, high) for each in self.scheduled if each is not None]
         if self.parked:
             parts.append(array("Q", sorted(id for id in self.parked if low <= id <= high)))
         found.extend(part for part in parts if part)
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many messages of [low, high] are scheduled or parked."""
+        """Return the number of scheduled and parked messages with ids in [low, high]."""
         scheduled = (each.count_between(low, high) for each in self.scheduled if each is not None)
         return sum(scheduled) + sum(low <= id <= high for id in self.parked)
 
@@ -137,25 +137,25 @@ class Attributes(ScheduledMessages):
 
 
 class AttributesState(msgspec.Struct, frozen=True, array_like=True):
-    """The attributes in a checkpoint."""
+    """The checkpoint state of `Attributes`."""
 
     scheduled: list[tuple[int, bytes]]  #: (priority, due times)
     expiries: bytes
-    out: list[int]  #: id, expiry, id, expiry, ...; by id
+    out: list[int]  #: id, expiry, id, expiry, ...; sorted by id
     sizes: tuple[bytes, bytes]
     ready_bytes: int
-    parked: list[tuple[int, int, int, Reason]]  #: (id, priority, deliveries, reason), by id
+    parked: list[tuple[int, int, int, Reason]]  #: (id, priority, deliveries, reason), sorted
     revoked: list[int]
     seen: bytes
     voided: list[int] = []
-    endings: list[int] = []  #: of the voided messages, in the same order; none: all are revoked
+    endings: list[int] = []  #: one for each id in `voided`; empty: all are revoked
     firsts: FirstCallsState | None = None
 
 
 def attributes_state(attributes: Attributes | None) -> AttributesState | None:
-    """Return the state of the attributes; None if there is nothing in them.
+    """Return the checkpoint state of the attributes, or None if they are empty.
 
-    Whether there was something before is not part of the state.
+    Empty attributes and absent attributes have the same state.
     """
     if attributes is None:
         return None
@@ -185,7 +185,7 @@ _NOTHING = AttributesState([], b"", [], (b"", b""), 0, [], [], b"")
 
 
 def attributes_from(state: AttributesState | None) -> Attributes | None:
-    """Return the attributes that had this state."""
+    """Restore attributes from their checkpoint state."""
     if state is None:
         return None
     attributes = Attributes(

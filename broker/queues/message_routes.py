@@ -1,4 +1,4 @@
-"""Plan the operations on single messages: find the shards that have them."""
+"""Plans operations on individual messages and routes them to the shards that store them."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ Selecting: TypeAlias = p.RemoveMessages | p.WakeMessages | p.MoveMessages
 OfMessages: TypeAlias = Selecting | p.Browse | p.FindTasks | p.RevokeTasks
 
 KEYS_PER_QUESTION: Final = 4
-"""So few, because a shard with a million messages takes some milliseconds to look for one key."""
+"""Task keys per query. It is low because one lookup in a million messages takes milliseconds."""
 TASK_ID_MAX: Final = KEPT_BYTES_MAX
-"""Characters of a task id in a search. Any id in a message that the history keeps must fit."""
+"""Maximum length of a task id in a search. It must cover any message that the history keeps."""
 
 
 class MessagePlans:
-    """Plans operations on messages in queues. Its only state is the topology of shard 0."""
+    """Plans operations on queued messages, using only the local copy of the topology."""
 
     def __init__(self, topology: Topology, limits: Config) -> None:
         self._topology, self._limits = topology, limits
 
     def fault(self, operation: OfMessages) -> str:
-        """Return the first fault of an operation that does not depend on queues; "" for none."""
+        """Validate an operation's own fields. Return the first error message, or ""."""
         name_fault = partial(self._limits.text_fault, limit="name_bytes_max")
         match operation:
             case p.Browse(task=task, task_id=id):
@@ -53,7 +53,7 @@ class MessagePlans:
                 return _too_many("ids", chosen, wire.CHOSEN_MAX) or _not_ids("ids", chosen)
 
     def browse(self, operation: p.Browse, record: QueueRecord, place: plans.Place) -> plans.Query:
-        """Return the question for the queue's shard."""
+        """Return the `Browse` query for the queue's shard."""
         question = converted(wire.BrowseQuestion, operation, queue=record.id, name=record.name)
         return plans.ask(place, wire.BROWSE, question)
 
@@ -66,7 +66,7 @@ class MessagePlans:
         fresh: bool,
         by: str,
     ) -> plans.Plan:
-        """Return a command for the queue's shard. Without ids, this only checks the operation."""
+        """Plan a remove, wake or move. If no ids are given, only validate the operation."""
         if isinstance(operation, p.MoveMessages):
             missing = self._missing(caller.vhost, operation.exchange, operation.routing_key)
             if missing and not fresh:
@@ -80,7 +80,7 @@ class MessagePlans:
         )
 
     def find(self, caller: plans.Caller, operation: p.FindTasks) -> plans.Gather:
-        """Return questions for every shard that has queues, with a few keys in each."""
+        """Return the queries for every queue shard, each with a few task keys."""
         names: dict[int, list[str]] = {}
         for id in operation.task_ids:
             names.setdefault(task_key(id), []).append(id)
@@ -107,8 +107,7 @@ class MessagePlans:
         return plans.Gather(queries, join)
 
     def revoke(self, caller: plans.Caller, operation: p.RevokeTasks, by: str) -> plans.Saga:
-        """Revoke tasks in one shard after the other. A shard does so once, however often it is
-        asked."""
+        """Revoke tasks shard by shard. Each shard deduplicates retries of the command."""
         removed = marked = 0
         command = converted(c.Revoke, operation, caller, by=by)
         for shard in range(1, self._limits.shards):
@@ -119,7 +118,7 @@ class MessagePlans:
         return p.Replied(operation.seq, (removed, marked))
 
     def _missing(self, vhost: str, exchange: str, key: str | None) -> str:
-        """Return which target of a move does not exist; "" if this node knows of no fault."""
+        """Return an error message if a move's destination is not in the local topology, or ""."""
         if exchange and self._topology.exchange(vhost, exchange) is None:
             return f"exchange '{exchange}' does not exist in vhost '{vhost}'"
         if key is None or self._leads(vhost, exchange, key):
@@ -129,8 +128,7 @@ class MessagePlans:
         return f"there is no queue '{key}' in vhost '{vhost}' to move to"
 
     def _leads(self, vhost: str, exchange: str, key: str) -> bool:
-        """Whether a queue takes this key, or may do so because its headers decide for each
-        message."""
+        """Return whether a routing key reaches a queue, or may do so depending on headers."""
         asked = False
 
         def headers() -> dict[str, object]:
@@ -142,7 +140,7 @@ class MessagePlans:
 
 
 class _Found(msgspec.Struct, frozen=True, array_like=True):
-    """A message in the answer to a `FindQuestion`."""
+    """A row in the response to a `FindQuestion`."""
 
     key: int
     queue: int

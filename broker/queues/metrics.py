@@ -1,4 +1,4 @@
-"""Prometheus metrics of queues: counts since the start of the node, and the deepest queues."""
+"""Prometheus metrics for queues: node-wide counters, and gauges for the deepest queues."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from broker.wire.queues import Reason
 from broker.wire.status import QueueStatus
 
 QUEUES_MAX = 1000
-"""Queues with series of their own; the deepest are chosen, the others only counted."""
+"""Maximum number of queues with their own series. The deepest are chosen, and the rest are
+counted.
+"""
 
 _TEXTS: Final = {
     "published": "Messages that clients published and this node, as leader, applied.",
@@ -36,13 +38,13 @@ _TEXTS: Final = {
 
 
 def _no_deaths() -> dict[str, int]:
-    """Return 0 for each reason. A series that began at its first death would hide it from rates."""
+    """Return a zero count per reason, because `rate()` misses a new series' first event."""
     return {reason.value: 0 for reason in Reason if reason is not Reason.MOVED}
 
 
 @dataclass(slots=True)
 class QueueCounts:
-    """What has happened to messages since the start of the node. `_TEXTS` explains each field."""
+    """Message counters since the node started. `_TEXTS` describes each field."""
 
     published: int = 0
     published_in_memory: int = 0
@@ -62,7 +64,7 @@ class QueueCounts:
     dead_lettered: dict[str, int] = field(default_factory=_no_deaths)
 
     def count_arrived(self, reason: Reason) -> None:
-        """Count a message that has left its queue and has reached its destination."""
+        """Count a moved or dead-lettered message that has reached its destination."""
         if reason is Reason.MOVED:
             self.moved += 1
         else:
@@ -70,7 +72,7 @@ class QueueCounts:
 
 
 def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[Metric]:
-    """Metrics from the node's counters, and from the queues that it leads or keeps in memory."""
+    """Yield metrics for the node's counters and the queues it leads or keeps in memory."""
     for name, text in _TEXTS.items():
         if name != "dead_lettered":
             value = float(getattr(counts, name))
@@ -157,7 +159,7 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
 
 
 def _is_temporary(queue: QueueStatus) -> bool:
-    """Whether a queue ends with its client. Its name is usually new at each start of the client.
+    """Return whether a queue is deleted with its client, and so usually has a unique name.
 
     Celery's event and control queues are exclusive since 5.7, and auto-delete before that.
     """
@@ -165,7 +167,7 @@ def _is_temporary(queue: QueueStatus) -> bool:
 
 
 def _most_telling(queues: list[QueueStatus]) -> list[QueueStatus]:
-    """The deepest queues, at most `QUEUES_MAX`: each series costs the scraper memory."""
+    """Return the `QUEUES_MAX` deepest queues, because each series costs Prometheus memory."""
     if len(queues) <= QUEUES_MAX:
         return queues
     return sorted(queues, key=_depth, reverse=True)[:QUEUES_MAX]

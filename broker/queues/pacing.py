@@ -1,12 +1,12 @@
-"""Limits how many bytes of deliveries a leader builds at once.
+"""Limits the number of delivery bytes that a leader buffers at a time.
 
-A prefetch window counts messages, so one worker can be due a gigabyte of them in a single entry.
-Deliveries wait here without their bodies, in order for each session, while the tick's budget is
-used up, or while the session's connection or all connections together have too much unsent. Each
-session still gets `SESSION_BYTES` in a tick, until one of its messages is too large for that.
+A prefetch window counts messages, so a single entry can assign a gigabyte to one worker. Deliveries
+are queued here, per session and without their bodies, while the tick's budget is exhausted or while
+too much data is unsent on the session's connection or in total. Each session still gets
+`SESSION_BYTES` per tick, until it reaches a message that exceeds this allowance.
 
-A repeated delivery cannot wait: the client recognizes it only until its `AttachSession` is
-confirmed. It is left out instead, and the client is asked to attach again.
+A resent delivery cannot be queued, because the client recognizes it only until its `AttachSession`
+is confirmed. It is skipped instead, and the client is asked to attach again.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from broker.shard.applied_entry import AppliedEntry
 from broker.wire.effects import Deliver
 
 TICK_BYTES_MAX: Final = 32 << 20
-"""Bytes of deliveries in one tick, at most a quarter of the node's budget for buffers."""
+"""Delivery budget per tick. It is also capped at a quarter of the node's buffer budget."""
 SESSION_BYTES: Final = 256 << 10
-"""What each session gets in a tick although the budget is used up."""
+"""Bytes that each session may still receive per tick after the budget is exhausted."""
 RESYNC_MS: Final = 150
-"""A node ignores more frequent `AttachSession` operations."""
+"""Minimum interval between resyncs, because a node ignores more frequent `AttachSession`s."""
 
 Send = Callable[[AppliedEntry, Deliver, float], int | None]
-"""Send a delivery and return its size; None, without sending it, if it is larger than this."""
+"""Sends a delivery and returns its size, or returns None if it exceeds the given size limit."""
 
 
 class DeliveryPacer:
@@ -39,13 +39,13 @@ class DeliveryPacer:
         self._left = TICK_BYTES_MAX
         self._congested: set[bytes | str] = set()  #: see `Cluster.unsent_bytes`
         self._has_unsent = False
-        self._beyond: dict[int, int] = {}  #: by session: bytes beyond the budget in this tick
+        self._beyond: dict[int, int] = {}  #: bytes sent over budget in this tick, by session
         self._waiting: dict[tuple[int, int], dict[tuple[int, int], Deliver]] = {}
-        """By (shard, session), then by (queue, message id)."""
+        """Queued deliveries by (shard, session), then by (queue, message id)."""
         self._behind: dict[tuple[int, int], int] = {}
-        """Sessions that miss deliveries, with the entry in which the first was left out."""
+        """Maps (shard, session) to the entry in which the session's first delivery was skipped."""
         self._to_resync: set[tuple[int, int]] = set()
-        self._too_large: dict[int, Deliver] = {}  #: by session, so that it is not read each tick
+        self._too_large: dict[int, Deliver] = {}  #: by session; avoids rereading it every tick
         self._resync_ms = 0
         self._budget = TICK_BYTES_MAX
 
@@ -53,7 +53,7 @@ class DeliveryPacer:
         if self._left > 0 and not (self._waiting or self._behind or self._congested):
             self._left -= self._send(entry, effect, math.inf) or 0
             return
-        if entry.shard == MEMORY_SHARD:  # these messages are in memory anyway
+        if entry.shard == MEMORY_SHARD:  # these bodies are already in memory
             self._send(entry, effect, math.inf)
             return
         target, key = (entry.shard, effect.session), (effect.queue, effect.id)
@@ -63,7 +63,7 @@ class DeliveryPacer:
             del self._behind[target]  # the client has attached again
         if target in self._behind or (is_repeated and not self._try(entry, effect)):
             self._behind.setdefault(target, entry.index)
-            self._waiting.pop(target, None)  # they must not overtake it
+            self._waiting.pop(target, None)  # queued deliveries must not overtake the skipped one
             self._to_resync.add(target)
         elif not is_repeated and (waiting or not self._try(entry, effect)):
             self._waiting.setdefault(target, waiting)[key] = effect
@@ -105,7 +105,7 @@ class DeliveryPacer:
             self._continue(target)
 
     def _continue(self, target: tuple[int, int]) -> None:
-        """Send a session's waiting deliveries. If some remain, it goes behind the others."""
+        """Send a session's queued deliveries, and move it to the back if some remain."""
         waiting, shard = self._waiting[target], self._cluster.shards[target[0]]
         if not shard.in_service:
             return
@@ -118,13 +118,13 @@ class DeliveryPacer:
             done.append(key)
         for key in done:
             del waiting[key]
-        if done or not waiting:  # otherwise it keeps its place
+        if done or not waiting:  # a session that made no progress keeps its position
             del self._waiting[target]
         if waiting:
             self._waiting[target] = waiting
 
     def follow(self, number: int) -> None:
-        """Forget a shard. Clients attach to its next leader, which sends what they miss."""
+        """Drop the state of a shard after losing leadership. The next leader resends."""
         self._waiting = {key: each for key, each in self._waiting.items() if key[0] != number}
         self._behind = {key: index for key, index in self._behind.items() if key[0] != number}
         self._to_resync &= self._behind.keys()

@@ -1,4 +1,4 @@
-"""Show the messages of a queue page by page, without taking any of them."""
+"""Read-only, paginated access to the messages in a queue."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from broker.wire.queues import Ending, MessageState, QueueTally, Seen
 from broker.wire.settings import PRIORITY_MAX
 
 After: TypeAlias = "tuple[int, ...] | None"
-"""The cursor at which the page before ended, None for the first page: see `browse`."""
+"""The cursor at which the previous page ended, or None for the first page; see `browse`."""
 
 
 def browse(queue: Queue, state: MessageState, after: After, limit: int) -> tuple[list[Seen], After]:
-    """Return the next `limit` messages in this state, and the cursor for the page after them, if
-    any.
+    """Return up to `limit` messages in a state, and the next page's cursor or None.
 
-        ready         in the order of delivery: after (priority, id)
-        scheduled     by due time: after (due_ms, id)
-        the others    by id: after (id,)
+    state         order            cursor
+    ready         delivery order   (priority, id)
+    scheduled     due time         (due_ms, id)
+    all others    id               (id,)
     """
     if limit <= 0:
         return [], None
@@ -46,7 +46,7 @@ def browse(queue: Queue, state: MessageState, after: After, limit: int) -> tuple
 
 
 def seen(queue: Queue, id: int) -> Seen | None:
-    """Return this message, whatever its state; None if it is not in this queue."""
+    """Return the state of a message, or None if it is not in this queue."""
     attributes, transfers = queue.attributes, queue.transfers
     if (holder := queue.checked_out.get(id)) is not None:
         if id in _removed_out(queue):
@@ -94,7 +94,7 @@ def seen(queue: Queue, id: int) -> Seen | None:
 
 
 def tally(queue: Queue) -> QueueTally:
-    """Return how many messages are in each state."""
+    """Return the number of messages in each state."""
     return QueueTally(
         ready=queue.ready,
         scheduled=queue.scheduled,
@@ -109,7 +109,7 @@ def tally(queue: Queue) -> QueueTally:
 
 
 def held_count(queue: Queue) -> int:
-    """Return how many messages are checked out, without those that were removed."""
+    """Return the number of in-flight messages, excluding removed tasks being finalized."""
     return len(queue.checked_out) - sum(id in queue.checked_out for id in _removed_out(queue))
 
 

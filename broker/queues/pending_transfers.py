@@ -1,10 +1,10 @@
-"""The transfers of one shard: messages that its queues hand to others, numbered in their order.
+"""Tracks a shard's pending transfers: messages that are moving to other queues.
 
-    added --------> outstanding ---- transferred ----> gone
+    added --------> pending -------- transferred ----> gone
     number: next    floor .. next
 
-A message is kept until it has arrived, because its body is still read from this shard's log. Its
-queue may be deleted before that.
+Transfers are numbered consecutively. A message is retained until it has arrived, even if its queue
+is deleted first, because its body is still read from this shard's log.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from broker.wire.queues import Transfer
 
 @dataclass(slots=True)
 class PendingTransfers:
-    """The transfers of one shard that have not arrived yet."""
+    """The transfers from one shard that have not arrived yet."""
 
-    next: int = 1  #: the number that the next transfer gets
-    floor: int = 1  #: the lowest number outstanding; `next` if there is none
-    expired: int = 0  #: messages expired since the last `take_expired`; not part of the state
+    next: int = 1  #: number of the next transfer
+    floor: int = 1  #: lowest pending number; `next` if none are pending
+    expired: int = 0  #: messages expired since the last `take_expired`; not replicated
     by_number: dict[int, Transfer] = field(default_factory=dict)
-    """By number, ascending."""
+    """Pending transfers, in ascending order of number."""
     _of_queues: dict[int, SortedPairs] = field(default_factory=dict)
-    """Queue -> (message id, number); only queues that messages are leaving."""
+    """Maps each queue that has pending transfers to its (message id, number) pairs."""
 
     def __len__(self) -> int:
         return len(self.by_number)
@@ -39,7 +39,7 @@ class PendingTransfers:
         self._enter(transfer)
 
     def remove(self, number: int) -> Transfer | None:
-        """Remove a transfer that has arrived, or cannot; None if it was removed before."""
+        """Remove and return a completed or unroutable transfer, or None if it is not pending."""
         transfer = self.by_number.pop(number, None)
         if transfer is None:
             return None
@@ -52,7 +52,7 @@ class PendingTransfers:
         return transfer
 
     def after(self, number: int, limit: int) -> list[Transfer]:
-        """Return the transfers with the lowest numbers above this one, `limit` of them at most."""
+        """Return the first `limit` transfers with numbers above `number`."""
         found: list[Transfer] = []
         for each in range(max(number + 1, self.floor), self.next):
             if len(found) >= limit:
@@ -70,8 +70,7 @@ class PendingTransfers:
         return 0 if pairs is None else len(pairs)
 
     def number_of(self, queue: int, id: int) -> int | None:
-        """Return the number under which a message is leaving the queue; None if it is not
-        leaving."""
+        """Return the number of a message's transfer from this queue, or None if it has none."""
         pairs = self._of_queues.get(queue)
         return None if pairs is None else pairs.second_of(id)
 
@@ -81,7 +80,7 @@ class PendingTransfers:
         return iter(()) if pairs is None else (id for id, _ in pairs)
 
     def page(self, queue: int, after: int, limit: int) -> list[Transfer]:
-        """Return transfers of this queue by message id, from the first id above `after` on."""
+        """Return up to `limit` of a queue's transfers, by message id, starting above `after`."""
         pairs = self._of_queues.get(queue)
         if pairs is None:
             return []
@@ -89,19 +88,18 @@ class PendingTransfers:
         return [self.by_number[number] for _, number in found]
 
     def between(self, low: int, high: int, found: list[array[int]]) -> None:
-        """Add the ids of [low, high] to `found`, in ascending parts, one per queue."""
+        """Append the ids in [low, high] to `found`, as one sorted array per queue."""
         parts = (pairs.firsts_between(low, high) for pairs in self._of_queues.values())
         found.extend(part for part in parts if part)
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many messages of [low, high] are leaving. A message counts once for each
-        queue."""
+        """Count the departing messages with ids in [low, high], once per source queue."""
         return sum(pairs.count_between(low, high) for pairs in self._of_queues.values())
 
     # --- checkpoints ----------------------------------------------------------------------
 
     def load(self, next: int, transfers: list[Transfer]) -> None:
-        """Restore these outstanding transfers, which are ordered by number."""
+        """Restore the pending transfers, which must be sorted by number."""
         self.by_number.clear()
         self._of_queues.clear()
         for transfer in transfers:
@@ -117,7 +115,7 @@ class PendingTransfers:
         pairs.add(transfer.id, transfer.number)
 
     def check(self) -> None:
-        """Assert what is true between two commands."""
+        """Assert the invariants that hold between two commands."""
         numbers = list(self.by_number)
         assert numbers == sorted(numbers)
         assert self.floor == (numbers[0] if numbers else self.next)

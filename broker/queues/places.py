@@ -1,4 +1,4 @@
-"""Find the place of a queue: its shard, or its owner's node if it is a memory queue."""
+"""Locates a queue: on its shard, or on its owner's node if it is a memory queue."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from broker.wire import plans
 
 
 class Places:
-    """Finds the places of queues in this node's copy of shard 0."""
+    """Locates queues using this node's replica of the metadata shard."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._topology, self._registry = cluster, cluster.topology, cluster.registry
 
     def of(self, record: QueueRecord) -> plans.Place | None:
-        """Return the place of a queue; None if its owner is gone, and so the queue."""
+        """Return a queue's location, or None for a memory queue whose session is closed."""
         if record.shard != MEMORY_SHARD:
             return record.shard
         owner = self._registry.get(record.owner)
         return owner.node if owner is not None else None
 
     def by_place(self, targets: Iterable[Target]) -> dict[plans.Place, tuple[int, ...]]:
-        """Return the queues at each place, without queues that are gone with their owner."""
+        """Group queues by location, omitting memory queues whose session is closed."""
         found: dict[plans.Place, list[int]] = {}
         for shard, queue in targets:
             if shard != MEMORY_SHARD:
@@ -40,7 +40,7 @@ class Places:
         return {place: tuple(queues) for place, queues in found.items()}
 
     def decided(self, record: QueueRecord) -> Shard | MemoryShard | None:
-        """Return the shard of a queue, if this node decides about the queue."""
+        """Return a queue's shard if this node leads it or hosts the queue in memory."""
         cluster = self._cluster
         if record.shard == MEMORY_SHARD:
             return cluster.memory if self.of(record) == cluster.node else None

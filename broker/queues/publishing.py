@@ -1,4 +1,4 @@
-"""Route a published message to every queue that its exchange chooses."""
+"""Routes a published message to every queue that its exchange selects."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SCALARS = frozenset({int, str, bytes, float, bool, type(None)})
 
 
 class PublishPlans:
-    """Plans the commands for published messages, by this node's copy of the topology."""
+    """Plans the commands for published messages, using the local copy of the topology."""
 
     def __init__(self, cluster: Cluster, places: Places, keys: KeyPlans) -> None:
         self._topology, self._places, self._keys = cluster.topology, places, keys
@@ -31,8 +31,7 @@ class PublishPlans:
         self._limits, self._counters = cluster.config, cluster.counters.of(QueueCounts)
 
     def plan(self, caller: plans.Caller, operation: p.Publish, fresh: bool) -> plans.Plan:
-        """Return the commands for all queues that take the message, or the answer if there are
-        none."""
+        """Return the commands that enqueue a message, or a response if no queue matches."""
         seq, key, limits = operation.seq, operation.routing_key, self._limits
         if wrong := content_fault(
             operation.payload, limits.body_bytes_max, limits.header_bytes_max

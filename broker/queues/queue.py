@@ -1,22 +1,24 @@
-"""One queue: waiting messages, messages that consumers hold, and the consumer that is next.
+"""A single queue: its waiting messages, its in-flight messages and its consumers.
 
     enter --> SCHEDULED --due, wake--> READY --deliver, fetch--> CHECKED OUT --ack--> (nothing)
       |                                ^ ^ ^                         |    |           ^
-      +---------- at once -------------+ | +-- requeue, release, ----+    +--begin--> BEGUN --end--+
-                                         |     end of the session         |
-                                         |   to be ended, see `voided` <--+-- end of the session
+      +-------- immediately -----------+ | +-- requeue, release, ----+    +--begin--> BEGUN --end--+
+                                         |     session closed             |
+                                         |   to finalize, see `voided` <--+-- session closed
                         PARKED --wake----+
-    expired, rejected, beyond a limit, moved:
-      there is an exchange for it    DEPARTING (in `transfers`) --arrived--> (nothing)
+
+    expired, rejected, over a limit, moved:
+      with a destination exchange    DEPARTING (in `transfers`) --arrived--> (nothing)
                                                                 --no queue--> PARKED
-      there is none                  PARKED when it came back too often, else (nothing)
+      without                        PARKED if over the delivery limit, else (nothing)
 
-    a task that leaves without having run, or is only to be ended: see `finalize/`
+    tasks that leave without running, or only need finalization: see `finalize/`
 
-    checked_out   message id -> the consumer that holds it, which knows how often it was delivered
+    checked_out   in-flight message id -> its consumer, which stores the delivery count
 
-Between two commands, either no message is ready or no consumer has room. There is one exception: if
-more messages have expired than one step may remove, no consumer is served until they are gone.
+Invariant between commands: either no message is ready or no consumer has free capacity. The
+exception is when more messages have expired than one step may remove, in which case delivery is
+suspended until they are all removed.
 """
 
 from __future__ import annotations
@@ -59,55 +61,55 @@ _REVOKED, _LOST = int(Ending.REVOKED), int(Ending.LOST)
 _UNDELIVERABLE = int(Ending.UNDELIVERABLE)
 _LATEST = NEVER - 1
 ENDINGS = {Reason.EXPIRED: Ending.EXPIRED, Reason.MAXLEN: Ending.DROPPED}
-"""The reasons of a death that no worker sees, and so no worker ends its task."""
+"""The `Ending` for each dead-letter reason that occurs without a worker to finalize the task."""
 DEATHS_MAX = 4_000
-"""Most messages that one step removes because they expired or exceed the queue's limits.
+"""Maximum number of expired or overflowing messages removed in one step.
 
-The next steps remove the others. No consumer is served meanwhile.
+Later steps remove the rest, and delivery is suspended in the meantime.
 """
 TRANSFERS_MAX = 20_000
-"""With so many outstanding transfers in the shard, no more messages expire or are dropped.
+"""Number of pending transfers per shard at which expiry and overflow drops are suspended.
 
-A transfer takes some 300 bytes until it has arrived. A ready message takes 8.
+A pending transfer takes about 300 bytes, compared with 8 bytes for a ready message.
 """
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Queue(WaitingMessages):
-    """A queue of a shard, or of a node's memory."""
+    """A queue, either replicated on a shard or in a node's memory."""
 
     id: int
     flags: int
     arguments: Arguments | None
     settings: QueueSettings
-    context: Context  #: this and the next three belong to the machine
+    context: Context  #: this and the next three fields are shared with the state machine
     transfers: PendingTransfers
     due_queues: DueQueues
     ends: ShardEnds
     consumers: dict[tuple[int, int], Subscription] = field(default_factory=dict)
-    """By (session, consumer). If one is exclusive, there is no other."""
+    """Keyed by (session, consumer id). An exclusive consumer is always the only entry."""
     checked_out: dict[int, Subscription] = field(default_factory=dict)
     rotation: Rotation = field(default_factory=Rotation)
-    used: bool = False  #: the queue has had a consumer; if it has none now, it may be deleted
-    settings_index: int = 0  #: the version of the topology from which the settings are
-    touched_ms: int = 0  #: when a consumer, a fetch or a count last used the queue
-    told: bool = False  #: `QueueExpired` was reported since the last use
-    retired: bool = False  #: the queue is about to be deleted, and nobody may use it any more
+    used: bool = False  #: the queue has had a consumer, which arms auto-delete
+    settings_index: int = 0  #: topology version that the settings come from
+    touched_ms: int = 0  #: time of the last use by a consumer, fetch or count
+    told: bool = False  #: `QueueExpired` has been emitted since the last use
+    retired: bool = False  #: the queue is about to be deleted and can no longer be used
     ends_tasks: bool = (
-        False  #: workers of Celery have consumed from the queue: see `ENDS_TASKS_LOGGED`
+        False  #: Celery workers have consumed from the queue; see `ENDS_TASKS_LOGGED`
     )
     vhost: str = ""
     name: str = ""
-    plain: bool = True  #: new messages need no check of limits, TTL or priority
+    plain: bool = True  #: fast path: new messages need no limit, TTL or priority checks
 
     def __post_init__(self) -> None:
         self.plain = _is_plain(self.settings) and not self.retired
         self.rotation.configure(self.settings, ())
 
-    # --- messages that come ---------------------------------------------------------------
+    # --- incoming messages ----------------------------------------------------------------
 
     def put(self, id: int, priority: int) -> None:
-        """Add a message without delay, TTL or size limit, to a queue without such settings."""
+        """Add a message on the fast path, where no delay, TTL or size limit applies."""
         if self.rotation.first and not self.filled:
             self._check_out(id, priority, 1)
             return
@@ -120,7 +122,7 @@ class Queue(WaitingMessages):
     def enter(
         self, id: int, priority: int, *, due_ms: int | None, ttl_ms: int | None, size: int
     ) -> None:
-        """Add a new message. It is ready from `due_ms` on, and expires `ttl_ms` later."""
+        """Add a message that becomes ready at `due_ms` and expires `ttl_ms` after that."""
         settings, start = self.settings, self.context.now_ms
         priority = min(priority, settings.priority_max)
         if ttl_ms is None or (settings.ttl_ms is not None and settings.ttl_ms < ttl_ms):
@@ -138,7 +140,7 @@ class Queue(WaitingMessages):
             self.drop_beyond_limits()
 
     def refusal(self) -> str:
-        """Return why the queue's own limits refuse a new message; "" if they do not."""
+        """Return why the queue's length limits reject a new message, or "" if they allow it."""
         settings = self.settings
         if settings.overflow == Overflow.DROP_HEAD or (self.rotation.first and not self.filled):
             return ""
@@ -150,24 +152,27 @@ class Queue(WaitingMessages):
 
     @property
     def seen_count(self) -> int:
-        """The number of deduplication ids that the queue remembers."""
+        """The number of deduplication ids that the queue tracks."""
         return 0 if self.attributes is None else len(self.attributes.seen)
 
     def has_seen(self, hash: int) -> bool:
-        """Whether a message with this deduplication id came and its time window is not over."""
+        """Return whether this deduplication id was seen and its window is still open."""
         return self.attributes is not None and self.attributes.seen.is_duplicate(
             hash, self.context.now_ms
         )
 
     def remember(self, hash: int, window_ms: int | None, task_id: str = "") -> None:
-        """Remember the deduplication id of the message that comes, and its task."""
+        """Record the incoming message's deduplication id and task id."""
         window_ms = self.settings.dedup_ms if window_ms is None else window_ms
         if window_ms:
             first = FirstCall(self.context.id, task_id) if task_id else None
             self.made_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
 
     def merge(self, hash: int, task_id: str, key: int) -> bool:
-        """Keep the duplicate that comes, if it is another call than the first; return whether."""
+        """Track the incoming duplicate as a merged call, if it is a distinct call.
+
+        Return whether it was tracked.
+        """
         context, unended = self.context, self.unended
         if unended is not None and len(unended.merged) >= MERGED_MAX:
             return False
@@ -182,12 +187,12 @@ class Queue(WaitingMessages):
 
     @property
     def keeps_refused(self) -> bool:
-        """Whether a message that the queue's own limits refuse becomes a dead letter."""
+        """Whether messages that the queue's length limits reject are dead-lettered."""
         is_wanted = self.settings.overflow == Overflow.REJECT_PUBLISH_DLX
         return is_wanted and self.settings.dead_exchange is not None
 
     def take_refused(self, id: int, priority: int) -> None:
-        """Make a refused message a dead letter."""
+        """Dead-letter a message that was rejected on publish."""
         assert self.keeps_refused
         self._dead_letter(id, min(priority, self.settings.priority_max), 0, Reason.MAXLEN)
 
@@ -199,7 +204,7 @@ class Queue(WaitingMessages):
         self.due_queues.plan(self.id, due)
 
     def _arrive(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
-        """Deliver a message that becomes ready, or keep it until a consumer has room."""
+        """Deliver a newly ready message, or queue it until a consumer has capacity."""
         if self._may_pass(id):
             if expires is not None:
                 self.made_attributes().out[id] = expires
@@ -210,7 +215,7 @@ class Queue(WaitingMessages):
             self._make_ready(id, priority, deliveries, expires)
 
     def _may_pass(self, id: int) -> bool:
-        """Whether a consumer has room for a message, and no other one comes before it."""
+        """Return whether a message can be delivered immediately without overtaking another."""
         return bool(self.rotation.first) and not self.filled
 
     def _make_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
@@ -221,7 +226,7 @@ class Queue(WaitingMessages):
     # --- deliveries -----------------------------------------------------------------------
 
     def deliver(self) -> None:
-        """Deliver ready messages and ends, as long as there are any and a consumer has room."""
+        """Deliver ready messages and pending finalizations while consumers have capacity."""
         unended = self.unended if self.ends.by_name else None
         if unended is None:
             self._deliver_ready()
@@ -248,9 +253,9 @@ class Queue(WaitingMessages):
             self._check_out(id, priority, self.counts.pop(id, 0) + 1)
 
     def fetch(self, former_consumer: Subscription) -> tuple[int, int] | None:
-        """Check out the first message: (id, count), or None if no message is ready.
+        """Take the next ready message and return (id, delivery count), or None if there is none.
 
-        former_consumer: holds the messages that the session has fetched.
+        The message is assigned to `former_consumer`, which owns the session's fetched messages.
         """
         if self.rotation.paused:
             return None
@@ -273,7 +278,7 @@ class Queue(WaitingMessages):
         return None
 
     def settle(self, session: int, outcome: int, ids: Iterable[int]) -> None:
-        """Settle those of these messages that the session holds. Call `deliver` afterwards."""
+        """Settle the listed messages that are in flight to `session`. Call `deliver` afterward."""
         checked_out, attributes = self.checked_out, self.attributes
         for id in ids:
             consumer = checked_out.get(id)
@@ -296,10 +301,11 @@ class Queue(WaitingMessages):
                 attributes.forget(id)
 
     def begin(self, worker: Subscription, ids: Iterable[int]) -> None:
-        """Note that a session works on those of these messages that it holds.
+        """Mark the listed in-flight messages as started. Call `deliver` afterward.
 
-        They free their places in the windows of its consumers. worker: the holder of all messages
-        of this queue on which the session works. Call `deliver` afterwards.
+        The messages move to `worker`, the pseudo-consumer for the session's started tasks in this
+        queue, which frees their slots in the prefetch window. Messages that are not in flight to
+        that session are ignored.
         """
         for id in ids:
             consumer = self.checked_out.get(id)
@@ -309,7 +315,7 @@ class Queue(WaitingMessages):
             self.checked_out[id] = worker
 
     def _take_from(self, consumer: Subscription, id: int) -> int:
-        """Take a message from its consumer, which may get another one; return its `Held` value."""
+        """Remove a message from its consumer's prefetch window, and return its `Held` value."""
         held = consumer.held
         packed = held.pop(id)
         if not consumer.waiting and len(held) < consumer.window:
@@ -317,7 +323,7 @@ class Queue(WaitingMessages):
         return packed
 
     def _is_dead(self, id: int, priority: int) -> bool:
-        """Whether a message had expired before it was taken. Otherwise a consumer gets it."""
+        """Dead-letter a just-dequeued message if it has expired, and return whether it had."""
         attributes = self.attributes
         expires = None if attributes is None else self.unlist(attributes, id)
         if attributes is None or expires is None:
@@ -346,7 +352,7 @@ class Queue(WaitingMessages):
                 rotation.choose()
 
     def _put_back(self, id: int, packed: int, outcome: int) -> None:
-        """Process a message that a consumer no longer holds: it waits again, or dies."""
+        """Requeue, dead-letter or drop a message that was settled without acknowledgement."""
         priority, count, expires = packed & PRIORITY_MASK, count_in(packed), None
         if self.attributes is not None:
             if self.ending_of(id) >= REMOVED:
@@ -373,20 +379,23 @@ class Queue(WaitingMessages):
         else:
             self._wait_again(id, priority, count, expires)
 
-    # --- tasks that need an end -----------------------------------------------------------
+    # --- finalization ---------------------------------------------------------------------
 
     @property
     def unended(self) -> Unended | None:
-        """The tasks that need an end, also those of a deleted queue with this name."""
+        """The pending finalizations, including those of a deleted queue with the same name."""
         return self.ends.by_name.get((self.vhost, self.name))
 
     @property
     def _keeps_marked_apart(self) -> bool:
-        """Whether only workers get a void message. Without any, consumers have to see its mark."""
+        """Whether voided messages are reserved for Celery workers.
+
+        In a queue without workers, ordinary consumers receive them with their mark.
+        """
         return self.ends.is_on and self.ends_tasks
 
     def _wait_again(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
-        """Make a message ready, or keep it for a worker if it is void."""
+        """Make a message ready again, or set it aside for a worker if it is voided."""
         if not (self.ending_of(id) and self._keeps_marked_apart):
             self._make_ready(id, priority, deliveries, expires)
             return
@@ -395,11 +404,14 @@ class Queue(WaitingMessages):
         self.ends.made(self.vhost, self.name).marked[id] = marked
 
     def _note_removed(self, id: int, ending: Ending, by: str = "") -> None:
-        """Give the task of a message an end. The message is in no list any more, or is parked."""
+        """Schedule finalization for a message that has been removed or parked."""
         self.ends.note(self.vhost, self.name, id, cause_at(self.context.now_ms, ending, by))
 
     def note_waiting(self, ending: Ending, by: str) -> None:
-        """Give the ready and scheduled tasks an end. The caller must let go of their lists."""
+        """Schedule finalization for all ready and scheduled messages.
+
+        The id sets are handed over without copying, so the caller must stop using them.
+        """
         if not self.ends.is_on:
             return
         scheduled = () if self.attributes is None else self.attributes.scheduled
@@ -410,11 +422,11 @@ class Queue(WaitingMessages):
                 self.ends.note_all(self.vhost, self.name, ids, cause)
 
     def _spare(self, id: int, gone: Withdrawn) -> None:
-        """Take back the end of a parked message that somebody sends on its way again."""
+        """Cancel the pending finalization of a parked message that is being reactivated."""
         if gone.parked is not None and (unended := self.unended) is not None:
             unended.cancel(id)
 
-    # --- messages that leave --------------------------------------------------------------
+    # --- outgoing messages ----------------------------------------------------------------
 
     def _removals_left(self) -> int:
         """Return how many messages may expire or be dropped now."""
@@ -423,22 +435,22 @@ class Queue(WaitingMessages):
         return min(DEATHS_MAX, max(0, TRANSFERS_MAX - len(self.transfers)))
 
     def _has_expired(self) -> bool:
-        """Whether a message that has expired is still here."""
+        """Return whether the queue still contains an expired message."""
         expires = None if self.attributes is None else self.attributes.expiries.next_due()
         return expires is not None and expires <= self.context.now_ms
 
     def _is_behind(self) -> bool:
-        """Whether consumers have to wait, because more was due than one step may do."""
+        """Return whether delivery is suspended because more was due than one step can handle."""
         return self._has_expired()
 
     def _remove_dead(self, id: int, reason: Reason) -> None:
-        """Take out a waiting message that has expired or exceeds a limit."""
+        """Remove and dead-letter a waiting message that has expired or exceeds a limit."""
         gone = self.withdraw(id)
         assert gone is not None
         self._dead_letter(id, gone.priority, gone.deliveries, reason)
 
     def _dead_letter(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
-        """Send a dead message on, park it or forget it. It must be in no list any more."""
+        """Transfer, park or discard a dead letter that is no longer waiting or in flight."""
         settings = self.settings
         if reason is Reason.EXPIRED:
             self.transfers.expired += 1
@@ -447,7 +459,7 @@ class Queue(WaitingMessages):
             ending = self.attributes.voided.pop(id, None)
             if ending == _UNDELIVERABLE:
                 reason = Reason.DELIVERY_LIMIT
-            elif ending is not None:  # no consumer is to work on it, here or elsewhere
+            elif ending is not None:  # a voided task must not run in any queue
                 if reason in ENDINGS:
                     self._note_removed(id, ENDINGS[reason])
                 return
@@ -482,15 +494,15 @@ class Queue(WaitingMessages):
         self.transfers.add(transfer)
         self.context.effects.append(TransferBegun(number))
 
-    # --- what somebody asks for -----------------------------------------------------------
+    # --- operator requests ----------------------------------------------------------------
 
     def purge(self, by: str = "") -> int:
-        """Remove the ready and scheduled messages; return how many. by: who asks for it."""
+        """Remove all ready and scheduled messages on behalf of `by`, and return the count."""
         self.note_waiting(Ending.PURGED, by)
         return self.clear(self.checked_out)
 
     def remove_waiting(self, ids: Iterable[int], by: str = "") -> int:
-        """Remove those of these messages that wait; return how many."""
+        """Remove the listed messages that are waiting, and return the count."""
         count, unended = 0, self.unended
         for id in ids:
             gone = self.withdraw(id)
@@ -499,12 +511,12 @@ class Queue(WaitingMessages):
             count += 1
             if self.attributes is not None:
                 self.attributes.voided.pop(id, None)
-            if gone is None or gone.parked is None:  # a parked task has its end already
+            if gone is None or gone.parked is None:  # a parked task is already finalized
                 self._note_removed(id, Ending.DELETED, by)
         return count
 
     def wake(self, ids: Iterable[int]) -> int:
-        """Make those of these messages ready that are scheduled or parked; return how many."""
+        """Make the listed scheduled or parked messages ready, and return the count."""
         attributes = self.attributes
         if attributes is None:
             return 0
@@ -522,16 +534,16 @@ class Queue(WaitingMessages):
                 expires = min(self.context.now_ms + expires - gone.due_ms, _LATEST)
             if size:
                 attributes.sizes.add(id, size)
-            # A message that came back too often may do so again. A count of 1 still says that it
-            # was delivered.
+            # Reset the delivery count so that the message gets further attempts. A count of 1 keeps
+            # it marked as redelivered.
             self._arrive(id, gone.priority, min(gone.deliveries, 1), expires)
         self.drop_beyond_limits()
         return len(woken)
 
     def move(self, ids: Iterable[int], exchange: str, key: str | None) -> int:
-        """Send those of these messages that wait to an exchange; return how many.
+        """Transfer the listed waiting messages to an exchange, and return the count.
 
-        A void message stays, because it would lose its mark.
+        Voided messages are skipped, because they would lose their mark.
         """
         before = self.transfers.next
         for id in ids:
@@ -543,20 +555,20 @@ class Queue(WaitingMessages):
 
     @property
     def is_bare(self) -> bool:
-        """True only if there is no message here. This is quicker than looking for one."""
+        """A fast emptiness check: true only if the queue is certain to contain no messages."""
         return not self.filled and not self.checked_out and self.attributes is None
 
     def void(self, ids: Iterable[int]) -> tuple[int, int]:
-        """Mark messages as revoked for the consumers that get them next.
+        """Mark messages as revoked, so that their next consumer finalizes them.
 
-        Return how many of them waited and how many were checked out. Call `deliver` afterwards.
+        Return the numbers of waiting and of in-flight messages marked. Call `deliver` afterward.
         """
         waited = marked = 0
         for id in ids:
             if self.ending_of(id):
                 continue
             if id in self.checked_out:
-                self.made_attributes().out.pop(id, None)  # it must reach a consumer, however late
+                self.made_attributes().out.pop(id, None)  # it must not expire before delivery
                 self.made_attributes().voided[id] = _REVOKED
                 marked += 1
             elif self._keeps_marked_apart and (gone := self.withdraw(id)) is not None:
@@ -572,10 +584,10 @@ class Queue(WaitingMessages):
         return waited, marked
 
     def _expedite(self, id: int) -> None:
-        """Make a waiting message ready, and let it never expire.
+        """Make a waiting message ready and remove its expiry.
 
-        If the queue's limits leave no room, a scheduled or parked message stays as it was.
-        Otherwise it would push out other messages.
+        If the queue is at its length limit, a scheduled or parked message keeps its state, because
+        it would otherwise evict other messages.
         """
         size = 0 if self.attributes is None else self.attributes.size_of(id)
         gone = self.withdraw(id)
@@ -592,14 +604,13 @@ class Queue(WaitingMessages):
             self._make_ready(id, gone.priority, gone.deliveries, None)
 
     def ending_of(self, id: int) -> int:
-        """Return the `Ending` for which this message is delivered; 0 if somebody is to work on
-        it."""
+        """Return a message's `Ending`, or 0 if its task should run normally."""
         return 0 if self.attributes is None else self.attributes.voided.get(id, 0)
 
     def revoke(self, ids: Iterable[int], by: str = "") -> tuple[int, int]:
-        """Remove messages that wait, and mark those checked out; return how many of each.
+        """Remove waiting messages and mark in-flight messages. Return (removed, marked).
 
-        A message stays if it is only there for the end of its task.
+        Messages that are present only for finalization are kept.
         """
         removed = marked = 0
         for id in ids:
@@ -616,7 +627,7 @@ class Queue(WaitingMessages):
         return removed, marked
 
     def take_in(self, transfer: Transfer) -> None:
-        """Take back a message that no other queue takes: to its old state, or park it."""
+        """Take back an unroutable message: restore a moved message, or park a dead letter."""
         id, priority, count = transfer.id, transfer.priority, transfer.count
         if transfer.reason is not Reason.MOVED:
             self.park(id, priority, count, transfer.reason)
@@ -635,7 +646,7 @@ class Queue(WaitingMessages):
     # --- time and limits ------------------------------------------------------------------
 
     def next_due(self) -> int | None:
-        """Return when time next changes something here; a past time if there is more to do."""
+        """Return when the next timed event is due, which is in the past if work remains."""
         if self._is_beyond_limits():
             return 0
         due = None if self.attributes is None else self.attributes.next_due()
@@ -643,15 +654,15 @@ class Queue(WaitingMessages):
         return min((time for time in (due, expires) if time is not None), default=None)
 
     def pass_time(self, limit: int) -> int:
-        """Process what is due by now, with at most `limit` messages; return how many."""
+        """Process up to `limit` messages that are due or expired, and return the count."""
         now, attributes, done = self.context.now_ms, self.attributes, 0
         if attributes is not None:
             for priority, id, due in attributes.pop_due(now, limit):
                 expires = attributes.expiries.due_of(id)
                 attributes.expiries.remove(id)
                 if expires is not None and due < expires <= now:
-                    # The message became due and expired since the last entry. A waiting consumer
-                    # comes too late.
+                    # The message both became due and expired since the last entry, so even an idle
+                    # consumer must not receive it.
                     if self._removals_left():
                         self._dead_letter(id, priority, 0, Reason.EXPIRED)
                     else:
@@ -671,30 +682,30 @@ class Queue(WaitingMessages):
         return done
 
     def touch(self) -> None:
-        """Note that somebody uses the queue."""
+        """Record a use of the queue, which restarts its idle expiry."""
         self.touched_ms, self.told = self.context.now_ms, False
         self.due_queues.plan(self.id, self.expires_at())
 
     @property
     def is_expired(self) -> bool:
-        """Whether the queue has been unused for as long as it may be."""
+        """Whether the queue has been idle for its entire expiry time."""
         expires = self.expires_at()
         return expires is not None and expires <= self.context.now_ms
 
     @property
     def is_unused(self) -> bool:
-        """Whether the queue may be deleted: it expired, or its last consumer has left."""
+        """Whether the queue has expired, or is auto-delete and has lost its last consumer."""
         return self.is_expired or (self.used and self.auto_delete and not self.consumers)
 
     def retire(self) -> None:
-        """Refuse all use of the queue from now on, as if it were deleted."""
+        """Reject all further use of the queue, as if it had been deleted."""
         self.retired, self.plain = True, False
 
     def emptied(self) -> Queue:
-        """Return the empty queue that replaces this one until shard 0 has removed the queue.
+        """Return the empty, retired queue that replaces a queue that a client has deleted.
 
-        A client has deleted the queue. Nobody may use the queue any more, because new messages
-        would be deleted with it.
+        The replacement remains until the metadata shard has removed the queue. It must be unusable,
+        because any new messages would be deleted with it.
         """
         return Queue(
             id=self.id,
@@ -713,15 +724,15 @@ class Queue(WaitingMessages):
         )
 
     def expires_at(self) -> int | None:
-        """Return when the queue will be deleted if nobody uses it; None: it will not be."""
+        """Return when the queue expires if it stays idle, or None if it cannot expire now."""
         if self.settings.expires_ms is None or self.consumers or self.retired:
             return None
         return min(self.touched_ms + self.settings.expires_ms, _LATEST)
 
     def configure(self, settings: QueueSettings, index: int) -> None:
-        """Change the settings. Call `deliver` afterwards.
+        """Change the settings. Call `deliver` afterward.
 
-        Limits, the single active consumer and a pause apply to what is in the queue already.
+        Limits, the single active consumer setting and pausing also apply to existing messages.
         """
         self.settings, self.settings_index = settings, index
         self.plain = _is_plain(settings) and not self.retired
@@ -732,7 +743,10 @@ class Queue(WaitingMessages):
         self.due_queues.plan(self.id, self.next_due())
 
     def drop_beyond_limits(self) -> int:
-        """Drop the oldest messages of the lowest priority, a bounded number; return how many."""
+        """Drop a bounded number of overflowing messages, and return the count.
+
+        The oldest messages of the lowest priority are dropped first.
+        """
         if not self._is_beyond_limits():
             return 0
         done, room = 0, self._removals_left()
@@ -748,7 +762,7 @@ class Queue(WaitingMessages):
         return self.ready_ids((self.filled & -self.filled).bit_length() - 1).first
 
     def _has_room(self, messages: int, size: int) -> bool:
-        """Whether so many more messages may be ready, which have this size together."""
+        """Return whether the limits allow `messages` more ready messages totaling `size` bytes."""
         length_max, bytes_max = self.settings.length_max, self.settings.bytes_max
         if length_max is not None and self.ready + messages > length_max:
             return False
@@ -769,11 +783,11 @@ class Queue(WaitingMessages):
     def taken(self) -> bool:
         """Whether the queue has an exclusive consumer."""
         for first in self.consumers.values():
-            return first.exclusive  # an exclusive consumer is the only one
+            return first.exclusive  # an exclusive consumer is always the only consumer
         return False
 
     def add(self, consumer: Subscription) -> None:
-        """Add a consumer. Call `deliver` afterwards."""
+        """Add a consumer. Call `deliver` afterward."""
         key = (consumer.session, consumer.id)
         assert key not in self.consumers
         assert not self.taken and not (consumer.exclusive and self.consumers)
@@ -788,15 +802,15 @@ class Queue(WaitingMessages):
             self.set_window(consumer, consumer.window)
 
     def note_worker(self, consumer: Subscription) -> None:
-        """Remember that the queue has workers, if this consumer is one."""
+        """Mark the queue as having Celery workers if this consumer can finalize tasks."""
         said = consumer.arguments or {}
         if said.get(ENDS_TASKS_LOGGED) or (self.ends.is_on and said.get(ENDS_REMOVED)):
             self.ends_tasks = True
 
     def set_window(self, consumer: Subscription, window: int) -> None:
-        """Change the window of a consumer. Call `deliver` afterwards.
+        """Change a consumer's prefetch window. Call `deliver` afterward.
 
-        Messages that the consumer holds beyond its window stay with it.
+        Messages in excess of the new window stay in flight.
         """
         consumer.window = window
         free = len(consumer.held) < window
@@ -806,7 +820,7 @@ class Queue(WaitingMessages):
             self.rotation.leave(consumer)
 
     def remove(self, consumer: Subscription) -> None:
-        """Unsubscribe a consumer, which keeps its messages. Call `deliver` afterwards."""
+        """Unsubscribe a consumer, leaving its messages in flight. Call `deliver` afterward."""
         del self.consumers[consumer.session, consumer.id]
         consumer.window = 0
         self.rotation.dismiss(consumer)
@@ -814,66 +828,70 @@ class Queue(WaitingMessages):
         self.touch()
 
     def take_back(self, holder: Subscription) -> None:
-        """Return a holder's messages to the queue as delivered ones. Call `deliver` afterwards."""
+        """Take back all in-flight messages of a closed session's consumer.
+
+        Started tasks are marked as lost, and other messages are requeued for redelivery. Call
+        `deliver` afterward.
+        """
         assert holder.window == 0
-        # Ascending, because some messages may die and transfers are numbered. On a replica that
-        # was restored, `held` has another order.
+        # Sort for determinism: dead letters get consecutive transfer numbers, and `held` has a
+        # different order on a replica that was restored from a checkpoint.
         for id in sorted(holder.held):
             del self.checked_out[id]
             packed = holder.held[id]
             if holder.id == WORKER_ID and self.ending_of(id) < REMOVED:
                 self._lose(id, packed)
                 continue
-            # What this very entry delivered has not reached the session: somebody else has to end
-            # the task.
+            # A delivery made by the current entry never reached the session, so another worker must
+            # finalize the task.
             unseen = packed >> SINCE_SHIFT == self.context.index
             unended = unseen and self.ending_of(id) == _UNDELIVERABLE
             self._put_back(id, packed, Outcome.RELEASE if unended else Outcome.REQUEUE)
         holder.held.clear()
 
     def _lose(self, id: int, packed: int) -> None:
-        """Let a consumer end the task of a message, because its worker went away."""
+        """Mark a started task as lost, so that another consumer finalizes it."""
         attributes = self.made_attributes()
-        attributes.out.pop(id, None)  # it must reach a consumer, however late
-        # If the task was revoked while it ran, it may still have ended in another way. The consumer
-        # asks for that only if the task was lost.
+        attributes.out.pop(id, None)  # it must not expire before delivery
+        # A task that was revoked while running may still have finished with another outcome. The
+        # consumer checks for that only if the task is marked as lost.
         attributes.revoked.pop(id, None)
         if attributes.voided.get(id) != _UNDELIVERABLE:
             attributes.voided[id] = _LOST
         self._wait_again(id, packed & PRIORITY_MASK, count_in(packed), None)
 
     def former_consumers(self) -> list[Subscription]:
-        """Return the holders of messages that are not subscribed (any more), by session and id."""
+        """Return the unsubscribed consumers that have in-flight messages, by session and id."""
         if sum(len(consumer.held) for consumer in self.consumers.values()) == len(self.checked_out):
-            return []  # without going over a million checkouts
+            return []  # avoids scanning what may be a million in-flight messages
         seen = dict.fromkeys(self.checked_out.values())
         found = [holder for holder in seen if (holder.session, holder.id) not in self.consumers]
         return sorted(found, key=lambda holder: (holder.session, holder.id))
 
-    # --- all that is here, but what leaves -----------------------------------------------
+    # --- waiting and in-flight messages --------------------------------------------------
 
     def holds(self, id: int) -> bool:
-        """Whether this message is here: waiting or checked out."""
+        """Return whether a message is waiting or in flight in this queue."""
         return id in self.checked_out or self.waits(id)
 
     def messages(self) -> Iterator[int]:
-        """Yield the ids of all messages here, in no particular order."""
+        """Yield the ids of all waiting and in-flight messages, in no particular order."""
         yield from self.checked_out
         yield from self.waiting()
 
     def between(self, low: int, high: int, found: list[array[int]]) -> None:
-        """Add the ids of [low, high] that are here to `found`, in ascending parts."""
+        """Append the waiting and in-flight ids in [low, high] to `found`, as sorted arrays."""
         self.waiting_between(low, high, found)
         if self.checked_out and (out := [id for id in self.checked_out if low <= id <= high]):
             found.append(array("Q", sorted(out)))
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many messages of [low, high] are here."""
+        """Return the number of waiting and in-flight messages with ids in [low, high]."""
         out = sum(low <= id <= high for id in self.checked_out)
         return out + self.count_waiting_between(low, high)
 
     def check(self) -> None:
-        """Assert the invariants that hold between two commands. Goes through all messages."""
+        """Assert the invariants that hold between two commands. This scans all messages."""
         assert not (self.rotation.first and self.has_turn()) or self._is_behind()
         self.check_waiting()
         for id, holder in self.checked_out.items():

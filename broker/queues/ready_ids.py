@@ -1,15 +1,15 @@
-"""The ready messages of one priority: a sorted set of ids that is quick at both ends.
+"""The ready messages of one priority, as a sorted id set with fast append and pop-first.
 
-    ids       . . . . 7 9 12 15     packed, 8 bytes each; the ids before head are gone
+    ids       . . . . 7 9 12 15     packed, 8 bytes each; the ids before head are consumed
                       ^ head
-    returned  3 5 11                packed and sorted: ids that came out of order
+    returned  3 5 11                packed and sorted: ids that were added out of order
 
-The next message is the lowest id of both sets. Ids ascend with time, so a message that comes back
-or becomes due takes its place by its age. No message has to be moved for that.
+The next message is the lowest id in either set. Ids increase over time, so a message that is
+requeued or becomes due is ordered by its age, without moving any other message.
 
-Whether an id is in `ids` or in `returned` is not part of the content: `packed` gives the same bytes
-for the same ids. If an id is removed from the middle of a long `ids`, all of `ids` join `returned`,
-because a removal is cheap there.
+The split between `ids` and `returned` is an implementation detail: `packed` returns the same bytes
+for the same ids. Removing an id from the middle of a long `ids` first moves all of `ids` into
+`returned`, where removal is cheap.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 
 from broker.structures.sorted_ids import SortedIds, numbers_from, packed_numbers
 
-_COMPACT_MIN = 1024  #: with so many ids gone before head, the rest is moved to the front
-_MOVED_MAX = 4096  #: most ids that are moved to close a gap
+_COMPACT_MIN = 1024  #: minimum number of consumed ids before the array is compacted
+_MOVED_MAX = 4096  #: maximum number of ids shifted to close a gap
 
 
 def _no_ids() -> array[int]:
@@ -34,9 +34,9 @@ class ReadyIds:
     """A sorted set of the ids of ready messages."""
 
     ids: array[int] = field(default_factory=_no_ids)
-    """Ascending. A new message is appended, because its id is above all earlier ones."""
+    """Ascending ids. A new message is appended, because its id exceeds all earlier ids."""
     head: int = 0
-    returned: SortedIds | None = None  #: None if there are none
+    returned: SortedIds | None = None  #: None when empty
 
     def __len__(self) -> int:
         new = len(self.ids) - self.head
@@ -57,14 +57,14 @@ class ReadyIds:
 
     @property
     def first(self) -> int:
-        """The lowest id; there must be one."""
+        """The lowest id. The set must not be empty."""
         if self.returned is None:
             return self.ids[self.head]
         first = self.returned.first
         return first if self.head == len(self.ids) else min(first, self.ids[self.head])
 
     def put(self, id: int) -> None:
-        """Add an id that may be below others. The set must not have this id yet."""
+        """Add an id, which may be out of order but must not be in the set yet."""
         ids = self.ids
         if self.head == len(ids) or id > ids[-1]:
             ids.append(id)
@@ -74,7 +74,7 @@ class ReadyIds:
         self.returned.add(id)
 
     def take(self) -> int:
-        """Remove and return the lowest id; there must be one."""
+        """Remove and return the lowest id. The set must not be empty."""
         returned, ids, head = self.returned, self.ids, self.head
         if returned is not None and (head == len(ids) or returned.first < ids[head]):
             id = returned.pop_first()
@@ -84,13 +84,13 @@ class ReadyIds:
         id = ids[head]
         head += 1
         if head == len(ids) or (head >= _COMPACT_MIN and head * 2 >= len(ids)):
-            del ids[:head]  # moves at most as many ids as were taken since the last time
+            del ids[:head]  # amortized O(1): moves no more ids than were consumed
             head = 0
         self.head = head
         return id
 
     def discard(self, id: int) -> bool:
-        """Remove an id from any place; return False if it is not in the set."""
+        """Remove an id from any position. Return False if it is not in the set."""
         ids = self.ids
         at = bisect_left(ids, id, self.head)
         if at < len(ids) and ids[at] == id:
@@ -113,7 +113,7 @@ class ReadyIds:
         return True
 
     def between(self, low: int, high: int) -> array[int]:
-        """Return a copy of the ids of [low, high], ascending."""
+        """Return a copy of the ids in [low, high], ascending."""
         ids = self.ids
         first = bisect_left(ids, low, self.head)
         new = ids[first : bisect_right(ids, high, first)]
@@ -122,13 +122,13 @@ class ReadyIds:
         return _merged(self.returned.between(low, high), new)
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many ids `between` would return, at a lower cost."""
+        """Return the number of ids in [low, high], without copying them."""
         first = bisect_left(self.ids, low, self.head)
         new = bisect_right(self.ids, high, first) - first
         return new if self.returned is None else new + self.returned.count_between(low, high)
 
     def after(self, id: int, limit: int) -> list[int]:
-        """Return the lowest ids above this one, `limit` of them at most."""
+        """Return the first `limit` ids above `id`, ascending."""
         first = bisect_right(self.ids, id, self.head)
         found = self.ids[first : first + limit].tolist()
         if self.returned is not None:
@@ -145,10 +145,10 @@ class ReadyIds:
         return packed_numbers([_merged(numbers_from(self.returned.packed()), ids)])
 
     def _join(self) -> None:
-        """Move all of `ids` to `returned`.
+        """Move all of `ids` into `returned`.
 
-        If `returned` is empty, this copies `ids` at once. Otherwise the smaller set is added to the
-        larger one, id by id.
+        If `returned` is empty, this is a bulk copy. Otherwise the ids of the smaller set are
+        inserted individually into the larger set.
         """
         ids, before = self.ids[self.head :], self.returned
         self.ids, self.head = _no_ids(), 0
@@ -162,12 +162,12 @@ class ReadyIds:
 
 
 def _merged(one: array[int], other: array[int]) -> array[int]:
-    """Return the ids of both arrays in order."""
+    """Merge two sorted arrays of ids."""
     if not one or not other or one[-1] < other[0]:
         return one + other
     return other + one if other[-1] < one[0] else array("Q", sorted((*one, *other)))
 
 
 def ready_ids_from(packed: bytes) -> ReadyIds:
-    """Return the set that was packed into these bytes."""
+    """Restore a set from the output of `ReadyIds.packed`."""
     return ReadyIds(numbers_from(packed))

@@ -1,20 +1,21 @@
-"""Queues in the shards that a node leads and in its memory, kept in line with shard 0.
+"""Reconciles the queues in a node's memory and in the shards it leads with the topology.
 
-A node passes on at once what an entry of shard 0 changes. Such a command may get lost with a
-leader. So once a second a node compares what its machines have with the topology.
+A node propagates each metadata change immediately. Because such a command can be lost in a
+failover, the node also compares its state machines with the topology once per second.
 
-**Settings** of a queue follow from its arguments and from policies. They carry the index of the
-entry that changed a policy last. So a leader with an older copy of shard 0 cannot undo newer
-ones.
+**Settings** are derived from a queue's arguments and from policies. They carry the index of the
+entry that last changed a policy, so a leader with a stale replica of the metadata shard cannot
+overwrite newer settings.
 
 **Unused queues** are removed in two steps:
 
-    the last consumer of an auto-delete queue has gone, or nobody has used a queue for too long
-        --Retire, if that is still so--> retired: nobody can use it
+    an auto-delete queue loses its last consumer, or a queue is idle for too long
+        --Retire, if it is still unused--> retired: it can no longer be used
             --QueueRemove--> gone
 
-The queue's own shard decides, because it knows who uses the queue. A declaration, a consumer or a
-message that comes before `Retire` keeps the queue; one that comes later finds none.
+The queue's own shard makes the decision, because it tracks the queue's use. A declaration, consumer
+or message that arrives before `Retire` keeps the queue alive. After `Retire`, the queue appears not
+to exist.
 """
 
 from __future__ import annotations
@@ -34,16 +35,17 @@ from broker.wire.plans import TOPOLOGY
 
 
 class QueueReconciler:
-    """Keeps the queues in line with shard 0, as far as this node decides about them."""
+    """Keeps the queues that this node leads consistent with the metadata shard."""
 
     def __init__(self, cluster: Cluster, places: Places) -> None:
         self._cluster, self._topology, self._places = cluster, cluster.topology, places
-        self._unused: set[int] = set()  #: queues that are to be removed unless somebody uses them
+        self._unused: set[int] = set()  #: queues to remove unless they are used again
 
     def create(self, record: QueueRecord) -> None:
-        """Create a queue at its place, before any command for it.
+        """Create a queue on its shard, ahead of any command that uses it.
 
-        In a shard this has low priority: the first such command takes it along.
+        On a replicated shard the creation has low priority, and is batched with the first such
+        command.
         """
         shard, topology = self._places.decided(record), self._topology
         if shard is None:
@@ -60,14 +62,14 @@ class QueueReconciler:
             shard.submit(create)
 
     def _begin_ends(self, shard: Shard | MemoryShard) -> None:
-        """Let a shard with queues give all tasks an end, as soon as all nodes can."""
+        """Enable finalization of removed tasks on a shard, once all nodes support it."""
         if shard.number == MEMORY_SHARD or shard.machine[QueueMachine].ends_all:
             return
         if self._cluster.uses(Feature.ALL_ENDS):
             shard.submit(c.EndsBegin())
 
     def gone(self, queue: int, number: int) -> None:
-        """Drop a queue of this shard, because the topology does not have it any more."""
+        """Drop a queue from shard `number`, because it was removed from the topology."""
         self._unused.discard(queue)
         memory, shard = self._cluster.memory, self._cluster.shards.get(number)
         if number == MEMORY_SHARD:
@@ -77,8 +79,7 @@ class QueueReconciler:
             shard.submit(c.QueueDrop(0, 0, 0, queue))
 
     def moved(self, session: int, *, here: bool) -> None:
-        """Create or drop the memory queues of a session that has moved to or from this
-        node."""
+        """Create or drop the memory queues of a session that moved to or from this node."""
         for record in self._topology.owned_by(session):
             if here:
                 self.create(record)
@@ -86,10 +87,10 @@ class QueueReconciler:
                 self.gone(record.id, MEMORY_SHARD)
 
     def reconcile(self, shard: Shard | MemoryShard) -> None:
-        """Bring the queues of a shard about which this node decides in line with the topology.
+        """Reconcile the queues of a shard that this node leads with the topology.
 
-        A queue that the topology does not have was removed, unless it is newer than this node's
-        copy.
+        A queue that is missing from the topology has been removed, unless it is newer than this
+        node's replica of the metadata shard.
         """
         queues, newest = shard.machine[QueueMachine], self._cluster.shard_zero.applied
         if next(queues.queues(), None) is not None:
@@ -106,7 +107,7 @@ class QueueReconciler:
         self._unused.update(queues.unused_queues())
 
     def reconcile_all(self) -> None:
-        """Bring all queues in line, and take the next step for those that nobody uses."""
+        """Reconcile all shards that this node leads, and advance the removal of unused queues."""
         for shard in self._cluster.decided():
             self.reconcile(shard)
         for queue in sorted(self._unused):
@@ -115,18 +116,19 @@ class QueueReconciler:
     # --- settings -------------------------------------------------------------------------
 
     def configure_all(self) -> None:
-        """Give new settings to all queues whose policy has changed."""
+        """Update the settings of all queues whose policy has changed."""
         for shard in self._cluster.decided():
             self.configure(shard)
 
     def configure(self, shard: Shard | MemoryShard) -> None:
-        """Give new settings to the queues of one shard that have old ones.
+        """Update the settings of a shard's queues where they are out of date.
 
-        A queue that the machine does not know yet may have them in a `QueueCreate` on its way.
+        This includes queues that the shard has not created yet, because a pending `QueueCreate` may
+        carry old settings.
         """
         topology, newest = self._topology, self._topology.policies_index
         if not newest:
-            return  # there has never been a policy: all are as they were created
+            return  # no policy has ever existed, so no settings have changed
         queues = shard.machine[QueueMachine]
         for record in topology.queues():
             if record.shard != shard.number or self._places.decided(record) is not shard:
@@ -138,12 +140,12 @@ class QueueReconciler:
     # --- unused queues --------------------------------------------------------------------
 
     def unused(self, queue: int) -> None:
-        """Remove a queue that nobody uses, or that nobody can use any more."""
+        """Start or continue the removal of an unused or retired queue."""
         self._unused.add(queue)
         self._remove(queue)
 
     def _remove(self, queue: int) -> None:
-        """Take the next step of the removal, unless somebody uses the queue after all."""
+        """Advance a queue's removal by one step, or cancel it if the queue is in use again."""
         record = self._topology.queue_by_id(queue)
         shard = None if record is None else self._places.decided(record)
         if shard is None:

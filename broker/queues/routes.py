@@ -1,8 +1,8 @@
-"""Plan the operations on queues: check each one, and find the shards or nodes that do it.
+"""Validates queue operations and routes them to the responsible shards or nodes.
 
-This node's copy of the topology turns names into places. The copy may lack a name that was declared
-elsewhere a moment ago. Then the answer is `STALE`, and the caller asks again after a read of the
-newest topology (`fresh`).
+Names are resolved with the local copy of the topology, which may lack a name that was just declared
+on another node. In that case the plan is `STALE`, and the caller retries with `fresh` after reading
+the latest topology.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from broker.wire.settings import without_unlimited
 from broker.wire.task_ends import NAME_MAX, decode_end
 
 _OF_WORKERS = frozenset({ENDS_TASKS, WORKER, WORKER_LOGGED})
-"""Arguments of a consumer that do not go into a log as they came."""
+"""Consumer arguments that are rewritten before they reach the log."""
 
 
 class QueueRoutes:
@@ -50,7 +50,7 @@ class QueueRoutes:
     def plan(self, caller: plans.Caller, operation: Any, fresh: bool) -> plans.Plan:
         """Return the plan for any operation except a publish."""
         seq, floor = operation.seq, caller.floor
-        if type(operation) is p.SettleMessages:  # hot path: quicker than `converted`
+        if type(operation) is p.SettleMessages:  # hot path: faster than `converted`
             ends = self._ends(operation) if operation.ends else ()
             settle = c.Settle(
                 caller.session, seq, floor, operation.queue, operation.outcome, operation.ids, ends
@@ -61,7 +61,7 @@ class QueueRoutes:
             plans.refuse_if(self._messages.fault(operation))
         match operation:
             case p.AttachSession(shard=shard) if self._holds_too_often(caller.session, shard):
-                return []  # each may have all of a window sent again; the client repeats it
+                return []  # throttled because each can resend a full window; the client retries
             case p.CreditConsumer() | p.Cancel() | p.AttachSession():
                 command = command_for(operation, caller)
                 return self._at(caller, operation, command)
@@ -88,9 +88,9 @@ class QueueRoutes:
                 return self._on_queue(caller, operation, fresh)
 
     def _holds_too_often(self, session: int, shard: int) -> bool:
-        """Whether to ignore an `AttachSession` because the last one was too recent.
+        """Return whether to ignore an `AttachSession` because the previous one was too recent.
 
-        Nothing is remembered for shards that do not exist.
+        No state is stored for shards that do not exist.
         """
         known = shard == MEMORY_SHARD or 0 <= shard < self._limits.shards
         local = self._sessions.by_session[session]
@@ -125,7 +125,8 @@ class QueueRoutes:
                 return p.Replied(seq, 0)
             raise _no_queue(caller.vhost, name)
         if isinstance(operation, p.Browse):
-            return self._messages.browse(operation, record, place)  # of anybody's: it only looks
+            # read-only, so allowed for any owner
+            return self._messages.browse(operation, record, place)
         if isinstance(operation, p.SetKey | p.HoldKey | p.ListKeys):
             return self._keys.on_queue(caller, operation, record.id, place)
         if record.owner and record.owner != caller.session:
@@ -138,7 +139,7 @@ class QueueRoutes:
                 )
             case p.DeclareQueue():
                 question = plans.ask(place, wire.COUNT, wire.CountQuestion(record.id, name))
-                # The shard may not know the queue yet or any more, or may not know the question.
+                # Fall back to a command if the shard lacks the queue or does not support the query.
                 return plans.Attempt(question, partial(self._declare, caller, operation))
             case p.DeleteQueue():
                 drop = converted(
@@ -162,11 +163,11 @@ class QueueRoutes:
                 return [plans.Send(place, encode(command))]
 
     def _who(self, caller: plans.Caller) -> str:
-        """Return who removes messages, for the ends of their tasks: the user and the host."""
+        """Return the caller's user and host, which are recorded on the tasks that it removes."""
         record = self._cluster.registry.get(caller.session)
         if record is None:
             return ""
-        if record.client.get("name") == "http":  # a node's own client
+        if record.client.get("name") == "http":  # the node's internal client for the HTTP API
             return f"{record.user} over HTTP"[:NAME_MAX]
         said = (record.user, record.client.get("hostname", ""))
         return "@".join(filter(None, said))[:NAME_MAX]
@@ -174,7 +175,7 @@ class QueueRoutes:
     def _logged(
         self, session: int, arguments: c.Arguments, queue: QueueRecord
     ) -> c.Arguments | None:
-        """Return the arguments of a worker's consumer, as they stand in the log."""
+        """Return a worker's consumer arguments in the form that is written to the log."""
         cluster = self._cluster
         logged = {name: value for name, value in arguments.items() if name not in _OF_WORKERS}
         if arguments.get(ENDS_TASKS) and not cluster.lacks(Feature.TASK_ENDS):
@@ -191,18 +192,18 @@ class QueueRoutes:
         return logged or None
 
     def _ends(self, operation: p.SettleMessages) -> tuple[bytes, ...]:
-        """Return the records that go into the log. A wrong one must not hold up the settlement."""
+        """Return the run records to log. Invalid records are blanked so that settling proceeds."""
         if operation.shard == MEMORY_SHARD or not self._cluster.uses(Feature.TASK_RECORDS):
             return ()
         ends = operation.ends[: len(operation.ids)]
         return tuple([end if decode_end(end) is not None else b"" for end in ends])
 
     def _is_there(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
-        """Whether a declaration changes nothing, so that its answer is only a count."""
+        """Return whether a declaration is a no-op, so that only the queue's counts are needed."""
         if operation.passive:
             return True
         if self._sessions.by_session[caller.session].may_be_done(operation.seq):
-            return False  # an earlier copy could declare the queue after somebody has deleted it
+            return False  # an earlier attempt could otherwise recreate the queue after a delete
         return self._topology.has(caller.vhost, _command(caller, operation))
 
     def _with_canonical_rates(
@@ -225,7 +226,7 @@ class QueueRoutes:
     def _declare(
         self, caller: plans.Caller, operation: p.DeclareQueue, *, has_limits: bool = False
     ) -> plans.Saga:
-        """Declare a queue. What only counts comes here if its question was refused."""
+        """Declare a queue through the log. This is also the fallback for a failed count query."""
         seq = operation.seq
         declare = msgspec.structs.replace(_command(caller, operation), has_limits=has_limits)
         while True:
@@ -245,14 +246,14 @@ class QueueRoutes:
                     return p.Replied(seq, (operation.name, ready, consumers))
                 case ReplyRecord() | ConfirmRecord():
                     raise plans.used_twice(seq)
-            # The queue's shard has not heard of the queue yet, or the queue has just ended there.
+            # The queue has not been created on its shard yet, or has just been deleted there.
             declare = msgspec.structs.replace(declare, gone=record.id)
 
     def _is_new(self, record: QueueRecord, index: int) -> bool:
-        """Whether this entry of shard 0 has made the queue, so that its shard need not be asked.
+        """Return whether entry `index` created the queue, so that its counts must be zero.
 
-        Until the shard has created the queue, views show it as empty. That is wrong only for a
-        queue with limits: its view of keys names them.
+        Until its shard has created the queue, views show it as empty. That is inaccurate only for a
+        queue with limits, whose key view must list them.
         """
         return (
             index_of(record.id) == index
@@ -290,7 +291,7 @@ def _command(caller: plans.Caller, operation: p.DeclareQueue) -> c.QueueDeclare:
 
 
 def _delete(drop: plans.Send, remove: plans.Send, seq: int) -> plans.Saga:
-    """Delete the messages first: a deletion that stops halfway leaves an empty queue."""
+    """Delete a queue, messages first, so that an interrupted deletion leaves an empty queue."""
     dropped = yield drop
     yield remove
     return p.Replied(seq, dropped.value if isinstance(dropped, ReplyRecord) else 0)

@@ -1,4 +1,4 @@
-"""The queue service of a node: publishes, deliveries, acknowledgements and their counts."""
+"""A node's queue service, which handles publishes, deliveries, acknowledgements and metrics."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _NOT_URGENT = (*_DONE, int(c.Outcome.BEGUN))
 
 
 class QueueService(Service):
-    """Keeps messages until consumers have acknowledged them."""
+    """Stores messages until consumers acknowledge them."""
 
     machine = QueueMachine
     operations = (*get_args(QueueOperation | KeyOperation), p.DeclareQueue, p.DeleteQueue)
@@ -75,7 +75,7 @@ class QueueService(Service):
         self._sorting = EndSorting(cluster)
         self._pacer = DeliveryPacer(cluster, host.relay, self._deliver)
         self._rates = Rates(cluster.now_ms)
-        self._know_ends = False  #: all nodes know `Outcome.BEGUN`
+        self._know_ends = False  #: all nodes support `Outcome.BEGUN`
         self._know_keys = False
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
@@ -87,15 +87,15 @@ class QueueService(Service):
         self._views.register(questions)
 
     def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
-        """Let an acknowledgement wait a few milliseconds for other commands, to share a log entry.
+        """Delay an acknowledgement by a few milliseconds to batch it with other commands.
 
-        It does not wait if messages wait for the room that the acknowledgement makes in its queue.
+        It is not delayed if messages are waiting for the prefetch slot that it frees.
         """
         if not shard.inbox.urgent and self._cluster.config.batch_delay_ms:
             settle = decode(command)
             assert isinstance(settle, c.Settle)
             if settle.outcome in _NOT_URGENT:
-                # The end of work that had begun makes no room: no message waits for it.
+                # A started task has already freed its prefetch slot, so no message waits for this.
                 queue = 0 if settle.outcome == _ENDED else settle.queue
                 shard.inbox.add(session, command, topology, low_priority_queue=queue)
                 self._cluster.low_priority = True
@@ -175,7 +175,7 @@ class QueueService(Service):
         return size
 
     def _is_counted(self, entry: AppliedEntry, effect: fx.Deliver) -> bool:
-        """Whether a rate waits to hear when the work on a delivered message begins."""
+        """Return whether a rate limit needs to be notified when this delivery's task starts."""
         cluster = self._cluster
         shard = cluster.memory if entry.shard == MEMORY_SHARD else cluster.shards[entry.shard]
         turns = shard.machine[QueueMachine].turns(effect.queue)
@@ -183,7 +183,7 @@ class QueueService(Service):
         return running is not None and running.is_open
 
     def _machine_time(self, shard: int) -> int:
-        """Return the time by which the machine of a shard decides whether a message is due."""
+        """Return the time that a shard's state machine uses to decide whether messages are due."""
         cluster = self._cluster
         return (cluster.memory if shard == MEMORY_SHARD else cluster.shards[shard]).machine.now_ms
 
@@ -214,7 +214,7 @@ class QueueService(Service):
             self._sorting.applied(entry.shard)
 
     def lead(self, shard: Shard) -> None:
-        shard.machine[QueueMachine].take_expired()  # other leaders have counted these
+        shard.machine[QueueMachine].take_expired()  # previous leaders have counted these
         self.queues.reconcile(shard)
         self._transfers.enter_service(shard)
         self._sorting.lead(shard)
@@ -223,7 +223,7 @@ class QueueService(Service):
         self._sorting.follow(number)
         self._pacer.follow(number)
         shard = self._cluster.shards.get(number)
-        if shard is not None:  # messages that expired here since the last tick
+        if shard is not None:  # count the messages that expired since the last tick
             self._counters.expired += shard.machine[QueueMachine].take_expired()
 
     def metadata_changed(self, applied: AppliedEntry) -> None:
@@ -268,7 +268,7 @@ class QueueService(Service):
         self._sorting.tick()
 
     def holds(self, session: int) -> bool:
-        """Return whether exclusive queues of the session have messages in this node's memory."""
+        """Return whether the session's exclusive queues have messages in this node's memory."""
         counts = self._cluster.memory.machine[QueueMachine].counts
         owned = self._cluster.topology.owned_by(session)
         return any(any(counts(record.id)[:2]) for record in owned)
@@ -280,7 +280,7 @@ class QueueService(Service):
     def look_after(self) -> None:
         self.queues.reconcile_all()
 
-    # --- counts of the messages in each state ---------------------------------------------
+    # --- message counts by state ----------------------------------------------------------
 
     def look(self) -> Callable[[], dict[str, Any]]:
         topology = self._cluster.topology
@@ -291,7 +291,7 @@ class QueueService(Service):
         return lambda: {"queues": [queue_status(*queue) for queue in queues]}
 
     def known(self, what: str) -> dict[str, Any]:
-        """Return the counts for shards that this node leads, and queues that it has in memory."""
+        """Return the counts of the queues that this node leads or hosts in memory."""
         if what not in ("queues", "status"):
             return {}
         records, decided = self._cluster.topology.queues(), self._places.decided

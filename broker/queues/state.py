@@ -1,4 +1,4 @@
-"""The state of one shard's queues: the queues, the holders of messages, and due times."""
+"""The state of one shard's queues: the queues, each session's consumers, and due times."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from broker.wire.key_limits import NO_LIMITS
 
 @dataclass(slots=True)
 class SessionHolders:
-    """The present and former consumers through which one session holds messages."""
+    """The active and former consumers of one session."""
 
-    id: int  #: of the session
+    id: int  #: session id
     consumers: dict[int, Subscription] = field(default_factory=dict)
     former_consumers: dict[tuple[int, int], Subscription] = field(default_factory=dict)
-    """By (queue, consumer id): holders of messages that are not subscribed (any more)."""
+    """Unsubscribed consumers that have in-flight messages, by (queue, consumer id)."""
 
     def all(self) -> tuple[Subscription, ...]:
-        """Return the present and the former consumers."""
+        """Return the active and the former consumers."""
         return (*self.consumers.values(), *self.former_consumers.values())
 
     def forget_former_consumers(self) -> None:
-        """Forget the former consumers that hold no message any more."""
+        """Remove the former consumers that no longer have in-flight messages."""
         for key in [
             key
             for key, former_consumer in self.former_consumers.items()
@@ -47,7 +47,7 @@ class SessionHolders:
 
 @dataclass(slots=True)
 class ShardQueues:
-    """The state on which all commands for the queues of one shard work."""
+    """The state that all queue commands on a shard operate on."""
 
     context: Context
     transfers: PendingTransfers = field(default_factory=PendingTransfers)
@@ -57,42 +57,42 @@ class ShardQueues:
     queues: dict[int, Queue] = field(default_factory=dict)
     sessions: dict[int, SessionHolders] = field(default_factory=dict)
     keyed: dict[int, None] = field(default_factory=dict)
-    """The queues with keys that this entry has changed."""
+    """Ids of the keyed queues that the current entry has changed."""
 
     def __post_init__(self) -> None:
         self.ends = ShardEnds(self.keys)
 
     def session(self, id: int) -> SessionHolders:
-        """Return the holders of a session.
+        """Return a session's consumers, without adding the session to `sessions`.
 
-        A session gets an entry in `sessions` with its first consumer or fetched message, and not
-        before. Shard 0 has neither, and is not told here that a session ends.
+        A session is added only with its first consumer or fetched message. The metadata shard has
+        neither, and would never remove the entry because it receives no `SessionDown`.
         """
         return self.sessions.get(id) or SessionHolders(id)
 
     def with_keys(self, queue: Queue) -> KeyedQueue:
-        """Return a queue as one whose keys take turns. The argument must not be used any more."""
+        """Convert a queue to a `KeyedQueue` if needed. The argument must not be used afterward."""
         if not isinstance(queue, KeyedQueue):
             queue = self.queues[queue.id] = KeyedQueue(queue, self.keyed)
         return queue
 
     def end_entry(self) -> None:
-        """Let the queues with keys finish what this entry has begun."""
+        """Run end-of-entry cleanup on the keyed queues that the current entry changed."""
         for uid in self.keyed:
             if isinstance(queue := self.queues.get(uid), KeyedQueue):
                 self.queues[uid] = queue.end_entry()
         self.keyed.clear()
 
     def pass_time(self, limit: int) -> None:
-        """Process what is due by now, with about `limit` messages; the rest stays due."""
+        """Process about `limit` messages that are due. Any others remain due."""
         due_queues, now = self.due_queues, self.context.now_ms
         due: list[tuple[int, int]] = []
         for uid in due_queues.take(now):
             queue = self.queues.get(uid)
             if queue is not None and (at := queue.next_due()) is not None:
                 due.append((at, uid))
-        # `take` returns every queue that is due. It may return others because of older plans, which
-        # differ between replicas. So the order is that of what is really due.
+        # `take` returns every queue that is due, but may add others from outdated timers, which
+        # differ between replicas. For determinism, sort by the actual due times.
         for at, uid in sorted(due):
             queue = self.queues[uid]
             if at <= now and limit > 0:
@@ -100,15 +100,14 @@ class ShardQueues:
             due_queues.plan(uid, queue.next_due())
 
     def next_due_of(self, uid: int) -> int | None:
-        """Return when something is next due in a queue; None if nothing is, or if the queue is
-        gone."""
+        """Return a queue's next due time, or None if nothing is due or the queue is gone."""
         queue = self.queues.get(uid)
         return None if queue is None else queue.next_due()
 
     # --- checkpoints ----------------------------------------------------------------------
 
     def save(self) -> dict[str, Any]:
-        """Return the fields of queues in `MachineState`."""
+        """Return the queue-related fields of `MachineState`."""
         return {
             "queues": [queue_state(queue) for queue in self.queues.values()],
             "transfers": list(self.transfers.by_number.values()),
@@ -118,7 +117,7 @@ class ShardQueues:
         }
 
     def save_session(self, session: int) -> dict[str, Any]:
-        """Return the fields of queues in a session's `SessionState`."""
+        """Return the queue-related fields of a session's `SessionState`."""
         found = self.sessions.get(session)
         if found is None:
             return {}
@@ -126,7 +125,7 @@ class ShardQueues:
         return {"consumers": consumers, "former_consumers": list(found.former_consumers)}
 
     def load(self, saved: MachineState) -> None:
-        """Replace the state by a saved one. This object stays the same."""
+        """Replace the state in place with the contents of a checkpoint."""
         self.transfers.load(saved.next_transfer, saved.transfers)
         self.due_queues.clear()
         self.keys = keylog_from(saved.keys) if saved.keys else KeyLog()

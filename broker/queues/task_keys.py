@@ -1,4 +1,4 @@
-"""Find messages by their task keys: a log of (message id, key) that can be searched for a key."""
+"""An append-only index of (message id, task key) pairs for finding messages by task key."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from collections.abc import Callable, Collection
 
 from broker.structures.sorted_ids import numbers_from, packed_numbers
 
-STEP = 4096  #: entries that one call of `compact` goes through
+STEP = 4096  #: entries examined per call of `compact`
 _OVERGROWN_MIN = 2 * STEP
-_FEW = 16  #: up to so many keys, a search for each is quicker than one pass over all
+_FEW = 16  #: up to this many keys, separate searches are faster than a full scan
 
 
 class KeyLog:
-    """A log of message ids, which ascend, and their keys (0 to 2^64 - 1)."""
+    """A log of ascending message ids and their task keys (0 to 2^64 - 1)."""
 
     __slots__ = ("_going", "_ids", "_kept", "_keys", "_read", "_room")
 
     def __init__(self) -> None:
         self._ids = array("Q")
         self._keys = bytearray()
-        self._going = False  #: a cleanup is under way; otherwise there is no gap
-        self._kept = 0  #: entries before the gap
-        self._read = 0  #: the first entry behind the gap
-        self._room = _OVERGROWN_MIN  #: the length from which the log is overgrown
+        self._going = False  #: a compaction is in progress; otherwise there is no gap
+        self._kept = 0  #: number of entries before the gap
+        self._read = 0  #: first entry after the gap
+        self._room = _OVERGROWN_MIN  #: length at which the next compaction starts
 
     def __len__(self) -> int:
         return len(self._ids) - (self._read - self._kept)
@@ -35,12 +35,12 @@ class KeyLog:
         return self._going or len(self._ids) >= self._room
 
     def append(self, id: int, key: int) -> None:
-        """Add an id with its key. The id must be above all earlier ones."""
+        """Add an id with its key. The id must exceed all earlier ids."""
         self._ids.append(id)
         self._keys += key.to_bytes(8, "little")
 
     def has_between(self, low: int, high: int) -> bool:
-        """Whether an id of [low, high] came with a key. Its message may be gone."""
+        """Return whether any id in [low, high] has a key. Its message may no longer exist."""
         ids = self._ids
         for first, end in ((0, self._kept), (self._read, len(ids))):
             at = bisect_left(ids, low, first, end)
@@ -49,14 +49,14 @@ class KeyLog:
         return False
 
     def find(self, key: int) -> list[int]:
-        """Return the ids that came with this key, ascending. Some of these messages may be gone."""
+        """Return the ids with this key, ascending. Some messages may no longer exist."""
         sought = key.to_bytes(8, "little")
         found = self._search(sought, 0, self._kept)
         found += self._search(sought, self._read, len(self._ids))
         return found
 
     def find_any(self, keys: Collection[int]) -> list[int]:
-        """Return the ids that came with one of these keys, ascending. Some messages may be gone."""
+        """Return the ids with any of these keys, ascending. Some messages may no longer exist."""
         wanted = set(keys)
         if len(wanted) <= _FEW:
             return sorted(id for key in wanted for id in self.find(key))
@@ -67,16 +67,16 @@ class KeyLog:
         return found
 
     def compact(self, ids_between: Callable[[int, int], Collection[int]]) -> None:
-        """Check the next entries, and keep those whose messages still exist.
+        """Compact the next `STEP` entries, keeping those whose messages still exist.
 
-        ids_between: returns the ids of [low, high] that still exist, in any order.
+        `ids_between(low, high)` must return the live ids in [low, high], in any order.
         """
         ids, keys, kept, read = self._ids, self._keys, self._kept, self._read
         end = min(read + STEP, len(ids))
         if read < end:
             alive = frozenset(ids_between(ids[read], ids[end - 1]))
             if len(alive) == end - read and kept == read:
-                kept = end  # nothing has gone: the common case of a queue that only grows
+                kept = end  # nothing to remove, which is common for a growing queue
             elif alive:
                 for at in range(read, end):
                     if ids[at] in alive:
@@ -91,7 +91,7 @@ class KeyLog:
         self._room = max(_OVERGROWN_MIN, 2 * kept)
 
     def packed(self) -> bytes:
-        """_going, _kept and _room, the ids, the keys: 8 bytes each, little-endian."""
+        """Serialize `_going`, `_kept`, `_room`, the ids and the keys as little-endian u64s."""
         kept, read, view = self._kept, self._read, memoryview(self._keys)
         head = packed_numbers([array("Q", (int(self._going), kept, self._room))])
         ids = packed_numbers([self._ids[:kept], self._ids[read:]])
@@ -102,7 +102,7 @@ class KeyLog:
         at, keys, end = 8 * low, self._keys, 8 * high
         while (at := keys.find(sought, at, end)) >= 0:
             if at & 7:
-                at += 1  # the match begins within a key and ends within the next
+                at += 1  # an unaligned match spans two keys
             else:
                 found.append(self._ids[at >> 3])
                 at += 8
@@ -110,7 +110,7 @@ class KeyLog:
 
 
 def keylog_from(packed: bytes) -> KeyLog:
-    """Return the log that was packed into these bytes."""
+    """Restore a log from the output of `KeyLog.packed`."""
     assert len(packed) % 16 == 8, f"{len(packed)} bytes are no log of keys"
     view = memoryview(packed)
     going, kept, room = numbers_from(view[:24])

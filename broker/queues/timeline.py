@@ -1,6 +1,8 @@
-"""The timeline of a message: what is still known of its past, for people.
+"""Reconstructs a message's timeline for display, from the information that is still available.
 
-died (elsewhere, each)   published   scheduled   due   delivered   checked out | died   now
+The events appear in this order:
+
+    died (in earlier queues), published, scheduled, due, delivered, died, current state
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from broker.wire.status import moment_text
 def timeline_of(
     shown: wire.MessageView, options: Mapping[str, Any], now_ms: int
 ) -> wire.MessageView:
-    """Return the message with its timeline. options: those with which it was published."""
+    """Return the message view with its timeline. `options` are the message's publish options."""
     moments = [_death(table) for table in reversed(shown.deaths)]
     to = f"exchange '{shown.exchange}'" if shown.exchange else "the default exchange"
     text = f"to {to} with routing key '{shown.routing_key}'"
@@ -45,7 +47,7 @@ REASONS = {
 
 
 def _death(table: dict[str, Any]) -> wire.Moment:
-    """Describe an entry of RabbitMQ's x-death list, which anybody may have written."""
+    """Convert an entry of the untrusted `x-death` list to a timeline event."""
     reason, time, count = table.get("reason"), table.get("time"), table.get("count")
     text = f"in queue '{table.get('queue')}': {REASONS.get(str(reason), reason)}"
     if isinstance(count, int) and count > 1:

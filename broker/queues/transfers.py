@@ -1,22 +1,22 @@
-"""Transfer messages from queue to queue: publish dead letters and moved messages again.
+"""Transfers messages between queues by republishing dead letters and moved messages.
 
-    TransferBegun --> routed --> sent to each shard with a queue for it --> arrived --> Transferred
+    TransferBegun --> routed --> sent to each destination shard ---------> arrived --> Transferred
     (number)             |         ^      |                                 at all      (entry: the
-                         |         |      +-- silence, a new leader there,              message is
+                         |         |      +-- timeout, a new leader there,              message is
                          |         +----------+   a lost frame                          gone here)
-                         +--> no queue takes it, by the newest topology -> unroutable (it is parked)
-                         +--> it goes round without a consumer ----------> unroutable
+                         +--> no matching queue in the latest topology --> unroutable (it is parked)
+                         +--> cycling without reaching a consumer -------> unroutable
 
-The leader of the shard sends a transfer as an `Enqueue` of session -(shard + 1). The number of the
-transfer is its seq, and the lowest outstanding number is the floor. So each receiving shard adds
-the message to its queues once, whichever node leads and however often it sends.
+The shard leader sends a transfer as an `Enqueue` from session -(shard + 1), with the transfer
+number as its seq and the lowest pending number as its floor. Each destination shard therefore
+enqueues the message exactly once, regardless of leader changes and retries.
 
-The machine stores the outstanding transfers. This module only knows which shards have got
-them, so a new leader begins anew. A window limits how many transfers are under way at a time.
+The state machine stores the pending transfers. This module tracks only which shards have received
+them, so a new leader starts over. A window limits the number of transfers in progress.
 
-Transfers from memory queues are sent once, because their node may end at any moment and
-nobody could repeat them. If no queue takes such a message, it is gone; one that somebody wanted to
-move goes back to its queue.
+Transfers from memory queues are sent only once, because their node may stop at any time and no
+other node could retry them. An unroutable dead letter from a memory queue is discarded, whereas an
+unroutable moved message returns to its queue.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ Sends: TypeAlias = dict[Place, Enqueue]
 
 
 class TransferRoutes:
-    """Finds the queues for transfers, by this node's copy of the topology."""
+    """Routes transfers to their destination queues, using the local copy of the topology."""
 
     def __init__(self, topology: Topology, places: Places) -> None:
         self._topology, self._places = topology, places
@@ -50,9 +50,9 @@ class TransferRoutes:
     def sends(
         self, transfer: Transfer, message: Enqueue, *, session: int, seq: int, floor: int
     ) -> Sends | None:
-        """Return the commands by place: {} if no queue takes the message.
+        """Return a transfer's commands by destination, or {} if no queue matches.
 
-        None means that the message circulates between queues without reaching a consumer.
+        Return None if the message is cycling between queues without reaching a consumer.
         """
         if transfer.reason is Reason.MOVED:
             message = moved(message)
@@ -91,7 +91,7 @@ class MemoryTransfers:
         self._queues = cluster.memory.machine[QueueMachine]
 
     def run(self) -> None:
-        """Send some of the transfers. Nobody checks whether they arrive."""
+        """Send a batch of pending transfers, without waiting for confirmation."""
         transfers = self._queues.pending_transfers(0, AT_A_TIME)
         if not transfers:
             return
@@ -105,7 +105,7 @@ class MemoryTransfers:
         self._cluster.memory.submit(Transferred(tuple(done), tuple(back)))
 
     def _send(self, transfer: Transfer) -> bool:
-        """Send a transfer; return whether any queue takes it. If so, it counts as arrived."""
+        """Send a transfer and return whether any queue matched, which counts as arrival."""
         cluster = self._cluster
         message = cluster.memory.message(transfer.id)
         sends = self._routes.sends(transfer, message, session=0, seq=0, floor=0) or {}
@@ -122,25 +122,27 @@ class MemoryTransfers:
 
 
 WINDOW: Final = 1024
-"""Transfers of one shard under way at a time ..."""
+"""Maximum number of transfers in progress per shard."""
 WINDOW_BYTES: Final = 4 << 20
-"""... and the bytes of their commands; one always fits."""
+"""Maximum total size of the transfers in progress per shard. A single transfer always fits."""
 SPAN_MAX: Final = 100_000
-"""Most numbers above the lowest outstanding one that are sent. Other shards have to remember them,
-so there must be a limit."""
+"""Maximum distance from the lowest pending transfer number to any number that is sent. This bounds
+the deduplication state on destination shards.
+"""
 AGAIN_MS: Final = 300
 SILENT_MS: Final = 1000
-"""A transfer that has no answer by then is sent again."""
+"""Timeout after which an unconfirmed transfer is resent."""
 
 
 @dataclass(slots=True)
 class _Sending:
-    """A transfer under way."""
+    """A transfer in progress."""
 
     transfer: Transfer
     sends: dict[Place, bytes] = field(default_factory=dict)
-    """By place, without those that have said that it arrived. If there are none, no queue takes the
-    transfer by this node's copy of the topology, and it waits for the newest."""
+    """Encoded commands for the destinations that have not confirmed yet. If this is empty, no queue
+    matched in the local topology, and the transfer is waiting for the latest topology.
+    """
     size: int = 0
     sent_ms: int = 0
     arrived: set[Place] = field(default_factory=set)
@@ -148,11 +150,11 @@ class _Sending:
 
 @dataclass(slots=True)
 class _Progress:
-    """What this node has done with a shard's transfers, as the leader in this term."""
+    """This leader's progress with a shard's transfers in the current term."""
 
     term: int
-    started: int  #: the highest number that was sent
-    size: int = 0  #: bytes under way
+    started: int  #: highest transfer number sent
+    size: int = 0  #: total bytes in progress
     under_way: dict[int, _Sending] = field(default_factory=dict)
     misrouted: dict[int, None] = field(default_factory=dict)
     done: list[int] = field(default_factory=list)
@@ -165,23 +167,23 @@ class TransferSender:
     def __init__(self, cluster: Cluster, routes: TransferRoutes, reads: TopologyReads) -> None:
         self._cluster, self._routes, self._reads = cluster, routes, reads
         self._by_shard: dict[int, _Progress] = {}
-        self._changed: set[int] = set()  #: shards with transfers to begin or to end
-        self._again_ms = 0  #: when to check the transfers under way again
+        self._changed: set[int] = set()  #: shards with transfers to start or complete
+        self._again_ms = 0  #: time of the next retry check
 
-    # --- what happens ---------------------------------------------------------------------
+    # --- events ---------------------------------------------------------------------------
 
     def enter_service(self, shard: Shard) -> None:
-        """Begin to send all outstanding transfers of a shard that this node leads now."""
+        """Start sending all pending transfers of a shard that this node now leads."""
         floor = shard.machine[QueueMachine].transfer_floor
         self._by_shard[shard.number] = _Progress(shard.raft.term, floor - 1)
         self._change(shard.number)
 
     def added(self, number: int) -> None:
-        """Note that a shard led here has another transfer."""
+        """Handle a new transfer on shard `number`, which this node leads."""
         self._change(number)
 
     def arrived(self, source: int, place: Place, numbers: list[int]) -> None:
-        """Note that transfers of a shard are in all their queues at a place."""
+        """Record that a destination has enqueued these transfers from shard `source`."""
         progress = self._by_shard.get(source)
         if progress is None:
             return
@@ -192,10 +194,10 @@ class TransferSender:
                 self._finish(source, progress, number, outgoing)
 
     def misrouted(self, source: int, place: Place, numbers: list[int]) -> None:
-        """Route transfers again, because a queue at this place is not there (any more).
+        """Schedule transfers for rerouting, because their queue does not exist at `place`.
 
-        This happens later, in `tick`. A queue that is about to be created would otherwise make them
-        go back and forth.
+        Rerouting is deferred to `tick`. Otherwise transfers would bounce back and forth while a
+        queue is still being created.
         """
         progress = self._by_shard.get(source)
         if progress is None:
@@ -206,21 +208,20 @@ class TransferSender:
                 progress.misrouted[number] = None
 
     def resync(self, place: int) -> None:
-        """Send all transfers for a place again: its shard has another leader, or frames were
-        lost."""
+        """Resend all transfers for a destination after a leader change or lost frames."""
         for source, progress in self._by_shard.items():
             for number, outgoing in progress.under_way.items():
                 if place in outgoing.sends:
                     self._send(source, number, outgoing, place)
 
-    # --- what is done ---------------------------------------------------------------------
+    # --- sending --------------------------------------------------------------------------
 
     def _change(self, number: int) -> None:
         self._changed.add(number)
         self._cluster.defer(self._run)
 
     def _run(self) -> None:
-        """Begin as many transfers as there is room for, and propose those that are over."""
+        """Start as many transfers as the window allows, and propose those that are complete."""
         changed, self._changed = self._changed, set()
         for number in sorted(changed):
             progress = self._by_shard.get(number)
@@ -236,16 +237,15 @@ class TransferSender:
                 progress.done, progress.unroutable = [], []
 
     def tick(self) -> None:
-        """Check the transfers under way, a few times a second."""
+        """Retry stalled transfers a few times per second."""
         if self._cluster.now_ms >= self._again_ms:
             self._again_ms = self._cluster.now_ms + AGAIN_MS
             self._send_again()
 
     def _send_again(self) -> None:
-        """Send transfers again that have no answer, and route those again that came to a wrong
-        place.
+        """Resend transfers that timed out, and reroute those that were misrouted.
 
-        This also forgets shards that other nodes lead now.
+        This also drops the state of shards that this node no longer leads.
         """
         cluster = self._cluster
         for number, progress in list(self._by_shard.items()):
@@ -295,13 +295,13 @@ class TransferSender:
             self._send(source, outgoing.transfer.number, outgoing, place)
 
     def _send(self, source: int, number: int, outgoing: _Sending, place: Place) -> None:
-        """Send a transfer to the leader at this place. If it gets lost, `tick` sends it again."""
+        """Send a transfer to the leader at `place`. If it is lost, `tick` resends it."""
         outgoing.sent_ms = self._cluster.now_ms
         if not self._cluster.send(place, outgoing.sends[place], -source - 1):
             self.arrived(source, place, [number])
 
     def _finish(self, source: int, progress: _Progress, number: int, outgoing: _Sending) -> None:
-        """If no place is missing any more, finish the transfer and make room for another."""
+        """Complete a transfer and free its slot, if no destination is still outstanding."""
         if outgoing.sends:
             return
         del progress.under_way[number]
@@ -314,7 +314,7 @@ class TransferSender:
         self._change(source)
 
     def _route_again(self, source: int, progress: _Progress, number: int) -> None:
-        """Send a transfer to its queues by the newest topology, except where it has arrived."""
+        """Reroute a transfer with the latest topology, skipping confirmed destinations."""
         shard, outgoing = self._led(source, progress), progress.under_way.get(number)
         if shard is None or outgoing is None:
             return
@@ -325,14 +325,14 @@ class TransferSender:
             self._finish(source, progress, number, outgoing)
 
     def _led(self, number: int, progress: _Progress) -> Shard | None:
-        """Return the shard, as long as this node leads it in the same term."""
+        """Return the shard if this node still leads it in the same term, otherwise None."""
         shard = self._cluster.shards.get(number)
         if shard is None or not shard.in_service or shard.raft.term != progress.term:
             return None
         return shard
 
     def _routed(self, shard: Shard, transfer: Transfer) -> Sends | None:
-        """Return the commands for a transfer by place, as `TransferRoutes.sends` does."""
+        """Return a transfer's commands by destination; see `TransferRoutes.sends`."""
         return self._routes.sends(
             transfer,
             shard.message(transfer.id),

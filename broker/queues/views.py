@@ -1,7 +1,7 @@
-"""Show messages to people: pages of a queue, made by the leader of its shard.
+"""Answers queries about queues and their messages on the shard leader.
 
-A page ends at its limit, or if enough messages were looked at, read or found. So a page may be
-empty and still have a next one, which begins behind the last message that was looked at.
+A page ends at its limit, or once enough messages have been scanned, read or rendered. An empty page
+can therefore have a next page, which starts after the last message scanned.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from broker.wire.keys import KEYS, KeysQuestion, KeysView
 from broker.wire.queues import DEATHS
 
 BATCH: Final = 50
-"""Messages that the machine returns at a time, for states that it keeps in order."""
+"""Number of messages requested from the state machine at a time, for states that it keeps
+sorted.
+"""
 
 _ORDERED: Final = (
     wire.MessageState.READY,
@@ -35,14 +37,14 @@ _ORDERED: Final = (
 )
 
 READ_MAX: Final = 4 << 20
-"""Bytes of entries and bodies read for one page."""
+"""Maximum number of bytes of log entries and bodies read for one page."""
 
 SHOWN_MAX: Final = 256 << 10
-"""Characters shown on one page, about."""
+"""Approximate maximum number of characters on one page."""
 
 ROOM: Final = 8 << 10
 ROOM_ALONE: Final = 64 << 10
-"""Most characters of a message's headers and properties: on a page, and if asked for by id."""
+"""Maximum characters of headers and properties per message: in a listing, and in a lookup by id."""
 
 DEPTH_MAX: Final = 8
 CUT: Final = "…"
@@ -55,7 +57,7 @@ class QueueViews:
         self._cluster = cluster
 
     def register(self, questions: Questions) -> None:
-        """Register the questions. A turn has only one of those that may take milliseconds."""
+        """Register the query handlers. Expensive queries are limited to one per loop iteration."""
         questions.register(wire.BROWSE, wire.BrowseQuestion, self.browse, WEIGHT_PER_TURN)
         questions.register(wire.FIND, wire.FindQuestion, self.find, WEIGHT_PER_TURN)
         questions.register(wire.COUNT, wire.CountQuestion, self.count)
@@ -68,7 +70,7 @@ class QueueViews:
         state, cursor = wire.MessageState(question.state), question.after
         page = _PageBuilder(view, question.limit)
         while True:
-            # One pass over all messages checked out or parked costs the same for one as for many.
+            # In-flight and parked messages need a full scan, so one large batch costs no more.
             batch_max = BATCH if state in _ORDERED else wire.LOOKED_MAX
             count = min(batch_max, wire.LOOKED_MAX - page.looked)
             batch, following = view.machine[QueueMachine].browse(
@@ -84,9 +86,9 @@ class QueueViews:
                 return page.view(None)
 
     def find(self, view: View, question: wire.FindQuestion) -> list[tuple[int | str, ...]]:
-        """(key, queue, message id, state) of each message with one of the keys.
+        """Return (task key, queue, message id, state) of each message with one of the keys.
 
-        A removed message has no queue. The name of its queue, its `Ending` and its detail follow.
+        For a removed message the queue is 0, and the queue name, `Ending` and detail are appended.
         """
         queues, vhost = view.machine[QueueMachine], question.removed_in
         found: list[tuple[int | str, ...]] = []
@@ -97,14 +99,14 @@ class QueueViews:
         return found
 
     def count(self, view: View, question: wire.CountQuestion) -> tuple[str, int, int] | Refusal:
-        """Return (name, ready, consumers), or a refusal if only a command can tell."""
+        """Return (name, ready, consumers), or a `Refusal` if a `Count` command is needed."""
         counted = view.machine[QueueMachine].count(question.queue, self._cluster.unix_ms)
         if counted is None:
             return Refusal(Code.NOT_FOUND, f"queue '{question.name}' is to be asked by a command")
         return question.name, *counted
 
     def keys(self, view: View, question: KeysQuestion) -> KeysView:
-        """Return keys of a queue."""
+        """Return a view of a queue's fairness keys."""
         turns = view.machine[QueueMachine].turns(question.queue)
         if turns is None:
             return KeysView()
@@ -123,9 +125,9 @@ class QueueViews:
     def _shown(
         self, view: View, question: wire.BrowseQuestion, seen: wire.Seen
     ) -> wire.MessageView | None:
-        """Return the message as people see it; None if the filters exclude it."""
+        """Return the view of a message, or None if the filters exclude it."""
         published_ms = view.machine.time_of(seen.id)
-        # An entry's time may be ahead of this clock, because some clock was wrong.
+        # Clock skew can put an entry's timestamp ahead of the local clock.
         if question.older_ms and self._cluster.unix_ms - published_ms < question.older_ms:
             return None
         command = view.message(seen.id)
@@ -180,7 +182,7 @@ class QueueViews:
 
 
 class _PageBuilder:
-    """A page that is being made: its messages and what they have cost."""
+    """Accumulates the messages of a page and tracks the work spent on it."""
 
     def __init__(self, view: View, limit: int) -> None:
         self.looked = 0
@@ -190,15 +192,14 @@ class _PageBuilder:
         self._messages: list[wire.MessageView] = []
 
     def look(self, shown: wire.MessageView | None) -> None:
-        """Count a message that was looked at, and add it to the page. None: the filters excluded
-        it."""
+        """Count a scanned message, and add it to the page unless it was filtered out (None)."""
         self.looked += 1
         if shown is not None:
             self._messages.append(shown)
             self._shown += _weight(shown)
 
     def is_full(self) -> bool:
-        """Whether the page ends here."""
+        """Return whether the page has reached any of its limits."""
         return (
             len(self._messages) >= self._limit
             or self.looked >= wire.LOOKED_MAX
@@ -207,24 +208,24 @@ class _PageBuilder:
         )
 
     def view(self, following: tuple[int, ...] | None) -> wire.PageView:
-        """Return the page."""
+        """Return the finished page, with `following` as its cursor."""
         return wire.PageView(messages=self._messages, next=following, looked=self.looked)
 
 
-# --- what is in a message -----------------------------------------------------------------
+# --- message contents ---------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class _CharactersLeft:
-    """How many characters of a message may still be shown.
+    """The remaining character budget for displaying a message.
 
-    An application may put anything into its headers, of any size and depth.
+    A budget is needed because application headers can have any size and depth.
     """
 
     left: int
 
     def plain(self, value: object, depth: int = 0) -> Any:
-        """Return the value in a form that JSON can have, as far as there is room."""
+        """Return a JSON-compatible copy of a value, truncated to the remaining budget."""
         self.left -= 8
         match value:
             case None | bool() | int() | float():
@@ -250,19 +251,19 @@ class _CharactersLeft:
                 return f"({type(value).__name__})"
 
     def text(self, text: str) -> str:
-        """Return as much of the text as there is room for."""
+        """Return a string truncated to the remaining budget."""
         room = max(0, self.left)
         self.left -= len(text)
         return text if len(text) <= room else text[:room] + CUT
 
 
 def _key(key: object) -> str:
-    # Do not show an array that is a key: it may be nested as deep as a decoder allows.
+    # Do not format an array that is used as a key, because it may be nested very deeply.
     return str(key) if isinstance(key, str | int | float) else f"({type(key).__name__})"
 
 
 def _content(payload: bytes) -> Content:
-    """Decode a published payload. If `encode_content` did not make it, all of it is the body."""
+    """Decode a payload. A payload that is not an encoded `Content` is treated as a bare body."""
     try:
         return decode_content(payload)
     except ProtocolError:
@@ -283,7 +284,7 @@ def _text(value: object) -> str:
 
 
 def _preview(body: bytes, characters: int) -> str:
-    # A character has at most four bytes. So a character that is cut is behind the last one shown.
+    # A UTF-8 character has at most four bytes, so any split character falls outside the preview.
     return body[: 4 * characters].decode(errors="backslashreplace")[:characters]
 
 

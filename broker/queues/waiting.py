@@ -1,10 +1,10 @@
-"""The messages that wait in a queue.
+"""Stores a queue's waiting messages: those that are ready, scheduled or parked.
 
-by_priority   the ids of ready messages, a set for each priority
-counts        ready message -> how often it was delivered, if it ever was
-attributes    due times, expiry times and more: see message_attributes.py; most queues have none
+by_priority   the ids of ready messages, one set per priority
+counts        delivery counts of ready messages that have been delivered before
+attributes    due times, expiry times and more (see `message_attributes.py`); usually None
 
-For most messages the queue stores nothing but the id.
+For most messages, the queue stores only the id.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from broker.wire.queues import Reason
 from broker.wire.settings import PRIORITY_MAX
 
 FETCHER_ID = -1
-"""The consumer id for the messages that a session fetched (clients choose ids >= 0)."""
+"""Pseudo-consumer id for the messages that a session fetched. Client-chosen ids are >= 0."""
 
 WORKER_ID = -2
-"""The consumer id for the messages whose work a session has begun."""
+"""Pseudo-consumer id for the messages whose tasks a session has started."""
 
 PRIORITY_MASK = 0xF
 
@@ -36,13 +36,13 @@ def _no_priorities() -> list[ReadyIds | None]:
 
 
 class Withdrawn(NamedTuple):
-    """A waiting message that was taken out of its queue."""
+    """The state of a waiting message that was removed from its queue."""
 
     priority: int
     deliveries: int = 0
-    due_ms: int | None = None  #: if it was scheduled: its due time
+    due_ms: int | None = None  #: due time, if it was scheduled
     expires_ms: int | None = None
-    parked: Reason | None = None  #: if it was parked: the reason
+    parked: Reason | None = None  #: dead-letter reason, if it was parked
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -51,10 +51,10 @@ class WaitingMessages:
 
     by_priority: list[ReadyIds | None] = field(
         default_factory=_no_priorities
-    )  #: made when first used
+    )  #: each set is created on first use
     filled: int = 0  #: bit p is set when messages of priority p are ready
-    counts: dict[int, int] = field(default_factory=dict)  #: message -> deliveries, above 0
-    attributes: Attributes | None = None  #: made when first used
+    counts: dict[int, int] = field(default_factory=dict)  #: message id -> nonzero delivery count
+    attributes: Attributes | None = None  #: created on first use
 
     @property
     def ready(self) -> int:
@@ -70,14 +70,14 @@ class WaitingMessages:
 
     @property
     def parked(self) -> int:
-        """The number of dead messages that are kept here because they could go nowhere else."""
+        """The number of dead letters that are kept here because they have no destination."""
         return 0 if self.attributes is None else len(self.attributes.parked)
 
     @property
     def ready_bytes(self) -> int:
         """The total size of the ready messages whose size is known.
 
-        The size is known if the message came while the queue had a limit in bytes.
+        A size is known only if the message arrived while the queue had a byte limit.
         """
         return 0 if self.attributes is None else self.attributes.ready_bytes
 
@@ -93,7 +93,7 @@ class WaitingMessages:
         return self.attributes
 
     def add_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
-        """Add a ready message at its place among those of its priority."""
+        """Add a ready message, in id order within its priority."""
         self.ready_ids(priority).put(id)
         self.filled |= 1 << priority
         if deliveries:
@@ -104,16 +104,19 @@ class WaitingMessages:
             self.attributes.ready_bytes += self.attributes.size_of(id)
 
     def park(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
-        """Keep a dead message that can go nowhere else."""
+        """Park a dead letter that has no destination."""
         self.made_attributes().parked[id] = Parked(priority, deliveries, reason)
 
     def has_turn(self) -> bool:
-        """Whether a ready message only waits for a consumer with room."""
+        """Return whether a ready message is waiting only for consumer capacity."""
         return self.filled != 0
 
     def take(self) -> tuple[int, int] | None:
-        """Take out the next of the ready messages: (id, priority). `counts` and `attributes` keep
-        it. None: they all have to wait, which only keys make them do."""
+        """Dequeue the next ready message and return (id, priority).
+
+        Its entries in `counts` and `attributes` are kept. Only a `KeyedQueue` returns None, when
+        all of its ready messages are blocked.
+        """
         priority = self.filled.bit_length() - 1
         ready_ids = self.ready_ids(priority)
         id = ready_ids.take()
@@ -122,7 +125,7 @@ class WaitingMessages:
         return id, priority
 
     def unlist(self, attributes: Attributes, id: int) -> int | None:
-        """Forget the expiry time of a message that is not ready any more, and return it."""
+        """Update the accounting for a message that is no longer ready. Return its expiry time."""
         attributes.ready_bytes -= attributes.size_of(id)
         if not len(attributes.expiries):
             return None
@@ -132,7 +135,7 @@ class WaitingMessages:
         return expires
 
     def withdraw(self, id: int) -> Withdrawn | None:
-        """Take out a ready, scheduled or parked message; None if the message is none of these."""
+        """Remove a ready, scheduled or parked message. Return None if it is not waiting."""
         attributes = self.attributes
         for priority, ready_ids in enumerate(self.by_priority):
             if ready_ids is not None and ready_ids.discard(id):
@@ -155,8 +158,7 @@ class WaitingMessages:
         return None
 
     def clear(self, out: Collection[int]) -> int:
-        """Remove the ready and scheduled messages; return how many. out: the messages checked
-        out."""
+        """Remove all ready and scheduled messages and return the count. `out` is in flight."""
         count = self.ready + self.scheduled
         self.by_priority, self.filled = _no_priorities(), 0
         self.counts.clear()
@@ -164,10 +166,10 @@ class WaitingMessages:
             self.attributes = self.attributes.of_checked_out(out)
         return count
 
-    # --- all that waits -------------------------------------------------------------------
+    # --- all waiting messages -------------------------------------------------------------
 
     def waits(self, id: int) -> bool:
-        """Whether this message is here: ready, scheduled or parked."""
+        """Return whether a message is ready, scheduled or parked."""
         if any(id in ready_ids for ready_ids in self.by_priority if ready_ids is not None):
             return True
         return self.attributes is not None and self.attributes.holds(id)
@@ -181,7 +183,7 @@ class WaitingMessages:
             yield from self.attributes.messages()
 
     def waiting_between(self, low: int, high: int, found: list[array[int]]) -> None:
-        """Add the ids of [low, high] that wait to `found`, in ascending parts."""
+        """Append the waiting ids in [low, high] to `found`, as sorted arrays."""
         parts = (
             ready_ids.between(low, high) for ready_ids in self.by_priority if ready_ids is not None
         )
@@ -190,7 +192,7 @@ class WaitingMessages:
             self.attributes.between(low, high, found)
 
     def count_waiting_between(self, low: int, high: int) -> int:
-        """Return how many messages of [low, high] wait."""
+        """Return the number of waiting messages with ids in [low, high]."""
         ready = sum(
             ready_ids.count_between(low, high)
             for ready_ids in self.by_priority
@@ -201,7 +203,7 @@ class WaitingMessages:
         )
 
     def check_waiting(self) -> None:
-        """Assert the invariants that hold between two commands. Goes through all messages."""
+        """Assert the invariants that hold between two commands. This scans all messages."""
         ready: dict[int, int] = {}
         for priority, ready_ids in enumerate(self.by_priority):
             assert bool(ready_ids) == bool(self.filled >> priority & 1)

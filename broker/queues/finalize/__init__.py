@@ -1,1 +1,1 @@
-"""Tasks that will not run, such as expired or lost ones, until a worker finalizes them."""
+"""Tracks tasks that will not run, such as expired or lost tasks, until they are finalized."""

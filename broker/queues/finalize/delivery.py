@@ -1,7 +1,8 @@
-"""Hands the tasks that only need an end to workers, and takes them back: see `pending.py`.
+"""Delivers pending finalizations to workers and handles their settlement; see `pending.py`.
 
-Only a consumer that has said that it can end such a task gets one. It needs room in its window, but
-no turn in the rotation: a pause or a single active consumer holds up no end.
+Only consumers that have declared support for finalization receive these messages. They need free
+prefetch capacity but bypass the rotation, so neither a pause nor a single active consumer delays
+finalization.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome, Reason
 
 
 class EndingQueue(Protocol):
-    """What this module needs of a queue."""
+    """The part of a queue's interface that this module uses."""
 
     id: int
     context: Context
@@ -37,7 +38,7 @@ class EndingQueue(Protocol):
 
 
 def deliver_marked(queue: EndingQueue, unended: Unended) -> None:
-    """Deliver the marked messages, as long as a worker has room."""
+    """Deliver marked messages for as long as a worker has free capacity."""
     workers = _with_room(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
     room = sum(worker.window - len(worker.held) for worker in workers)
     for id in list(islice(unended.marked, room)):
@@ -47,7 +48,7 @@ def deliver_marked(queue: EndingQueue, unended: Unended) -> None:
 
 
 def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
-    """Deliver at most so many removed messages, as long as a worker has room; return how many."""
+    """Deliver up to `most` removed messages to workers with capacity. Return the count."""
     most = min(most, OUT_MAX - len(unended.out))
     workers = _with_room(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
     done = 0
@@ -66,17 +67,17 @@ def deliver_removed(queue: EndingQueue, unended: Unended, most: int) -> int:
 
 
 def _is_turn_of_oldest(queue: EndingQueue, done: int) -> bool:
-    """Return true for about every second delivery, without state that a checkpoint would need.
+    """Return true for about every second delivery, without state that needs checkpointing.
 
-    The parity of the index would not do: deliveries may happen only in every second entry. The
-    parity of its bit count varies for any such period.
+    The parity of the log index would not work, because deliveries may happen only in every second
+    entry. The parity of its bit count varies for any such period.
     """
     context = queue.context
     return context.features >= Feature.FAIR_SHARES and (context.index.bit_count() + done) % 2 == 0
 
 
 def settle_removed(queue: EndingQueue, id: int, count: int, outcome: int) -> None:
-    """Process a removed message that a worker no longer holds. count: its deliveries."""
+    """Settle a removed message that was in flight. `count` is its number of deliveries."""
     unended = queue.unended
     assert unended is not None
     cause, parked = unended.out.pop(id)
@@ -109,7 +110,7 @@ def _with_most_room(workers: list[Subscription]) -> Subscription:
 
 
 def _next_after(workers: list[Subscription], session: int) -> Subscription:
-    """Go round the sessions, so that a message reaches the worker that still runs its task."""
+    """Return the next worker in session order, to eventually reach the task's current worker."""
     return min(workers, key=lambda each: (each.session <= session, each.session, each.id))
 
 
@@ -122,7 +123,7 @@ def _check_out(
     count: int,
     ending: tuple[int, str],
 ) -> None:
-    """Deliver a message to one of the workers. A full one leaves the list."""
+    """Deliver a message to `worker`, and drop the worker from `workers` if it is now full."""
     index, count = queue.context.index, min(count, COUNT_MAX)
     worker.held[id] = index << SINCE_SHIFT | count << COUNT_SHIFT | priority
     queue.checked_out[id] = worker

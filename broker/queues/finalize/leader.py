@@ -1,11 +1,11 @@
-"""What a shard's leader does for tasks that need an end: see `pending.py`.
+"""The shard leader's part in finalizing removed tasks; see `pending.py`.
 
-    unsorted messages                             EndsSort: their records, and who may be awaited
-    merged calls whose first call has left        EndsWake
-    no worker came for a day                      EndsForget
+    unclassified messages                    EndsSort: history records, and which are awaited
+    merged calls whose first call has left   EndsWake
+    no worker for a day                      EndsForget
 
-A shard has one of these commands under way, and a node proposes one in a tick. So a purge of a
-million tasks costs the node a small part of its time, for some minutes.
+Each shard has at most one of these commands pending, and a node proposes at most one per tick.
+Purging a million tasks therefore takes a small share of the node's time for several minutes.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ from broker.wire.queues import BEAT_DUE, DEAD_LETTER, DEATHS, Ending, MessageSta
 from broker.wire.task_ends import MESSAGE_MAX, EndState, cut, encode_end, end_of
 
 SORTED_MAX: Final = 250
-"""Most messages in one `EndsSort` or `EndsWake`."""
+"""Maximum number of messages in one `EndsSort` or `EndsWake`."""
 READ_MAX: Final = 4 << 20
-"""Bytes that are read for one `EndsSort`, about."""
+"""Approximate maximum number of bytes read for one `EndsSort`."""
 LOOKED_MAX: Final = 1000
-"""Most merged calls of a shard that one tick looks at."""
+"""Maximum number of merged calls examined per shard and tick."""
 KEPT_MS: Final = 24 * HOUR_MS
-"""How long a removed task waits for a worker: as long as Celery keeps a result by default."""
+"""How long a removed task waits for a worker. This matches Celery's default result expiry."""
 _NO_CALLBACKS: Final = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
-"""The end of a task's body in JSON, if nothing follows the task."""
+"""Suffix of a task's JSON body if the task has no callbacks, chain or chord."""
 
 
 @dataclass(slots=True)
 class _Led:
-    """What this node keeps for a shard while it leads it."""
+    """Local state for a shard that this node leads."""
 
     shard: Shard
-    is_busy: bool = False  #: a command is under way
-    names: list[tuple[str, str]] = field(default_factory=list)  #: queues left in this round
+    is_busy: bool = False  #: a proposed command has not been applied yet
+    names: list[tuple[str, str]] = field(default_factory=list)  #: queues remaining in this round
     following: dict[tuple[str, str], list[int]] = field(default_factory=dict)
-    """The merged calls that are left in this round, for each queue."""
+    """The merged calls that remain to be examined in this round, by queue."""
     sort_next: set[tuple[str, str]] = field(default_factory=set)
-    """Queues whose last command was not an `EndsSort`, although they have unsorted messages."""
+    """Queues that have unclassified messages and whose last command was not an `EndsSort`."""
 
 
 class EndSorting:
-    """Proposes the commands for the shards that this node leads."""
+    """Proposes finalization commands for the shards that this node leads."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -64,12 +64,12 @@ class EndSorting:
         self._led.pop(number, None)
 
     def applied(self, number: int) -> None:
-        """Note that a shard has applied one of these commands."""
+        """Record that a shard has applied its pending finalization command."""
         if (led := self._led.get(number)) is not None:
             led.is_busy = False
 
     def tick(self) -> None:
-        """Propose one command. The shards take turns, and so do their queues."""
+        """Propose at most one command, visiting shards and their queues round-robin."""
         for number, led in self._led.items():
             if led.is_busy or not led.shard.in_service:
                 continue
@@ -99,7 +99,7 @@ class EndSorting:
     def _command_for(
         self, led: _Led, name: tuple[str, str], unended: Unended
     ) -> c.AnyCommand | None:
-        """Alternate between sorting and the other commands, so that neither starves."""
+        """Alternate between `EndsSort` and the other commands, so that neither starves."""
         if unended.unsorted and name in led.sort_next:
             led.sort_next.remove(name)
             return self._sort(led.shard, name, unended)
@@ -166,18 +166,18 @@ class EndSorting:
         message: c.Enqueue,
         task: Content,
     ) -> bool:
-        """Whether a removed task has had no end before, and will get none elsewhere."""
+        """Return whether a removed task is not finalized yet and will not be elsewhere."""
         queues, headers = shard.machine[QueueMachine], task.headers
         if cause.ending == Ending.MERGED:
-            return BEAT_DUE not in headers  # two schedulers have sent the same call
+            return BEAT_DUE not in headers  # otherwise two schedulers sent the same call
         has_workers = record is not None and queues.has_workers(record.id)
         if DEATHS in headers and not has_workers:
-            return False  # a dead letter, whose task ended when it died
+            return False  # the task was finalized when it was dead-lettered
         if cause.by != DEAD_LETTER or record is None or not queues.knows(record.id):
             return True
         is_over = cause.ending == Ending.EXPIRED and headers.get("expires") is not None
         if not is_over and not has_workers:
-            return False  # a queue that delays tasks
+            return False  # this is a delay queue, so the task will still run
         settings, _ = queues.settings(record.id)
         if settings.dead_exchange is None:
             return True
@@ -189,12 +189,13 @@ class EndSorting:
         return not any(self._goes_on(each, is_over=is_over) for each in records if each is not None)
 
     def _goes_on(self, target: QueueRecord, *, is_over: bool) -> bool:
-        """Whether a dead letter in this queue may reach a worker by itself.
+        """Return whether a dead letter in `target` can reach a worker without intervention.
 
-        is_over: by its `expires` the task cannot run any more, so only a worker's end counts.
+        `is_over` means that the task's `expires` has passed. It can then no longer run, so only
+        finalization by a worker counts.
         """
         shard = self._cluster.shards.get(target.shard)
-        if shard is None:  # this node cannot know, and a task that runs must not be called revoked
+        if shard is None:  # unknown here, and a task that will run must not be marked revoked
             return not is_over
         queues = shard.machine[QueueMachine]
         if queues.has_workers(target.id):
@@ -205,7 +206,7 @@ class EndSorting:
 
 
 def _task_in(payload: bytes) -> Content | None:
-    """Return the content of a message, if it is a task of Celery."""
+    """Return a message's content if it is a Celery task, otherwise None."""
     try:
         content = decode_content(payload)
     except ProtocolError:
@@ -215,7 +216,11 @@ def _task_in(payload: bytes) -> Content | None:
 
 
 def _may_be_awaited(task: Content) -> bool:
-    """Whether a task may have a result, callbacks or a group. Only a worker reads other bodies."""
+    """Return whether a task may have a result, callbacks or a group.
+
+    A body that is not in the usual JSON form counts as awaited, because only a worker can decode
+    it.
+    """
     headers = task.headers
     is_alone = headers.get("ignore_result") is True and headers.get("group") is None
     return not (is_alone and task.body.endswith(_NO_CALLBACKS))

@@ -1,7 +1,9 @@
-"""Tasks that are not to run, but still need an end. Their messages are in no queue's order.
+"""State of the tasks that will not run but must still be finalized.
+
+Their messages are kept outside the queue's delivery order.
 
     expired, dropped, purged, deleted, revoked, merged
-        --> UNSORTED --EndsSort: the record--> nobody can wait for it: (nothing)
+        --> UNSORTED --EndsSort: recorded----> not awaited: (nothing)
                          |        |
                          |        +-- merged --> FOLLOWING <-- requeue: no result yet --+
                          v                           | EndsWake                         |
@@ -9,11 +11,12 @@
                          +--> OUT, at a worker --ack--> (nothing)       OUT ------------+
                          +--> EndsForget: (nothing)
 
-    lost, came back too often, revoked in a group
-        --> MARKED --> checked out by a worker, which sends the record
+    lost, over the delivery limit, revoked in a group
+        --> MARKED --> in flight to a worker, which sends the history record
 
-The machine knows no bodies. So the shard's leader reads them and sorts them: see `leader.py`.
-All this is kept by the name of the queue, so that a new queue ends the tasks of a deleted one.
+The state machine has no access to message bodies, so the shard leader reads and classifies them;
+see `leader.py`. The state is keyed by queue name, so that a redeclared queue finalizes the tasks of
+its deleted predecessor.
 """
 
 from __future__ import annotations
@@ -33,53 +36,61 @@ from broker.queues.task_keys import KeyLog
 from broker.wire.queues import DEAD_LETTER, Ending
 
 UNSORTED_MAX: Final = 5_000_000
-"""With so many unsorted messages of a queue, further ones get neither an end nor a record."""
+"""Maximum number of unclassified messages per queue. Further tasks are neither finalized nor
+recorded in the history.
+"""
 WAITING_MAX: Final = 1_000_000
-"""Most removed tasks of a queue that wait for a worker. Further ones only get their record."""
+"""Maximum number of removed tasks per queue that wait for a worker. Further tasks are only recorded
+in the history.
+"""
 MERGED_MAX: Final = 100_000
-"""Most merged calls of a queue without an end. Further ones get neither an end nor a record."""
+"""Maximum number of unfinalized merged calls per queue. Further calls are neither finalized nor
+recorded in the history.
+"""
 OUT_MAX: Final = 100
-"""Most removed tasks of a queue at its workers. A new task waits for no more than these."""
+"""Maximum number of removed tasks in flight per queue, which bounds the delay for a new task."""
 OVERTAKING_MAX: Final = 50
-"""So many removed tasks go before the ready messages, once in `OVERTAKING_MS` and for one task."""
+"""Maximum number of removed tasks that may overtake ready messages. The allowance is renewed at
+most once per `OVERTAKING_MS`, and only when a ready message can be delivered.
+"""
 OVERTAKING_MS: Final = 1000
 GROUPS_MAX: Final = 64
-"""With so many different causes, further ones do not say who it was."""
+"""Maximum number of distinct causes. Beyond it, the user name is dropped."""
 TIDIED_MAX: Final = 16
-"""Most queues that one entry looks at, to forget those without such tasks."""
+"""Maximum number of queues that each log entry checks for empty state to discard."""
 HOUR_MS: Final = 3_600_000
 AGAIN_MS: Final = (250, 500, 1000, 2000, 4000, 8000)
-"""How long a merged call waits after a worker has found no result for it: each time longer."""
+"""Backoff delays for a merged call after a worker has found no result for it."""
 
 
 class Cause(NamedTuple):
     """Why messages were removed."""
 
     ending: int
-    by: str = ""  #: who did it, or `DEAD_LETTER`
-    until_ms: int = 0  #: it happened before this full hour
+    by: str = ""  #: who removed them, or `DEAD_LETTER`
+    until_ms: int = 0  #: end of the hour in which they were removed
 
 
 class Marked(NamedTuple):
-    """A message that waits for a worker, with what its queue knew of it."""
+    """A message that waits for a worker to finalize it, with its delivery state."""
 
     ending: int
     priority: int
     deliveries: int
     at_ms: int
-    released_by: int = 0  #: the session that could not end the task; the next worker is asked
+    released_by: int = 0  #: session that could not finalize the task, so the next worker is tried
 
 
 class Out(NamedTuple):
-    """A removed task at a worker."""
+    """A removed task that is in flight to a worker."""
 
     cause: Cause
-    parked: Parked | None  #: the message is parked again afterwards
+    parked: Parked | None  #: if set, the message is parked again afterward
 
 
 @dataclass(slots=True)
 class Groups:
-    """Ids of messages by their causes: 8 bytes each. No group is empty."""
+    """Message ids grouped by removal cause, at 8 bytes per id. No group is empty."""
 
     groups: list[tuple[Cause, ReadyIds]] = field(default_factory=list)
 
@@ -107,7 +118,7 @@ class Groups:
         return next((cause for cause, ids in self.groups if id in ids), None)
 
     def remove(self, id: int) -> Cause | None:
-        """Remove an id, and return its cause; None if it is not here."""
+        """Remove an id and return its cause, or None if the id is not present."""
         for at, (cause, ids) in enumerate(self.groups):
             if ids.discard(id):
                 if not ids:
@@ -127,8 +138,10 @@ class Groups:
         return min(self.groups, key=lambda group: group[1].first)
 
     def next_batch(self, size: int) -> list[tuple[int, Cause]]:
-        """Return up to `size` ids with their causes, from the oldest and the smallest group in
-        turn. The oldest message comes first, so every message is reached eventually."""
+        """Return up to `size` ids with their causes, alternating the oldest and smallest group.
+
+        The oldest message comes first, so every message is reached eventually.
+        """
         oldest, smallest = self.oldest(), self.smallest()
         groups = [oldest] if oldest is smallest else [oldest, smallest]
         columns = [[(id, cause) for id in ids.after(-1, size)] for cause, ids in groups]
@@ -137,27 +150,28 @@ class Groups:
 
 @dataclass(slots=True)
 class Unended:
-    """The tasks of one queue that need an end."""
+    """The tasks of one queue that are pending finalization."""
 
     unsorted: Groups = field(default_factory=Groups)
     waiting: Groups = field(default_factory=Groups)
-    following: dict[int, int] = field(default_factory=dict)  #: message -> not before this time
+    following: dict[int, int] = field(default_factory=dict)  #: message id -> earliest next check
     out: dict[int, Out] = field(default_factory=dict)
-    marked: dict[int, Marked] = field(default_factory=dict)  #: in the order of their delivery
-    merged: dict[int, FirstCall] = field(default_factory=dict)  #: in any state
-    counts: dict[int, int] = field(default_factory=dict)  #: deliveries of removed ones, above 0
-    overtaking: int = OVERTAKING_MAX  #: how many may still go before ready messages
-    renewed_ms: int = 0  #: when `overtaking` was last set
+    marked: dict[int, Marked] = field(default_factory=dict)  #: in delivery order
+    merged: dict[int, FirstCall] = field(default_factory=dict)  #: merged calls in any state
+    #: nonzero delivery counts of removed tasks
+    counts: dict[int, int] = field(default_factory=dict)
+    overtaking: int = OVERTAKING_MAX  #: remaining allowance for overtaking ready messages
+    renewed_ms: int = 0  #: when `overtaking` was last reset
 
     def __len__(self) -> int:
-        """The number of tasks that are not at a worker."""
+        """Return the number of pending tasks that are not in flight."""
         return len(self.unsorted) + len(self.waiting) + len(self.following) + len(self.marked)
 
     def __bool__(self) -> bool:
         return bool(self.unsorted or self.waiting or self.following or self.out or self.marked)
 
     def sort(self, id: int, *, is_awaited: bool, has_room: bool) -> bool:
-        """Keep an unsorted message for a worker, or forget it. Return False if it is not here."""
+        """Keep an unclassified message for a worker or discard it. Return False if absent."""
         cause = self.unsorted.remove(id)
         if cause is None:
             return False
@@ -170,31 +184,31 @@ class Unended:
         return True
 
     def note_release(self, id: int, session: int) -> None:
-        """Remember who has returned a message, if it is a marked one."""
+        """Record which session released a message, if the message is marked."""
         if (marked := self.marked.get(id)) is not None:
             self.marked[id] = marked._replace(released_by=session)
 
     def wake(self, id: int, now_ms: int) -> None:
-        """Let a worker look for the result of a merged call."""
+        """Queue a merged call for a worker, which will check for its result."""
         if self.following.pop(id, None) is not None:
             self.waiting.add(id, cause_at(now_ms, Ending.MERGED))
 
     def put_off(self, id: int, now_ms: int) -> None:
-        """Let a merged call wait, because a worker has found no result for it."""
+        """Postpone a merged call, with backoff, because a worker found no result for it."""
         self.following[id] = now_ms + AGAIN_MS[min(self.counts[id], len(AGAIN_MS)) - 1]
 
     def cancel(self, id: int) -> None:
-        """Forget the end of a parked message, because its task is to run after all."""
+        """Cancel the finalization of a parked message, because its task will run after all."""
         if self.unsorted.remove(id) or self.waiting.remove(id):
             self.forget(id)
 
     def forget(self, id: int) -> None:
-        """Forget the rest of a message that is in no state any more."""
+        """Delete the remaining bookkeeping for a message that is no longer pending."""
         self.merged.pop(id, None)
         self.counts.pop(id, None)
 
     def forget_before(self, before_ms: int, *, has_queue: bool) -> None:
-        """Give up the tasks that have waited for a worker since before this time."""
+        """Discard the tasks that have been waiting for a worker since `before_ms` or earlier."""
         old = [ids for cause, ids in self.waiting.groups if cause.until_ms <= before_ms]
         self.waiting.groups = [each for each in self.waiting.groups if each[0].until_ms > before_ms]
         for id in [id for id in (*self.merged, *self.counts) if any(id in ids for ids in old)]:
@@ -203,28 +217,28 @@ class Unended:
             self.marked = {id: each for id, each in self.marked.items() if each.at_ms > before_ms}
 
     def oldest_ms(self, *, has_queue: bool) -> int | None:
-        """Return the lowest time with which `forget_before` finds something."""
+        """Return the earliest cutoff at which `forget_before` would discard a task, or None."""
         times = [cause.until_ms for cause, _ in self.waiting.groups]
         if self.marked and not has_queue:
             times.append(next(iter(self.marked.values())).at_ms)
         return min(times, default=None)
 
     def ending_of(self, id: int) -> tuple[int, str] | None:
-        """Return the `Ending` of a removed message and its detail; None if it is not here."""
+        """Return a removed message's `Ending` and detail, or None if it is not pending."""
         if (first := self.merged.get(id)) is not None:
             return int(Ending.MERGED), first.task_id
         out = self.out.get(id)
         cause = out.cause if out else self.unsorted.cause_of(id) or self.waiting.cause_of(id)
         return None if cause is None else (cause.ending, cause.by)
 
-    # --- all that is here, but what is at a worker ----------------------------------------
+    # --- pending messages that are not in flight ------------------------------------------
 
     def messages(self) -> Iterator[int]:
         for ids in (self.unsorted, self.waiting, self.following, self.marked):
             yield from ids
 
     def between(self, low: int, high: int, found: list[array[int]]) -> None:
-        """Add the ids of [low, high] to `found`, in ascending parts."""
+        """Append the ids in [low, high] to `found`, as sorted arrays."""
         groups = (*self.unsorted.groups, *self.waiting.groups)
         parts = [ids.between(low, high) for _, ids in groups]
         parts.append(array("Q", sorted(self._single_between(low, high))))
@@ -248,18 +262,18 @@ class Unended:
 
 
 def cause_at(now_ms: int, ending: int, by: str = "") -> Cause:
-    """Return the cause of a removal that happens now."""
+    """Return the `Cause` for a removal at `now_ms`."""
     return Cause(int(ending), by, now_ms - now_ms % HOUR_MS + HOUR_MS)
 
 
 @dataclass(slots=True)
 class ShardEnds:
-    """The tasks of a shard that need an end. All its queues share this object."""
+    """The pending finalizations of a shard. All of its queues share this object."""
 
-    keys: KeyLog = field(default_factory=KeyLog)  #: a message with a key may be a task
+    keys: KeyLog = field(default_factory=KeyLog)  #: only a message with a task key can be a task
     is_on: bool = False  #: see `EndsBegin`
     by_name: dict[tuple[str, str], Unended] = field(default_factory=dict)
-    """By virtual host and name of the queue. An empty one goes within some entries."""
+    """Keyed by (virtual host, queue name). Empty values are discarded within a few log entries."""
 
     def made(self, vhost: str, name: str) -> Unended:
         found = self.by_name.get((vhost, name))
@@ -268,21 +282,21 @@ class ShardEnds:
         return found
 
     def note(self, vhost: str, name: str, id: int, cause: Cause) -> None:
-        """Keep a message that was removed, if it may be a task."""
+        """Track a removed message for finalization, if it may be a task."""
         if self.is_on and self.keys.has_between(id, id):
             unsorted = self.made(vhost, name).unsorted
             if len(unsorted) < UNSORTED_MAX:
                 unsorted.add(id, cause)
 
     def note_all(self, vhost: str, name: str, ids: ReadyIds, cause: Cause) -> None:
-        """Do the same for a whole set, which is not copied."""
+        """Track a set of removed messages for finalization. The set is not copied."""
         if self.is_on and ids and self.keys.has_between(ids.first, 1 << 64):
             unsorted = self.made(vhost, name).unsorted
             if len(unsorted) < UNSORTED_MAX:
                 unsorted.groups.append((cause, ids))
 
     def tidy(self) -> None:
-        """Forget the first queues if they are empty. Otherwise they go to the end."""
+        """Check the first few queues, discarding empty state and moving the rest to the end."""
         for name in list(islice(self.by_name, TIDIED_MAX)):
             if unended := self.by_name.pop(name):
                 self.by_name[name] = unended
@@ -292,7 +306,7 @@ class ShardEnds:
 
 
 class UnendedState(msgspec.Struct, frozen=True, array_like=True):
-    """`Unended` in a checkpoint. Dicts keep their order, which is the same on every replica."""
+    """The checkpoint state of `Unended`. Dicts keep their order, which all replicas share."""
 
     vhost: str
     name: str
@@ -308,7 +322,7 @@ class UnendedState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EndsState(msgspec.Struct, frozen=True, array_like=True):
-    """`ShardEnds` in a checkpoint, without the keys."""
+    """The checkpoint state of `ShardEnds`, without the task keys."""
 
     is_on: bool = False
     queues: list[UnendedState] = []
@@ -337,7 +351,7 @@ def ends_from(saved: msgspec.Raw, keys: KeyLog) -> ShardEnds:
 
 
 def _alike(unended: Unended | UnendedState) -> dict[str, Any]:
-    """Return the fields that are stored as they are."""
+    """Return the fields that are copied unchanged to and from a checkpoint."""
     names = ("following", "out", "marked", "merged", "counts", "overtaking", "renewed_ms")
     return {name: getattr(unended, name) for name in names}
 

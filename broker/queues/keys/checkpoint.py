@@ -1,4 +1,4 @@
-"""The keys of a queue in a checkpoint."""
+"""Converts a queue's fair scheduling state to and from a checkpoint."""
 
 from __future__ import annotations
 
@@ -17,20 +17,23 @@ _NUMBERS = 9
 
 
 class TurnsState(msgspec.Struct, frozen=True, array_like=True):
-    """`Turns`, in columns because there may be 100,000 keys. The first key is that of endings."""
+    """The checkpoint state of `Turns`, stored in columns because there may be 100,000 keys.
+
+    The first key is the `ENDINGS` pseudo-key.
+    """
 
     clock: int
     names: list[str]
-    numbers: bytes  #: `_NUMBERS` for each key, in the order of `Key`'s fields
-    settings: list[tuple[int, KeySettings]]  #: by the number of the key
-    starts: list[tuple[int, int, bytes]]  #: (number of the key, open, times); `ENDINGS`: the queue
+    numbers: bytes  #: `_NUMBERS` values per key, in the order of `Key`'s fields
+    settings: list[tuple[int, KeySettings]]  #: (key number, settings)
+    starts: list[tuple[int, int, bytes]]  #: (key number, open, times); `ENDINGS`: the whole queue
     key_of: tuple[bytes, bytes]
     lanes: tuple[bytes, bytes]
-    running: list[tuple[int, int, int, int, int]]  #: the message, then `Running`; by message
+    running: list[tuple[int, int, int, int, int]]  #: message id and `Running` fields, sorted by id
 
 
 def turns_state(turns: Turns) -> TurnsState:
-    """Return the state of a queue's keys. Their limits are among the queue's settings."""
+    """Return a scheduler's checkpoint state. The limits are saved with the queue's settings."""
     keys = [turns.endings, *turns.by_number.values()]
     numbers = chain.from_iterable(
         (
@@ -64,7 +67,7 @@ def turns_state(turns: Turns) -> TurnsState:
 
 
 def turns_from(state: TurnsState, limits: KeyLimits) -> Turns:
-    """Return the keys that had this state."""
+    """Restore a scheduler from its checkpoint state."""
     numbers = numbers_from(state.numbers)
     columns = [numbers[at::_NUMBERS] for at in range(_NUMBERS)]
     keys = {key.number: key for key in map(Key, state.names, *columns)}

@@ -1,4 +1,4 @@
-"""Apply the commands about keys to the queues of a shard."""
+"""Applies fairness key commands to the queues of a shard."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ TOO_MANY_KEYS: Final = (
 
 
 def has_room_for(queue: Queue, key: str) -> bool:
-    """Whether a queue knows this key, or may know one more."""
+    """Return whether a queue already tracks this fairness key or has capacity for another."""
     return not isinstance(queue, KeyedQueue) or queue.turns.has_room_for(key)
 
 
 class KeyCommands:
-    """The part of `QueueMachine` for `Start`, `Hold` and `KeyChange`."""
+    """The part of `QueueMachine` that applies `Start`, `Hold` and `KeyChange`."""
 
     def __init__(self, state: ShardQueues) -> None:
         self._state = state
@@ -35,7 +35,7 @@ class KeyCommands:
         return {c.Start: self._start, c.Hold: self._hold, c.KeyChange: self._change}
 
     def _queue_of(self, command: c.Start | c.Hold) -> Queue | None:
-        """Return the queue of a message, if the session still holds this delivery of it."""
+        """Return the message's queue if this delivery is still in flight to the session."""
         queue = self._state.queues.get(command.queue)
         holder = None if queue is None else queue.checked_out.get(command.id)
         if holder is None or holder.session != command.session:

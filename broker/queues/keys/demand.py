@@ -10,7 +10,9 @@ from broker.queues.queue import Queue
 from broker.wire.key_limits import RUNNING_MAX
 
 EXACT_KEYS_MAX: Final = 100
-"""The largest keys are counted exactly. The rest get an upper bound, to keep a status cheap."""
+"""Number of largest keys that are counted exactly. The rest are bounded, to keep the status
+cheap.
+"""
 LOOKAHEAD_MS: Final = 60_000
 """A queue keeps one worker if a rate or hold releases a task within this time. Otherwise a
 throttled queue would look idle between two starts, and be scaled to zero."""
@@ -37,7 +39,7 @@ def _deliverable(queue: Queue, now_ms: int) -> int:
 
 
 def _within_limits(turns: Turns, ready: int, at_ms: int) -> int:
-    """Return how many of the ready messages the holds and limits would let through at a time."""
+    """Return how many ready messages the holds and limits would allow at time `at_ms`."""
     limits = turns.limits
     largest = [key for key in turns.largest(EXACT_KEYS_MAX) if key.ready]
     count = sum(_of_key(turns, key, at_ms) for key in largest)

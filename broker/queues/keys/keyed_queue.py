@@ -1,11 +1,13 @@
-"""A queue whose keys take turns, within limits.
+"""A queue with fair scheduling across fairness keys, and with concurrency and rate limits.
 
     Queue --a message with a key, a limit, a hold--> KeyedQueue --no key, no limit, empty--> Queue
 
-So a queue that has none of these pays nothing for them. A `KeyedQueue` keeps its messages as any
-queue does. It tells its `Turns` which of them are ready and which run, and asks which one is next.
+A queue is converted only while it needs these features, so other queues pay no overhead. A
+`KeyedQueue` stores its messages like any queue. It also reports ready and running messages to its
+`Turns`, which selects the next message.
 
-Between two commands, no consumer has room, or every key with ready messages has to wait.
+Invariant between commands: either no consumer has free capacity, or every key with ready messages
+is blocked.
 """
 
 from __future__ import annotations
@@ -29,27 +31,30 @@ _RELEASE: Final = int(Outcome.RELEASE)
 
 
 class KeyedQueue(Queue):
-    """A queue with keys or limits."""
+    """A queue with fairness keys or limits."""
 
     __slots__ = ("_changed", "_left", "turns")
 
     def __init__(self, queue: Queue, changed: dict[int, None], turns: Turns | None = None) -> None:
-        """Take the place of a queue, which must not be used any more.
+        """Take over the state of a queue.
 
-        changed: the shard's queues for which it has to call `end_entry`. turns: of a checkpoint.
+        Args:
+            queue: The queue to replace, which must not be used afterward.
+            changed: The shard's set of queue ids for which it must call `end_entry`.
+            turns: The scheduler state, when restoring from a checkpoint.
         """
         for name in _FIELDS:
             setattr(self, name, getattr(queue, name))
         self.plain = False
         self._changed = changed
-        self._left: list[int] = []  #: messages that may have left the queue in this entry
+        self._left: list[int] = []  #: messages that may have left the queue in the current entry
         self.turns = turns or Turns(self.settings.limits or NO_LIMITS)
         if turns is None:
             self._adopt()
             changed[self.id] = None
 
     def _adopt(self) -> None:
-        """Give the key "" to the messages that are here."""
+        """Assign the queue's existing messages to the default key ""."""
         turns, now = self.turns, self.context.now_ms
         if self.filled:
             ready = [(p, ids.packed()) for p, ids in enumerate(self.by_priority) if ids]
@@ -63,7 +68,10 @@ class KeyedQueue(Queue):
             turns.place(turns.adopt(self._key(id), id).key, now)
 
     def end_entry(self) -> Queue:
-        """Forget the keys of messages that have left; return the queue that goes on from here."""
+        """Release the keys of departed messages, and return the queue to use from now on.
+
+        The result is a plain `Queue` if keys and limits are no longer needed.
+        """
         turns, now = self.turns, self.context.now_ms
         marked = self._marked
         for id in self._left:
@@ -72,30 +80,33 @@ class KeyedQueue(Queue):
                 turns.forget(id, now)
         self._left.clear()
         if (unnamed := turns.by_name.get("")) is not None and not unnamed.filled:
-            turns.place(unnamed, now)  # it may have been made for a message that expired at once
+            turns.place(unnamed, now)  # it may have been created for an already expired message
         self.due_queues.plan(self.id, self.next_due())
         if turns.by_name or self.filled or self.checked_out or self.settings.limits is not None:
             return self
         return Queue(**{name: getattr(self, name) for name in _FIELDS})
 
     def may_have_left(self, id: int) -> None:
-        """Note that a message may be gone at the end of this entry."""
+        """Record that a message may have left the queue by the end of this entry."""
         self._left.append(id)
         self._changed[self.id] = None
 
     @property
     def _marked(self) -> Collection[int]:
-        """The messages that wait apart for their end. They keep their keys: one that came back too
-        often is parked afterwards, and may be woken."""
+        """The messages that are set aside for finalization.
+
+        They keep their keys, because a message that exceeded the delivery limit is parked afterward
+        and may be retried.
+        """
         unended = self.unended
         return () if unended is None else unended.marked
 
     def _staying(self) -> tuple[int, ...]:
-        """Return all messages that may have a key."""
+        """Return the ids of all messages that may still have a fairness key."""
         return (*self.messages(), *self._marked, *self.transfers.ids(self.id))
 
     def _key(self, id: int) -> Key:
-        """Return the key as which a message takes its turn."""
+        """Return the key under which a message is scheduled."""
         self._changed[self.id] = None
         return self.turns.endings if self.ending_of(id) else self.turns.key(id)
 
@@ -151,7 +162,7 @@ class KeyedQueue(Queue):
         self.may_have_left(id)
 
     def _first_to_drop(self) -> int:
-        """Take it from the key with the most ready messages, whose flood has filled the queue."""
+        """Choose the victim from the key with the most ready messages, which filled the queue."""
         key = next(self.turns.largest(1), None)
         if key is None or not key.filled:
             return super()._first_to_drop()
@@ -186,12 +197,12 @@ class KeyedQueue(Queue):
             self.start(id)
 
     def start(self, id: int) -> None:
-        """Note that the work on a message has begun. Call `deliver` afterwards."""
+        """Record that a message's task has started. Call `deliver` afterward."""
         if id in self.turns.running:
             self.turns.start(id, self.context.now_ms)
 
     def hold(self, id: int, hold_ms: int) -> None:
-        """Let the key of a message wait on which work has begun. A longer hold stays."""
+        """Put the key of a started message on hold. An existing longer hold is kept."""
         now, running = self.context.now_ms, self.turns.running.get(id)
         if running is not None and running.key.number != ENDINGS:
             self.turns.start(id, now)
@@ -211,19 +222,19 @@ class KeyedQueue(Queue):
             self._stop(id, self.turns.undo if is_unseen else self.turns.end)
 
     def _stop(self, id: int, how: Callable[[int, int], None]) -> None:
-        if id in self.turns.running:  # what `finalize/delivery.py` hands out has taken no turn
+        if id in self.turns.running:  # deliveries from `finalize/delivery.py` bypass the scheduler
             how(id, self.context.now_ms)
         self.may_have_left(id)
 
     def _held_by(self, session: int, ids: Iterable[int]) -> list[int]:
-        """Return those of these messages that a session holds, each once."""
+        """Return the distinct ids in `ids` that are in flight to a session."""
         holders = self.checked_out
         return [id for id in dict.fromkeys(ids) if id in holders and holders[id].session == session]
 
     # --- settings and time ----------------------------------------------------------------
 
     def change(self, name: str, settings: KeySettings | None, hold_ms: int | None) -> None:
-        """Replace the settings of a key, or its hold; None stays. Call `deliver` afterwards."""
+        """Change a key's settings or hold, where None means unchanged. Call `deliver` afterward."""
         turns, now = self.turns, self.context.now_ms
         if settings is not None:
             turns.set(turns.named(name), settings, now)

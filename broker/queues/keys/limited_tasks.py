@@ -1,7 +1,7 @@
-"""Adjusts the options of a Celery task so that it takes a slot or a start only when it runs.
+"""Adjusts a Celery task's options so that it counts against limits only when it actually runs.
 
-A publisher does not know the limits of a queue, because they may come from a policy. So the node
-decides before it writes the message to the log, which also covers old clients and the HTTP API.
+A publisher does not know a queue's limits, because they may come from a policy. The node therefore
+adjusts the message before writing it to the log, which also covers old clients and the HTTP API.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from broker.wire.keys import EXEMPT, KEY_LOGGED
 HOUSEKEEPING: Final = frozenset(
     {"celery.chord_unlock", "celery.accumulate", "celery.backend_cleanup"}
 )
-"""Celery's built-in tasks that run no application code. A chord polls with one every second."""
+"""Celery's built-in tasks that run no application code. A chord may poll with one every second."""
 
 
 class _TaskHeaders(msgspec.Struct):
@@ -75,7 +75,7 @@ class LimitedTasks:
 
 
 def _task_headers(payload: bytes) -> _TaskHeaders | None:
-    """Return None if the payload is not a Celery task."""
+    """Decode a Celery task's headers. Return None if the payload is not a task."""
     try:
         return _decoder.decode(payload).headers
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -83,7 +83,7 @@ def _task_headers(payload: bytes) -> _TaskHeaders | None:
 
 
 def _hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
-    """Cancel the early delivery: a task that waits in a worker counts as running."""
+    """Disable delivery before the ETA, because a task waiting in a worker counts as running."""
     due_ms = _unix_ms(eta)
     delay_ms = 0 if due_ms is None else due_ms - max(now_ms, options.get("not_before_ms", 0))
     if delay_ms <= 0:
@@ -95,13 +95,13 @@ def _hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
 
 
 def _expire_in_queue(options: dict[str, Any]) -> None:
-    """Let the broker expire the task. A worker would use up a start only to discard it."""
+    """Make the broker expire the task, because a worker would use a rate slot to discard it."""
     if (ttl_ms := options.pop("dead_ttl_ms", None)) is not None:
         options["ttl_ms"] = min(ttl_ms, options.get("ttl_ms", ttl_ms))
 
 
 def _unix_ms(eta: object) -> int | None:
-    """Parse an ETA. Return None if it is invalid or has no time zone: the worker handles those."""
+    """Parse an ETA to Unix ms. Return None for invalid or naive times, which the worker handles."""
     if not isinstance(eta, str):
         return None
     try:

@@ -1,4 +1,4 @@
-"""Check what clients say about keys, and let it into a log only if all nodes know keys."""
+"""Validates fairness key operations, and logs them only once all nodes support the feature."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class _Headers(msgspec.Struct):
 
 
 class _Content(msgspec.Struct, array_like=True):
-    """Of a `Content` the key alone."""
+    """A `Content` of which only the fairness key header is decoded."""
 
     properties: msgspec.Raw
     headers: _Headers
@@ -36,13 +36,13 @@ _content = msgspec.msgpack.Decoder(_Content)
 
 
 class KeyPlans:
-    """Makes the commands and questions about keys."""
+    """Plans the commands and queries for fairness keys."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._topology = cluster, cluster.topology
 
     def _too_early(self) -> str:
-        """Return why keys cannot be used yet; "" if they can."""
+        """Return why fairness keys cannot be used yet, or "" if they can."""
         cluster = self._cluster
         return "" if cluster.uses(Feature.KEYS) else cluster.lacks(Feature.KEYS)
 
@@ -51,17 +51,17 @@ class KeyPlans:
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
 
     def logged_options(self, operation: p.Publish) -> dict[str, Any] | None:
-        """Return the options of a message as they stand in the log: with its key, if it has one.
+        """Return the options to log for a message, including its fairness key if it has a key.
 
-        While a node of an earlier version runs, the message goes on without its key.
+        While any node runs an earlier version, the message is logged without its key.
         """
-        # Hot path: for a message without a key this is one search through its headers.
+        # Hot path: a message without a key costs only one byte search of its headers.
         if operation.payload.find(_PACKED_KEY, 0, self._cluster.config.header_bytes_max + 1) < 0:
             return operation.options
         try:
             key = _content.decode(operation.payload).headers.key
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return operation.options  # it is no `Content`
+            return operation.options  # the payload is not a `Content`
         if key is None or key == "":
             return operation.options
         if fault := wire.key_fault(key):
@@ -71,11 +71,14 @@ class KeyPlans:
         return {**(operation.options or {}), wire.KEY_LOGGED: str(key)}
 
     def has_limits(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
-        """Whether a declaration has limits that are to count. Refuse it if they cannot."""
+        """Return whether a declaration sets limits that take effect.
+
+        Raise `OperationRefused` if a new queue's limits are invalid or not supported yet.
+        """
         if operation.passive or not named_limits(operation.arguments, "x-"):
             return False
         fault = limits_fault(operation.arguments, "x-") or self._too_early()
-        # An earlier release has declared the queue if it exists in spite of this.
+        # If the queue exists despite the error, an earlier release declared it.
         if fault and self._topology.queue_named(caller.vhost, operation.name) is None:
             text = f"queue '{operation.name}': {fault}"
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)
@@ -84,7 +87,7 @@ class KeyPlans:
     def of_consumer(
         self, caller: plans.Caller, operation: p.StartMessage | p.HoldMessage
     ) -> c.Start | c.Hold:
-        """Return the command for what a consumer says about one of its messages."""
+        """Return the command for a consumer's `StartMessage` or `HoldMessage`."""
         if isinstance(operation, p.HoldMessage):
             plans.refuse_if(plans.number_fault(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
         self._require()
@@ -99,7 +102,7 @@ class KeyPlans:
         queue: int,
         place: plans.Place,
     ) -> plans.Plan:
-        """Return the plan for what somebody says or asks about the keys of a queue."""
+        """Return the plan for changing or listing the fairness keys of a queue."""
         if fault := wire.key_fault(operation.key or ""):
             plans.refuse_if(f"key {fault}")
         if isinstance(operation, p.ListKeys):

@@ -1,12 +1,12 @@
-"""The starts that count for one rate, of a key or of a whole queue.
+"""Sliding-window accounting for one rate limit, of a fairness key or of a whole queue.
 
-    delivered             begins             ends, or the margin is over
+    delivered             starts          ends, or the margin elapses
         |------- open -------|---------------------|--------- the window ---------| free again
 
-A task takes one of the rate's places when it is delivered. It may begin much later: its worker has
-fetched it ahead, or the delivery went down with a leader. So the window of the place begins only
-when the shard knows that the task has done what the rate counts. The next task in this place is
-then a whole window later, however long either of them was on its way.
+A task occupies one of the rate's slots when it is delivered, but it may start much later, because
+the worker prefetched it or the delivery was lost in a failover. The slot's window therefore begins
+only once the shard knows that the task has performed its rate-limited action. The next task in the
+same slot then starts at least a full window later, regardless of how long either delivery took.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from broker.wire.key_limits import Rate
 
 OPEN: Final = -1
 UNCOUNTED: Final = 0
-"""A running task has one of these, or the time at which the window of its place begins."""
+"""States of a running task's rate slot. Any other value is the start time of the slot's window."""
 
 
 def _no_times() -> array[int]:
@@ -30,21 +30,21 @@ def _no_times() -> array[int]:
 
 @dataclass(slots=True)
 class Starts:
-    """The places of a rate that are taken."""
+    """The occupied slots of a rate limit."""
 
-    open: int = 0  #: delivered, and not known to have begun
+    open: int = 0  #: slots of tasks that were delivered but are not known to have started
     times: array[int] = field(default_factory=_no_times)
-    """When the windows of the others begin, ascending. Some of the first may be over."""
+    """Window start times of the other slots, ascending. The earliest windows may have ended."""
 
     def free_at(self, rate: Rate) -> int:
-        """Return from when one more task may be delivered; `NEVER` if time alone does not tell."""
+        """Return when another task may be delivered, or `NEVER` if all slots are still open."""
         left = rate.starts - self.open
         if left <= 0:
             return NEVER
         return 0 if len(self.times) < left else self.times[-left] + rate.window_ms
 
     def available(self, rate: Rate, at_ms: int) -> int:
-        """Return how many tasks may be delivered at a time. Negative if the rate was lowered."""
+        """Return how many tasks may be delivered at `at_ms`. Negative if the rate was lowered."""
         counting = len(self.times) - bisect_right(self.times, at_ms - rate.window_ms)
         return rate.starts - self.open - counting
 
@@ -53,16 +53,16 @@ class Starts:
         return self.times[-1] + _window_ms(rate) if self.times else 0
 
     def close(self, at_ms: int, now_ms: int, rate: Rate | None) -> None:
-        """Let the window of an open place begin at this time."""
+        """Start the window of an open slot at `at_ms`."""
         self.open -= 1
         times = self.times
-        # Only if half of them are over, because all others have to be moved.
+        # Trim only once half of the windows have ended, because trimming moves all the rest.
         if times and times[len(times) // 2] + _window_ms(rate) <= now_ms:
             self.trim(now_ms, rate)
         insort(times, at_ms)
 
     def end(self, counted: int, now_ms: int, rate: Rate | None) -> None:
-        """Note that a task has ended. counted: what it has here, see `OPEN`."""
+        """Record that a task has finished. `counted` is the state of its slot; see `OPEN`."""
         if counted == OPEN:
             self.close(now_ms, now_ms, rate)
         elif counted > now_ms:
@@ -70,7 +70,7 @@ class Starts:
             insort(self.times, now_ms)
 
     def trim(self, now_ms: int, rate: Rate | None) -> None:
-        """Forget the windows that are over."""
+        """Discard the windows that have ended."""
         del self.times[: bisect_right(self.times, now_ms - _window_ms(rate))]
 
 

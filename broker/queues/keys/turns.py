@@ -1,26 +1,25 @@
-"""Whose turn it is in one queue: its keys, their ready messages, what runs, and the limits.
+"""Fair scheduler for one queue: tracks its fairness keys, their messages and their limits.
 
-Among the ready messages of the highest priority, the key with the fewest running tasks for its
-weight is next. Among equals it is the one that has waited longest: since a task of it was last
-delivered or has ended, or since it came.
+Among the ready messages of the highest priority, the scheduler picks the key with the fewest
+running tasks relative to its weight. Ties go to the key that has waited longest, measured from when
+one of its tasks was last delivered or finished, or from when the key became active.
 
-    (unknown) --a message--> IDLE --one is ready--> IN THE ROUND <--time, a task ends--> AT A LIMIT
-        ^                     |  ^                       |                                 or held
-        +--nothing is left ---+  +---- none is ready ----+
-           to remember
+    (unknown) --a message--> IDLE --one is ready--> ELIGIBLE <--time, a task ends--> AT A LIMIT
+        ^                     |  ^                       |                           or on hold
+        +--no state is left --+  +---- none is ready ----+
 
-    key_of    message -> number of its key, while the queue has the message; none for the key ""
-    lanes     (number of a key and priority, message) for each ready message
-    round     the keys that may have a task delivered, in the order of the rule
-    timers    the keys that time changes: a limit ends, or nothing is left to remember
-    sizes     all keys, the one with the most ready messages first
+    key_of    message -> key number, while the message is in the queue; omitted for the key ""
+    lanes     (key number and priority, message) for each ready message
+    round     the keys that are eligible for a delivery, in scheduling order
+    timers    the keys that change with time: a limit ends, or the key can be discarded
+    sizes     all keys, in descending order of ready messages
 
-The last three are sorted sets of numbers that end with the number of a key. So no step goes through
-the keys, except for a change of the limits, a purge and a checkpoint.
+The last three are sorted sets of integers whose low bits are the key number. As a result, only a
+change of the limits, a purge and a checkpoint iterate over all keys.
 
-Most messages that are delivered only so that their task gets an end wait apart: see `finalize/`.
-Those among the ready messages take turns as one more key, which no limit stops or counts. So do
-Celery's housekeeping tasks: see `limited_tasks.py`.
+Most messages that are delivered only for finalization are kept separately; see `finalize/`. Any
+that remain among the ready messages are scheduled under an extra pseudo-key, which is exempt from
+all limits. So are Celery's built-in maintenance tasks; see `limited_tasks.py`.
 """
 
 from __future__ import annotations
@@ -40,70 +39,72 @@ from broker.wire.settings import PRIORITY_MAX
 _BITS: Final = 56
 _NUMBER: Final = (1 << _BITS) - 1
 _LOAD_BITS: Final = 20
-"""Of the fraction of running tasks by weight: enough to tell any two apart, see `WEIGHT_MAX`."""
+"""Fixed-point precision of running / weight. It distinguishes all values up to `WEIGHT_MAX`."""
 _LANE_BITS: Final = 4
 ENDINGS: Final = 0
-"""The number of the key of messages that are exempt from limits, because they are not work."""
+"""Number of the pseudo-key for messages that are exempt from limits because they are not real
+work.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Key:
-    """A key of which a queue has something to remember."""
+    """The scheduling state of one fairness key."""
 
     name: str
     number: int
-    turn: int = 0  #: since when it waits, by `Turns.clock`
-    messages: int = 0  #: in `Turns.key_of`
+    turn: int = 0  #: `Turns.clock` value at which the key started waiting
+    messages: int = 0  #: number of entries in `Turns.key_of`
     ready: int = 0
     filled: int = 0  #: bit p is set when messages of priority p are ready
     running: int = 0
-    held_ms: int = 0  #: nothing is delivered before this time
-    due_ms: int = 0  #: its time in `Turns.timers`; 0: it is not there
-    rank: int = 0  #: its number in `Turns.round`; 0: it is not there
+    held_ms: int = 0  #: the key is on hold until this time
+    due_ms: int = 0  #: its time in `Turns.timers`; 0: not present
+    rank: int = 0  #: its value in `Turns.round`; 0: not present
     settings: KeySettings = USUAL
-    starts: Starts | None = None  #: made when first used
+    starts: Starts | None = None  #: created on first use
 
 
 @dataclass(slots=True)
 class Running:
-    """A message that a consumer holds."""
+    """The scheduling state of an in-flight message."""
 
     key: Key
-    turn: int  #: of the key before this delivery
-    for_key: int = UNCOUNTED  #: how it counts for the rate of its key: see `OPEN`
+    turn: int  #: the key's `turn` before this delivery
+    for_key: int = UNCOUNTED  #: state of its slot in the key's rate limit; see `OPEN`
     for_queue: int = UNCOUNTED
 
     @property
     def is_open(self) -> bool:
-        """Whether a rate waits to hear that the work begins."""
+        """Whether a rate limit is waiting for the task to report its start."""
         return OPEN in (self.for_key, self.for_queue)
 
 
 @dataclass(slots=True, eq=False)
 class Turns:
-    """The keys of one queue. `now` is the time of the entry, in Unix ms."""
+    """The fair scheduler of one queue. `now` arguments are the log entry's time, in Unix ms."""
 
     limits: KeyLimits = NO_LIMITS
-    clock: int = 0  #: grows with each new key and each turn
+    clock: int = 0  #: logical clock, incremented for each new key and each change of a key's `turn`
     by_name: dict[str, Key] = field(default_factory=dict)
     by_number: dict[int, Key] = field(default_factory=dict)
     endings: Key = field(default_factory=lambda: Key("", ENDINGS))
     key_of: SortedPairs = field(default_factory=SortedPairs)
     lanes: SortedPairs = field(default_factory=SortedPairs)
-    running: dict[int, Running] = field(default_factory=dict)  #: by message
-    starts: Starts = field(default_factory=Starts)  #: of the whole queue
+    running: dict[int, Running] = field(default_factory=dict)  #: by message id
+    starts: Starts = field(default_factory=Starts)  #: the queue-wide rate limit's slots
     round: SortedKeys[int] = field(default_factory=SortedKeys)
     timers: SortedKeys[int] = field(default_factory=SortedKeys)
     sizes: SortedKeys[int] = field(default_factory=SortedKeys)
 
-    # --- keys that come and go ------------------------------------------------------------
+    # --- key lifecycle --------------------------------------------------------------------
 
     def has_room_for(self, name: str) -> bool:
-        """Whether the queue knows this key, or may know one more."""
+        """Return whether this key is already tracked or there is capacity for another key."""
         return not name or len(self.by_name) < KEYS_PER_QUEUE_MAX or name in self.by_name
 
     def named(self, name: str) -> Key:
-        """Return a key, which may be new. `place` it afterwards, or give it a message."""
+        """Return a key, creating it if needed. Then call `place` or assign it a message."""
         key = self.by_name.get(name)
         if key is None:
             self.clock += 1
@@ -112,12 +113,12 @@ class Turns:
         return key
 
     def name(self, id: int, name: str, now: int) -> None:
-        """Give a new message its key."""
+        """Assign a new message to the fairness key `name`."""
         key = self.named(name)
         key.messages += 1
         self.key_of.add(id, key.number)
         if key.due_ms and not key.filled:
-            self.place(key, now)  # it was about to be forgotten
+            self.place(key, now)  # cancels the key's pending removal
 
     def exempt(self, id: int) -> None:
         """Exempt a new message from all limits and holds."""
@@ -128,12 +129,12 @@ class Turns:
         return self.endings if number == ENDINGS else self.by_number[number]
 
     def key(self, id: int) -> Key:
-        """Return the key of a message of the queue."""
+        """Return the fairness key of a message in the queue."""
         number = self.key_of.second_of(id)
         return self.named("") if number is None else self._numbered(number)
 
     def forget(self, id: int, now: int) -> None:
-        """Forget a message that has left the queue for good."""
+        """Release the key of a message that has permanently left the queue."""
         number = self.key_of.second_of(id)
         if number is not None:
             self.key_of.discard(id, number)
@@ -149,7 +150,7 @@ class Turns:
     # --- ready messages -------------------------------------------------------------------
 
     def line_up(self, key: Key) -> None:
-        """Note that a message of a key becomes ready. An idle key waits from now on."""
+        """Start an idle key's waiting time, because one of its messages is becoming ready."""
         if not key.filled and not key.running:
             key.turn = self._next_turn()
 
@@ -163,7 +164,7 @@ class Turns:
             self.place(key, now)
 
     def add_unnamed(self, ready: Iterable[tuple[int, bytes]], now: int) -> None:
-        """Begin with the ready messages of a queue that had no keys: (priority, packed ids)."""
+        """Import the ready messages of a queue that had no keys, as (priority, packed ids)."""
         assert not len(self.lanes)
         key, lanes, ids = self.named(""), [], []
         for priority, packed in sorted(ready):
@@ -177,7 +178,7 @@ class Turns:
         self.place(key, now)
 
     def remove(self, id: int, priority: int, now: int) -> None:
-        """Take out a ready message that is not delivered."""
+        """Remove a ready message without delivering it."""
         key = self.endings
         if not (key.filled and self._unlist(key, id, priority)):
             key = self.key(id)
@@ -202,17 +203,17 @@ class Turns:
         key.ready += more
 
     def oldest(self, key: Key, priority: int) -> int:
-        """Return the oldest ready message of a key that has some of this priority."""
+        """Return a key's oldest ready message of this priority, which must exist."""
         id = self.lanes.second_of(key.number << _LANE_BITS | priority)
         assert id is not None
         return id
 
     def largest(self, most: int) -> Iterator[Key]:
-        """Yield the keys with the most ready messages."""
+        """Yield up to `most` keys, in descending order of ready messages."""
         return (self.by_number[size & _NUMBER] for size in islice(self.sizes, most))
 
     def keep_only(self, ids: Iterable[int], now: int) -> None:
-        """Forget all ready messages, and the keys of all messages but these."""
+        """Drop all ready messages, and all key assignments except those of `ids`."""
         numbers = [(id, self.key_of.second_of(id)) for id in sorted(ids)]
         self.key_of.clear()
         self.lanes.clear()
@@ -224,28 +225,31 @@ class Turns:
                 self._numbered(number).messages += 1
         self._place_all(now)
 
-    # --- the rule -------------------------------------------------------------------------
+    # --- scheduling -----------------------------------------------------------------------
 
     def first(self, now: int) -> Key | None:
-        """Return the key whose turn it is; None if all keys with ready messages have to wait."""
+        """Return the key to serve next, or None if every key with ready messages is blocked."""
         rank = self.round.first if len(self.round) and self.free_at() <= now else 0
         if self.endings.filled and (not rank or _rank(self.endings) < rank):
             return self.endings
         return self.by_number[rank & _NUMBER] if rank else None
 
     def take(self, key: Key) -> tuple[int, int]:
-        """Take out the next message of a key: (id, priority). `run` it, or `place` the key."""
+        """Remove a key's next message and return (id, priority). Then call `run` or `place`."""
         priority = key.filled.bit_length() - 1
         id = self.oldest(key, priority)
         self._unlist(key, id, priority)
         return id, priority
 
     def may_run(self, key: Key, now: int) -> bool:
-        """Whether no limit keeps one more task of this key back."""
+        """Return whether the limits allow another task for this key."""
         return key.number == ENDINGS or max(self.free_at(), self._key_free_at(key)) <= now
 
     def free_at(self) -> int:
-        """Return from when the queue's own limits allow one more task; `NEVER`: time won't tell."""
+        """Return when the queue-wide limits allow another task.
+
+        The result is `NEVER` if that depends on a task starting or finishing.
+        """
         limits = self.limits
         if limits.running is not None and self.at_work >= limits.running:
             return NEVER
@@ -261,7 +265,7 @@ class Turns:
 
     @property
     def at_work(self) -> int:
-        """The number of running tasks of all keys."""
+        """The number of running tasks across all keys, excluding exempt messages."""
         return len(self.running) - self.endings.running
 
     def running_max(self, key: Key) -> int | None:
@@ -271,7 +275,7 @@ class Turns:
         return key.settings.rate or self.limits.rate_per_key
 
     def waits_for(self, key: Key, now: int) -> str:
-        """Return the setting that keeps one more task of a key back, or "hold"; "" if none does."""
+        """Return the name of the limit that blocks a key, "hold", or "" if it is not blocked."""
         most, most_of_all = self.running_max(key), self.limits.running
         if key.held_ms > now:
             return "hold"
@@ -290,7 +294,7 @@ class Turns:
     # --- running tasks --------------------------------------------------------------------
 
     def run(self, key: Key, id: int, now: int) -> Running:
-        """Note that a message is delivered."""
+        """Record a delivery, which counts against the concurrency and rate limits."""
         running = self.adopt(key, id)
         key.turn = self._next_turn()
         if key.number != ENDINGS:
@@ -305,13 +309,13 @@ class Turns:
         return running
 
     def adopt(self, key: Key, id: int) -> Running:
-        """Note that a consumer holds a message, which counts for no rate. `place` the key."""
+        """Record an in-flight message without using a rate slot. Call `place` afterward."""
         running = self.running[id] = Running(key, key.turn)
         key.running += 1
         return running
 
     def start(self, id: int, now: int) -> None:
-        """Note that the work on a delivered message has begun. Later calls do nothing."""
+        """Record that a delivered message's task has started. Repeated calls are ignored."""
         running, limits = self.running[id], self.limits
         if running.for_queue == OPEN:
             running.for_queue = now + limits.margin_ms(limits.rate)
@@ -324,15 +328,15 @@ class Turns:
             self.place(key, now)
 
     def end(self, id: int, now: int) -> None:
-        """Note that no consumer holds a message any more. Its work may have begun until now."""
+        """Record that a message is no longer in flight. Its task may have started just now."""
         running = self.running.pop(id)
         running.key.turn = self._next_turn()
         self._stop(running, now)
 
     def undo(self, id: int, now: int) -> None:
-        """Note that a message is back as if it had not been delivered: its key keeps its turn.
+        """Revert a delivery, so that the key regains its position in the scheduling order.
 
-        It takes no place of a rate, unless its work is known to have begun.
+        The message's rate slot is released unless its task is known to have started.
         """
         running = self.running.pop(id)
         key = running.key
@@ -357,19 +361,19 @@ class Turns:
     # --- settings and time ----------------------------------------------------------------
 
     def hold(self, key: Key, until_ms: int, now: int) -> None:
-        """Deliver nothing of a key before this time."""
+        """Put a key on hold until `until_ms`."""
         key.held_ms = until_ms
         self.place(key, now)
 
     def set(self, key: Key, settings: KeySettings, now: int) -> None:
-        """Replace what a key has of its own."""
+        """Replace a key's own weight and limits."""
         if key.starts is not None:
             key.starts.trim(now, self.rate(key))
         key.settings = USUAL if settings == USUAL else settings
         self.place(key, now)
 
     def configure(self, limits: KeyLimits, now: int) -> None:
-        """Change the limits. A start goes on counting if its window is not over by the old rate."""
+        """Change the limits. Starts that are still within the old rate's window keep counting."""
         old = self.limits
         self.starts.trim(now, old.rate)
         if (old.running_per_key, old.rate_per_key) == (limits.running_per_key, limits.rate_per_key):
@@ -382,21 +386,21 @@ class Turns:
         self._place_all(now)
 
     def next_due(self) -> int:
-        """Return when time next changes a key; `NEVER` if it changes none."""
+        """Return when the next key timer is due, or `NEVER` if there is none."""
         return self.timers.first >> _BITS if len(self.timers) else NEVER
 
     def pass_time(self, now: int, limit: int) -> int:
-        """Look at the keys that are due by now, `limit` of them at most; return how many."""
+        """Update up to `limit` keys whose timers are due, and return the count."""
         done = 0
         while done < limit and self.next_due() <= now:
             self.place(self.by_number[self.timers.first & _NUMBER], now)
             done += 1
         return done
 
-    # --- where a key stands ---------------------------------------------------------------
+    # --- index maintenance ----------------------------------------------------------------
 
     def place(self, key: Key, now: int) -> None:
-        """Put a key that has changed where it belongs. It may be forgotten afterwards."""
+        """Update a changed key's position in `round` and `timers`, or discard it if unused."""
         if key.number == ENDINGS:
             return
         rank, due_ms = self._standing(key, now)
@@ -435,7 +439,7 @@ class Turns:
         self.sort()
 
     def sort(self) -> None:
-        """Make the sorted sets anew. Of `Key.rank` it only matters whether it is 0."""
+        """Rebuild the sorted sets. Any nonzero `Key.rank` is recomputed."""
         keys = self.by_number.values()
         for key in keys:
             key.rank = key.rank and _rank(key)
@@ -444,7 +448,7 @@ class Turns:
         self.sizes = SortedKeys(map(_size, keys))
 
     def check(self, now: int) -> None:
-        """Assert the invariants that hold between two entries. Goes through all messages."""
+        """Assert the invariants that hold between two entries. This scans all messages."""
         keys = {ENDINGS: self.endings, **self.by_number}
         counted = {number: Key(key.name, number, starts=Starts()) for number, key in keys.items()}
         for _, number in self.key_of:
@@ -474,12 +478,12 @@ class Turns:
 
 
 def _is_unused(key: Key) -> bool:
-    """Whether the queue has at most a hold and the times of starts to remember of a key."""
+    """Return whether a key has no state other than a hold and past start times."""
     return not (key.messages or key.filled or key.running) and key.settings is USUAL
 
 
 def _rank(key: Key) -> int:
-    """Return the place in the round of a key that has ready messages: the lowest is next."""
+    """Return the sort value in `Turns.round` of a key with ready messages. Lowest is next."""
     below_highest = PRIORITY_MAX + 1 - key.filled.bit_length()
     load = (key.running << _LOAD_BITS) // key.settings.weight
     return ((below_highest << _BITS | load) << _BITS | key.turn) << _BITS | key.number

@@ -1,4 +1,4 @@
-"""Show the keys of a queue to people."""
+"""Builds the operator-facing views of a queue's fairness keys."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.wire.keys import LARGEST, USUAL, KeyCount, KeysQuestion, KeysView, K
 
 
 def largest_keys(turns: Turns) -> list[KeyCount]:
-    """Return the keys with the most ready messages, without those that have no messages at work."""
+    """Return the keys with the most ready messages, omitting idle keys."""
     keys = turns.largest(LARGEST)
     return [KeyCount(key.name, key.ready, key.running) for key in keys if key.ready or key.running]
 
@@ -18,7 +18,7 @@ def largest_keys(turns: Turns) -> list[KeyCount]:
 def keys_view(
     turns: Turns, question: KeysQuestion, now_ms: int, time_of: Callable[[int], int]
 ) -> KeysView:
-    """Return the keys that somebody asks for. time_of: returns when a message came, in Unix ms."""
+    """Answer a `KeysQuestion`. `time_of` maps a message id to its publish time in Unix ms."""
     if question.key is None:
         keys = list(turns.largest(question.limit))
         keys.sort(key=lambda key: (-key.ready, -key.running, key.name))
