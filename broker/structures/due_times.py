@@ -1,4 +1,13 @@
-"""When something is due: an order by time for messages, and for queues."""
+"""Time-ordered indexes that find the messages and queues that are due.
+
+`DueTimes` keeps its entries in two orders:
+
+    by id     (3, 900) (5, 400) (9, 400)        for lookup, removal and listing
+    by due    (400, 5) (400, 9) (900, 3)        for finding due entries, ordered by (due, id)
+
+Both orders are packed, so an entry takes 32 bytes in memory and in a checkpoint. A checkpoint
+stores both, because copying a million entries is nearly free whereas sorting them takes a second.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +19,7 @@ from broker.structures.sorted_ids import SortedPairs
 
 
 class DueTimes:
-    """Due times (Unix ms) of message ids, both from 0 to 2^64 - 1."""
+    """Maps message ids to due times in Unix ms. Both are unsigned 64-bit integers."""
 
     __slots__ = ("_by_due", "_by_id")
 
@@ -25,12 +34,12 @@ class DueTimes:
         return self._by_id.second_of(id) is not None
 
     def __iter__(self) -> Iterator[int]:
-        """Yield the ids, ascending. The due times must not change meanwhile."""
+        """Yield the ids, ascending. The mapping must not change during iteration."""
         for ids, _ in self._by_id.columns():
             yield from ids
 
     def add(self, id: int, due: int) -> None:
-        """Set the due time of an id, whether the id is new or has a time already."""
+        """Set the due time of an id, replacing any previous time."""
         before = self._by_id.second_of(id)
         if before is not None:
             self._by_id.discard(id, before)
@@ -39,7 +48,7 @@ class DueTimes:
         self._by_due.add(due, id)
 
     def remove(self, id: int) -> bool:
-        """Remove an id; return False if it was not there."""
+        """Remove an id. Return False if it was not present."""
         due = self._by_id.second_of(id)
         if due is None:
             return False
@@ -52,20 +61,19 @@ class DueTimes:
         self._by_due.clear()
 
     def due_of(self, id: int) -> int | None:
-        """Return when an id is due; None if it is not there."""
+        """Return the due time of an id, or None if it is not present."""
         return self._by_id.second_of(id)
 
     def next_due(self) -> int | None:
-        """Return the earliest due time; None if there is none."""
+        """Return the earliest due time, or None if the mapping is empty."""
         return self._by_due.lowest[0] if len(self._by_due) else None
 
     def pop_due(self, now: int, limit: int) -> list[int]:
-        """Remove the ids due at `now` or before, by (due, id), `limit` of them at most; return
-        them."""
+        """Remove and return up to `limit` ids that are due by `now`, ordered by (due, id)."""
         return [id for id, _ in self.take_due(now, limit)]
 
     def take_due(self, now: int, limit: int) -> list[tuple[int, int]]:
-        """Do the same as `pop_due`, but return (id, due time) of each."""
+        """Remove due ids like `pop_due`, but return (id, due time) pairs."""
         if not len(self._by_due) or self._by_due.lowest[0] > now:
             return []
         dues, ids = self._by_due.pop_below(now, limit)
@@ -74,25 +82,23 @@ class DueTimes:
         return list(zip(ids.tolist(), dues.tolist(), strict=True))
 
     def between(self, low: int, high: int) -> array[int]:
-        """Return a copy of the ids of [low, high], ascending."""
+        """Return a copy of the ids in [low, high], ascending."""
         return self._by_id.firsts_between(low, high)
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many ids `between` would return, at a lower cost."""
+        """Return the number of ids in [low, high], without copying them."""
         return self._by_id.count_between(low, high)
 
     def page(self, after: tuple[int, int] | None, limit: int) -> list[tuple[int, int]]:
-        """Return (due, id) in this order, from the first behind `after` on, `limit` of them at
-        most."""
+        """Return the first `limit` (due, id) pairs that sort after `after`."""
         return self._by_due.page(after, limit)
 
     def packed(self) -> bytes:
-        """Return the ids, their due times, the due times in order and their ids: 8 bytes each,
-        little-endian."""
+        """Serialize both orders as little-endian u64s: ids, dues, sorted dues, their ids."""
         return b"".join((*self._by_id.packed(), *self._by_due.packed()))
 
     def check(self) -> None:
-        """Assert the invariants that hold between two operations. Goes through all entries."""
+        """Assert the invariants that hold between two operations. This scans all entries."""
         self._by_id.check()
         self._by_due.check()
         assert sorted((due, id) for id, due in self._by_id) == list(self._by_due)
@@ -100,7 +106,7 @@ class DueTimes:
 
 
 def due_times_from(packed: bytes) -> DueTimes:
-    """Return the due times that were packed into these bytes."""
+    """Restore a mapping from the output of `DueTimes.packed`."""
     assert len(packed) % 32 == 0, f"{len(packed)} bytes are no calendar"
     view, quarter = memoryview(packed), len(packed) // 4
     parts = [view[at : at + quarter] for at in range(0, len(packed), quarter)] if packed else []
@@ -112,11 +118,11 @@ def due_times_from(packed: bytes) -> DueTimes:
 
 
 NEVER = (1 << 63) - 1
-"""Later than any time."""
+"""Sentinel that is later than any real time."""
 
 
 class DueQueues:
-    """Finds the queues in which something may be due."""
+    """A timer heap that finds the queues in which an event may be due."""
 
     __slots__ = ("_heap", "_planned", "next")
 
@@ -126,7 +132,7 @@ class DueQueues:
         self.next = NEVER  #: nothing is due before this time
 
     def plan(self, queue: int, due: int | None) -> None:
-        """Note that something is due in a queue at this time; None: nothing is due."""
+        """Schedule a queue for `due`, unless it has an earlier timer. None is ignored."""
         if due is None:
             return
         known = self._planned.get(queue)
@@ -136,8 +142,10 @@ class DueQueues:
             self.next = min(self.next, due)
 
     def take(self, now: int) -> list[int]:
-        """Return the queues in which something may be due by now, each once. Plan them again
-        afterwards."""
+        """Remove and return the distinct queues whose timers are due by `now`.
+
+        The caller must reschedule them with `plan`.
+        """
         heap, planned = self._heap, self._planned
         found: list[int] = []
         while heap and heap[0][0] <= now:
@@ -149,8 +157,10 @@ class DueQueues:
         return found
 
     def earliest(self, due_of: Callable[[int], int | None]) -> int | None:
-        """Return the earliest time at which anything is due. due_of: returns a queue's next due
-        time."""
+        """Return the earliest actual due time, correcting outdated timers along the way.
+
+        `due_of` must return a queue's next due time, or None.
+        """
         heap, planned = self._heap, self._planned
         while heap:
             due, queue = heap[0]
@@ -172,5 +182,5 @@ class DueQueues:
         self.next = NEVER
 
     def covers(self, queue: int, due: int | None) -> bool:
-        """Whether the plan has a queue early enough, if it is next due at this time."""
+        """Return whether a queue's timer fires no later than `due`."""
         return due is None or self._planned.get(queue, NEVER) <= due

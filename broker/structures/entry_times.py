@@ -1,4 +1,4 @@
-"""Finds the time of a log entry by its index, from a bounded number of samples."""
+"""Estimates the timestamp of a log entry from its index, using a bounded number of samples."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from broker.structures.sorted_ids import numbers_from, packed_numbers
 
 SAMPLES_MAX = 8192
 RESOLUTION_MS = 1000
-_THINNED_MAX = SAMPLES_MAX * 3 // 4  #: so many are left at most, that the work pays for a while
-_AGES = 500  #: samples are thinned to a 500th of their age at most
+_THINNED_MAX = SAMPLES_MAX * 3 // 4  #: maximum left after thinning, to amortize its cost
+_AGES = 500  #: thinning aims for gaps of at most 1/500 of a sample's age
 
 
 class EntryTimes:
@@ -19,7 +19,7 @@ class EntryTimes:
     __slots__ = ("_indexes", "_times")
 
     def __init__(self, packed: bytes = b"") -> None:
-        """packed: the bytes that `packed()` returned."""
+        """Restore the samples from the output of `packed()`, or start empty."""
         numbers = numbers_from(packed)
         half = len(numbers) // 2
         self._indexes, self._times = numbers[:half], numbers[half:]
@@ -32,7 +32,7 @@ class EntryTimes:
         return packed_numbers([self._indexes, self._times])
 
     def note(self, index: int, now_ms: int) -> None:
-        """Record when an entry was applied. Neither number ever goes back."""
+        """Record an entry's timestamp. Neither the index nor the time may decrease."""
         indexes, times = self._indexes, self._times
         if len(times) >= 2 and now_ms - times[-2] < RESOLUTION_MS:
             indexes[-1], times[-1] = index, now_ms
@@ -43,10 +43,9 @@ class EntryTimes:
         times.append(now_ms)
 
     def time_of_index(self, index: int) -> int:
-        """Return when this entry was applied, in Unix ms; 0 if nothing is known.
+        """Return an entry's interpolated time in Unix ms, or 0 if there are no samples.
 
-        An entry before the first sample gets the time of that sample. An entry behind the last one
-        gets the time of the last one.
+        An entry outside the sampled range gets the time of the nearest sample.
         """
         indexes, times = self._indexes, self._times
         if not times:
@@ -66,14 +65,14 @@ class EntryTimes:
             if len(kept) <= _THINNED_MAX:
                 break
             ages //= 2
-        # Change the arrays in place, because `note` has references to them.
+        # Modify the arrays in place, because `note` holds references to them.
         self._indexes[:] = array("Q", [self._indexes[at] for at in kept])
         self._times[:] = array("Q", [self._times[at] for at in kept])
 
     def _far_apart(self, now_ms: int, ages: int) -> list[int]:
-        """Return which samples to keep: the first, the last, and those that prevent too wide a gap.
+        """Return the samples to keep: the first, the last, and enough to avoid wide gaps.
 
-        So if nothing happened for some time, the samples at both ends of that time stay.
+        In particular, the samples at both ends of an idle period are kept.
         """
         times = self._times
         last = len(times) - 1

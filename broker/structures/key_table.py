@@ -1,25 +1,17 @@
-"""Sorted maps of a million entries: keys with versions and expiry times, and due times of messages.
+"""A compact sorted map from keys to versions, numbers and expiry times, for a million entries.
 
     chunk     keys      [ a  c  d ]     sorted, at most `CHUNK_MAX`
-              versions  [ 7  9* 3 ]     8 bytes each; * the highest bit: there is a number
+              versions  [ 7  9* 3 ]     8 bytes each; * highest bit set: the entry has a number
               numbers   [ 0 -5  0 ]     8 bytes each
               expires   [ -  5  - ]     8 bytes each, in ms
+    firsts    [ a       e     k    ]    the first key of each chunk, for binary search
+    soonest   [ 5       -     -    ]    a lower bound on the expiry times in each chunk
 
-    firsts    [ a       e     k    ]    the first key of each chunk, to find it by
-    soonest   [ 5       -     -    ]    nothing in the chunk expires before that
+An entry takes 32 bytes in addition to its key, and no Python object. A dict with a record per
+entry, a sorted index and expiry buckets would take 140 bytes per entry.
 
-An entry takes 32 bytes beside its key, and no Python object. It would take 140 bytes in a dict with
-a record for each entry, a place in a sorted order and a place in a bucket of expiry times.
-
-Expired entries are found by a search through the chunks that may have some. So no order by time has
-to be maintained, although times change with each write.
-
-    by id     (3, 900) (5, 400) (9, 400)        to look up, to remove, to list what is there
-    by due    (400, 5) (400, 9) (900, 3)        to find what is due, in the order of (due, id)
-
-Both orders are packed. So an entry takes 32 bytes, in memory and in a checkpoint. A checkpoint
-stores the second order too, because copying a million entries takes no time, but sorting them takes
-a second.
+Expired entries are found by scanning the chunks that may contain any. This avoids maintaining a
+time index, which every write would have to update.
 """
 
 from __future__ import annotations
@@ -42,16 +34,16 @@ Packed: TypeAlias = tuple[list[bytes], bytes, bytes, bytes]
 
 
 class KeyEntry(NamedTuple):
-    """What the table stores for a key."""
+    """The values that the table stores for a key."""
 
     version: int  #: below 2^63
-    number: int | None  #: a signed 64-bit number, if there is one
+    number: int | None  #: optional signed 64-bit integer
     expires_ms: int  #: 0: does not expire
 
 
 @dataclass(slots=True)
 class _Chunk:
-    """Neighbouring keys and their entries: one array for each field."""
+    """A run of adjacent keys and their entries, with one array per field."""
 
     keys: list[bytes]
     versions: array[int]
@@ -59,7 +51,7 @@ class _Chunk:
     expires: array[int]
 
     def cut(self, low: int, high: int) -> _Chunk:
-        """Remove and return the entries of [low, high)."""
+        """Remove and return the entries at positions [low, high)."""
         places = slice(low, high)
         taken = _Chunk(
             self.keys[places], self.versions[places], self.numbers[places], self.expires[places]
@@ -81,7 +73,7 @@ class KeyTable:
     __slots__ = ("_chunks", "_firsts", "_length", "_soonest")
 
     def __init__(self, packed: Packed = ([], b"", b"", b"")) -> None:
-        """packed: what `packed()` returned."""
+        """Restore a table from the output of `packed()`, or start empty."""
         keys, versions, expires = packed[0], numbers_from(packed[1]), numbers_from(packed[3])
         numbers = _signed(packed[2])
         assert len(keys) == len(versions) == len(numbers) == len(expires)
@@ -93,7 +85,7 @@ class KeyTable:
         self._soonest = array("Q", [min(chunk.expires) for chunk in self._chunks])
 
     def packed(self) -> Packed:
-        """Return the content. It is the same for the same entries, however they came in."""
+        """Serialize the table. The result does not depend on the order of insertion."""
         return (
             list(self.keys_from(b"")),
             packed_numbers([chunk.versions for chunk in self._chunks]),
@@ -105,13 +97,13 @@ class KeyTable:
         return self._length
 
     def __iter__(self) -> Iterator[tuple[bytes, KeyEntry]]:
-        """Yield (key, entry) in the order of the keys. Nothing may change meanwhile."""
+        """Yield (key, entry) in key order. The table must not change during iteration."""
         for chunk in self._chunks:
             for place, key in enumerate(chunk.keys):
                 yield key, chunk.entry(place)
 
     def keys_from(self, key: bytes) -> Iterator[bytes]:
-        """Yield the keys from this one on, including it. Nothing may change meanwhile."""
+        """Yield the keys >= `key` in order. The table must not change during iteration."""
         at = max(0, bisect_right(self._firsts, key) - 1)
         place = bisect_left(self._chunks[at].keys, key) if self._chunks else 0
         for chunk in self._chunks[at:]:
@@ -119,8 +111,7 @@ class KeyTable:
             place = 0
 
     def plain_versions(self) -> array[int]:
-        """Return the versions of all entries with a version and no number, in no particular
-        order."""
+        """Return the nonzero versions of all entries without a number, in no particular order."""
         found = array("Q")
         for chunk in self._chunks:
             versions = chunk.versions
@@ -131,8 +122,7 @@ class KeyTable:
         return found
 
     def count_by(self, group: Callable[[bytes], bytes]) -> Counter[bytes]:
-        """Return how many keys each group has. Keys between two keys of a group must be in this
-        group."""
+        """Return the number of keys per group. Each group must be a contiguous range of keys."""
         counts: Counter[bytes] = Counter()
         for keys in (chunk.keys for chunk in self._chunks):
             first = group(keys[0])
@@ -153,7 +143,7 @@ class KeyTable:
         return chunk.entry(place)
 
     def put(self, key: bytes, entry: KeyEntry) -> None:
-        """Set the entry of a key, whether the key is there or not."""
+        """Insert or replace the entry for a key."""
         number = entry.number or 0
         version = entry.version if entry.number is None else entry.version + _NUMBER
         expires = entry.expires_ms or _NEVER
@@ -181,7 +171,7 @@ class KeyTable:
             self._split(at)
 
     def remove(self, key: bytes) -> None:
-        """Remove a key. The table must have it."""
+        """Remove a key, which must be present."""
         at = bisect_right(self._firsts, key) - 1
         chunk = self._chunks[at]
         place = bisect_left(chunk.keys, key)
@@ -189,7 +179,7 @@ class KeyTable:
         self._take(at, place, place + 1)
 
     def cut(self, prefix: bytes) -> KeyTable:
-        """Remove all keys with this prefix; return them as a table."""
+        """Remove all keys with a prefix, and return them as a new table."""
         taken = KeyTable()
         at = max(0, bisect_right(self._firsts, prefix) - 1)
         while at < len(self._chunks):
@@ -201,13 +191,13 @@ class KeyTable:
                 taken._insert(len(taken._chunks), self._take(at, low, high))
             if is_last:
                 break
-            at += len(self._chunks) == count  # otherwise the next chunk has come to this place
+            at += len(self._chunks) == count  # do not advance if the chunk was deleted
         return taken
 
     # --- time -----------------------------------------------------------------------------
 
     def next_ms(self) -> int | None:
-        """Return when an entry expires next; None if none does."""
+        """Return the earliest expiry time, or None if no entry expires."""
         while self._soonest and (soonest := min(self._soonest)) != _NEVER:
             at = self._soonest.index(soonest)
             self._soonest[at] = min(self._chunks[at].expires)
@@ -216,7 +206,7 @@ class KeyTable:
         return None
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
-        """Return keys that have expired, `limit` of them at most."""
+        """Return up to `limit` keys that have expired by `now_ms`."""
         found: list[bytes] = []
         if not self._soonest or min(self._soonest) > now_ms:
             return found
@@ -247,7 +237,7 @@ class KeyTable:
         self._length += len(chunk.keys)
 
     def _take(self, at: int, low: int, high: int) -> _Chunk:
-        """Remove and return some entries of a chunk. A chunk that becomes empty is removed."""
+        """Remove and return a range of a chunk's entries, deleting the chunk if it is emptied."""
         chunk = self._chunks[at]
         taken = chunk.cut(low, high)
         self._length -= high - low

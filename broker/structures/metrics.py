@@ -1,4 +1,4 @@
-"""What services count: durations as a histogram, and metrics with a series for each label."""
+"""Helpers for Prometheus metrics: a duration histogram and labeled metric families."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Durations:
     bounds_ms: tuple[int, ...]  #: upper bounds of the buckets
     sum_ms: int = 0
     within: list[int] = field(init=False)
-    """The number of durations in each bucket. The last bucket has those above all bounds."""
+    """The number of durations in each bucket. The last bucket counts those above all bounds."""
 
     def __post_init__(self) -> None:
         self.within = [0] * (len(self.bounds_ms) + 1)
@@ -30,18 +30,18 @@ class Durations:
         self.within[bisect_left(self.bounds_ms, ms)] += 1
 
     def merge(self, more: Durations) -> None:
-        """Add the durations of a histogram with the same bounds."""
+        """Merge in another histogram with the same bounds."""
         self.sum_ms += more.sum_ms
         self.within = [one + other for one, other in zip(self.within, more.within, strict=True)]
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Return (bound in seconds, number of durations up to it), as Prometheus has them."""
+        """Return cumulative (upper bound in seconds, count) buckets in Prometheus format."""
         bounds = [str(bound / 1000) for bound in self.bounds_ms] + ["+Inf"]
         return list(zip(bounds, map(float, accumulate(self.within)), strict=True))
 
 
 def filled(family: Family, series: Iterable[tuple[Sequence[str], float]]) -> Family:
-    """Return the family with these series: (values of its labels, number)."""
+    """Add (label values, value) samples to a metric family, and return the family."""
     for labels, number in series:
         family.add_metric(labels, number)
     return family

@@ -27,7 +27,7 @@ class _Page:
 
 
 class PagedDict:
-    """Keeps the order of insertion. The first byte of the keys must be evenly distributed."""
+    """An insertion-ordered mapping. The first byte of its keys must be evenly distributed."""
 
     def __init__(self) -> None:
         self._last = _Page()

@@ -1,16 +1,15 @@
-"""Sorted sets. Those of numbers are packed: 8 bytes for a number, and no Python object for any.
+"""Chunked sorted sets. Integer sets are packed at 8 bytes per value, without Python objects.
 
-    SortedKeys    [ a c d ] [ e g ] [ k .. ]           one list per chunk, 8 bytes beside each key
+    SortedKeys    [ a c d ] [ e g ] [ k .. ]           one list per chunk, 8 extra bytes per key
     SortedIds     [ 3 5 9 ] [ 12 13 ] [ 20 .. ]        one array per chunk
-    SortedPairs   the same for pairs, by first and then second: two arrays per chunk
+    SortedPairs   pairs in lexicographic order         two arrays per chunk
+    lasts         [   9         13       ..   ]        each chunk's last value, for binary search
 
-    lasts         [   9         13       ..   ]        the last number of each chunk, to find it
+A million entries fill about a thousand chunks, so adding or removing an entry moves only a few
+kilobytes. If values are only appended, as message ids are, the chunks fill up completely.
 
-A million entries fill about a thousand chunks. So adding or removing an entry moves only a few
-kilobytes. If numbers only come at the end, as message ids do, the chunks become completely full.
-
-How the entries are spread over the chunks is not part of the content: `packed` returns the same
-bytes for the same entries, however they came in.
+The chunk layout is an implementation detail: `packed` returns the same bytes for the same entries,
+regardless of insertion order.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Any, Generic, TypeVar
 
-CHUNK = 1024  #: most entries; a chunk below a quarter of this joins a neighbour that has room
+CHUNK = 1024  #: maximum entries per chunk; below a quarter of this, a chunk may be merged
 _SPARSE = CHUNK // 4
 _JOINT_MAX = CHUNK // 2
 
@@ -29,7 +28,7 @@ Pair = tuple[int, int]
 
 
 def numbers_from(packed: bytes | memoryview) -> array[int]:
-    """Return the numbers in these bytes, 8 bytes each, little-endian."""
+    """Decode bytes as an array of little-endian unsigned 64-bit integers."""
     numbers = array("Q")
     numbers.frombytes(packed)
     if sys.byteorder == "big":
@@ -38,7 +37,7 @@ def numbers_from(packed: bytes | memoryview) -> array[int]:
 
 
 def packed_numbers(arrays: Iterable[array[int]]) -> bytes:
-    """Return the numbers of all arrays, 8 bytes each, little-endian. This copies them once."""
+    """Concatenate arrays as little-endian 64-bit integers, copying the data only once."""
     if sys.byteorder == "big":
         arrays = [each[:] for each in arrays]
         for each in arrays:
@@ -50,7 +49,7 @@ Key = TypeVar("Key", bound="tuple[str, ...] | str | int")
 
 
 class SortedKeys(Generic[Key]):
-    """A sorted set of keys. Pages of it can be shown while keys come and go."""
+    """A sorted set of keys that can be paginated while keys are added and removed."""
 
     __slots__ = ("_chunks", "_lasts", "_length")
 
@@ -58,7 +57,7 @@ class SortedKeys(Generic[Key]):
         self._fill(sorted(keys))
 
     def _fill(self, keys: Any) -> None:
-        """keys: sorted, a list or an array. The chunks are of the same type."""
+        """Build the chunks from a sorted list or array. The chunks have the same type."""
         self._length = len(keys)
         self._chunks = [keys[at : at + CHUNK] for at in range(0, len(keys), CHUNK)]
         self._lasts = keys[:0]
@@ -75,18 +74,18 @@ class SortedKeys(Generic[Key]):
         return bool(chunk[bisect_left(chunk, key)] == key)
 
     def __iter__(self) -> Iterator[Key]:
-        """Yield the keys, ascending. The set must not change meanwhile."""
+        """Yield the keys, ascending. The set must not change during iteration."""
         for chunk in self._chunks:
             yield from chunk
 
     @property
     def first(self) -> Key:
-        """The lowest key; there must be one."""
+        """The lowest key. The set must not be empty."""
         key: Key = self._chunks[0][0]
         return key
 
     def add(self, key: Key) -> bool:
-        """Add a key; return False if it was there already."""
+        """Add a key. Return False if it was already present."""
         lasts, chunks = self._lasts, self._chunks
         at = bisect_left(lasts, key)
         if at == len(lasts):
@@ -112,7 +111,7 @@ class SortedKeys(Generic[Key]):
         return True
 
     def discard(self, key: Key) -> bool:
-        """Remove a key; return False if it was not there."""
+        """Remove a key. Return False if it was not present."""
         at = bisect_left(self._lasts, key)
         if at == len(self._lasts):
             return False
@@ -126,7 +125,7 @@ class SortedKeys(Generic[Key]):
         return True
 
     def at_least(self, low: Key) -> Iterator[Key]:
-        """Yield the keys from `low` on, ascending. The set must not change meanwhile."""
+        """Yield the keys >= `low`, ascending. The set must not change during iteration."""
         at = bisect_left(self._lasts, low)
         if at < len(self._lasts):
             chunk = self._chunks[at]
@@ -143,8 +142,7 @@ class SortedKeys(Generic[Key]):
         assert list(self._lasts) == [chunk[-1] for chunk in self._chunks]
 
     def _thinned(self, at: int) -> None:
-        """Clean up after chunk `at` has lost a key: remove an empty chunk, join a small one to a
-        neighbour."""
+        """Update chunk `at` after a removal: delete it if empty, or merge it if sparse."""
         chunks, lasts = self._chunks, self._lasts
         chunk = chunks[at]
         if not chunk:
@@ -162,12 +160,12 @@ class SortedKeys(Generic[Key]):
 
 
 class SortedIds(SortedKeys[int]):
-    """A sorted set of numbers from 0 to 2^64 - 1."""
+    """A sorted set of unsigned 64-bit integers."""
 
     __slots__ = ()
 
     def __init__(self, packed: bytes | memoryview = b"") -> None:
-        """packed: the bytes that `packed()` returned."""
+        """Restore a set from the output of `packed()`, or start empty."""
         self._fill(numbers_from(packed))
 
     def packed(self) -> bytes:
@@ -175,7 +173,7 @@ class SortedIds(SortedKeys[int]):
         return packed_numbers(self._chunks)
 
     def between(self, low: int, high: int) -> array[int]:
-        """Return a copy of the ids of [low, high], ascending."""
+        """Return a copy of the ids in [low, high], ascending."""
         found = array("Q")
         for at in range(bisect_left(self._lasts, low), len(self._lasts)):
             chunk = self._chunks[at]
@@ -185,7 +183,7 @@ class SortedIds(SortedKeys[int]):
         return found
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many ids `between` would return. Looks at each chunk, not at each id."""
+        """Return the number of ids in [low, high], in time proportional to the chunk count."""
         return self._below(high + 1) - self._below(low) if low <= high else 0
 
     def _below(self, bound: int) -> int:
@@ -195,7 +193,7 @@ class SortedIds(SortedKeys[int]):
         return sum(map(len, self._chunks[:at])) + bisect_left(self._chunks[at], bound)
 
     def pop_first(self) -> int:
-        """Remove and return the lowest id; there must be one."""
+        """Remove and return the lowest id. The set must not be empty."""
         chunk = self._chunks[0]
         id: int = chunk.pop(0)
         self._length -= 1
@@ -208,7 +206,7 @@ Columns = tuple["array[int]", "array[int]"]
 
 
 def _place(columns: Columns, first: int, second: int) -> int:
-    """Return where the pair is, or would be: before all higher pairs."""
+    """Return the position of a pair, or its insertion point if it is absent."""
     firsts, seconds = columns
     low = bisect_left(firsts, first)
     if low == len(firsts) or firsts[low] != first or seconds[low] >= second:
@@ -217,13 +215,12 @@ def _place(columns: Columns, first: int, second: int) -> int:
 
 
 class SortedPairs:
-    """A sorted set of pairs of numbers from 0 to 2^64 - 1: by the first number, then by the
-    second."""
+    """A set of pairs of unsigned 64-bit integers, in lexicographic order."""
 
     __slots__ = ("_chunks", "_lasts", "_length")
 
     def __init__(self, firsts: bytes | memoryview = b"", seconds: bytes | memoryview = b"") -> None:
-        """firsts, seconds: the bytes that `packed()` returned."""
+        """Restore a set from the two values that `packed()` returns, or start empty."""
         ones, others = numbers_from(firsts), numbers_from(seconds)
         assert len(ones) == len(others)
         self._length = len(ones)
@@ -236,33 +233,32 @@ class SortedPairs:
         )
 
     def packed(self) -> tuple[bytes, bytes]:
-        """Return the firsts and the seconds, in the order of the pairs, 8 bytes each,
-        little-endian."""
+        """Serialize the first and the second elements separately, as little-endian u64s."""
         return (
             packed_numbers([one for one, _ in self._chunks]),
             packed_numbers([other for _, other in self._chunks]),
         )
 
     def columns(self) -> Iterator[Columns]:
-        """Return the chunks in order. They must not be changed."""
+        """Return an iterator over the chunks, which the caller must not modify."""
         return iter(self._chunks)
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[Pair]:
-        """Yield the pairs, ascending. The set must not change meanwhile."""
+        """Yield the pairs, ascending. The set must not change during iteration."""
         for firsts, seconds in self._chunks:
             yield from zip(firsts, seconds, strict=True)
 
     @property
     def lowest(self) -> Pair:
-        """The lowest pair; there must be one."""
+        """The lowest pair. The set must not be empty."""
         firsts, seconds = self._chunks[0]
         return firsts[0], seconds[0]
 
     def second_of(self, first: int) -> int | None:
-        """Return the lowest second of the pairs with this first; None if there is none."""
+        """Return the lowest second element that is paired with `first`, or None."""
         at = bisect_left(self._lasts[0], first)
         if at == len(self._lasts[0]):
             return None
@@ -271,7 +267,7 @@ class SortedPairs:
         return seconds[place] if firsts[place] == first else None
 
     def add(self, first: int, second: int) -> bool:
-        """Add a pair; return False if it was there already."""
+        """Add a pair. Return False if it was already present."""
         lasts, chunks = self._lasts, self._chunks
         at = _place(lasts, first, second)
         if at == len(chunks):
@@ -300,7 +296,7 @@ class SortedPairs:
         return True
 
     def discard(self, first: int, second: int) -> bool:
-        """Remove a pair; return False if it was not there."""
+        """Remove a pair. Return False if it was not present."""
         at = _place(self._lasts, first, second)
         if at == len(self._chunks):
             return False
@@ -314,10 +310,9 @@ class SortedPairs:
         return True
 
     def pop_below(self, first_max: int, limit: int) -> Columns:
-        """Remove and return the lowest pairs with a first of at most `first_max`: `limit` at
-        most."""
+        """Remove and return up to `limit` lowest pairs whose first element is <= `first_max`."""
         ones, others = array("Q"), array("Q")
-        whole = 0  #: chunks from which all pairs are taken
+        whole = 0  #: number of chunks that are consumed entirely
         for firsts, seconds in self._chunks:
             count = min(bisect_right(firsts, first_max), limit - len(ones))
             if count < len(firsts):
@@ -333,7 +328,7 @@ class SortedPairs:
         return ones, others
 
     def page(self, after: Pair | None, limit: int) -> list[Pair]:
-        """Return the lowest pairs, or the lowest above `after`: `limit` of them at most."""
+        """Return the first `limit` pairs above `after`, or from the start if it is None."""
         found: list[Pair] = []
         at = 0 if after is None else _place(self._lasts, *after)
         if at == len(self._chunks):
@@ -354,7 +349,7 @@ class SortedPairs:
         return found
 
     def firsts_between(self, low: int, high: int) -> array[int]:
-        """Return a copy of the firsts that are in [low, high], ascending."""
+        """Return a copy of the first elements that are in [low, high], ascending."""
         found = array("Q")
         for at in range(bisect_left(self._lasts[0], low), len(self._chunks)):
             firsts = self._chunks[at][0]
@@ -364,7 +359,7 @@ class SortedPairs:
         return found
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many `firsts_between` would return. Looks at each chunk, not at each pair."""
+        """Return the length of `firsts_between`, in time proportional to the chunk count."""
         return self._below(high + 1) - self._below(low) if low <= high else 0
 
     def clear(self) -> None:
@@ -387,8 +382,7 @@ class SortedPairs:
         return whole + bisect_left(self._chunks[at][0], bound)
 
     def _thinned(self, at: int) -> None:
-        """Clean up after chunk `at` has lost a pair: remove an empty chunk, join a small one to a
-        neighbour."""
+        """Update chunk `at` after a removal: delete it if empty, or merge it if sparse."""
         chunks, lasts = self._chunks, self._lasts
         firsts, seconds = chunks[at]
         if not firsts:
