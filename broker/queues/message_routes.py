@@ -124,8 +124,8 @@ class MessagePlans:
         if key is None or self._leads(vhost, exchange, key):
             return ""
         if exchange:
-            return f"routing_key: exchange '{exchange}' leads '{key}' to no queue"
-        return f"there is no queue '{key}' in vhost '{vhost}' to move to"
+            return f"routing_key: exchange '{exchange}' routes '{key}' to no queue"
+        return f"destination queue '{key}' does not exist in vhost '{vhost}'"
 
     def _leads(self, vhost: str, exchange: str, key: str) -> bool:
         """Return whether a routing key reaches a queue, or may do so depending on headers."""
@@ -156,7 +156,7 @@ _found = msgspec.msgpack.Decoder(list[_Found])
 
 def _browse_fault(operation: p.Browse) -> str:
     if operation.state not in wire.STATES:
-        return f"state '{operation.state}' is none of {', '.join(wire.STATES)}"
+        return f"state '{operation.state}' is not one of {', '.join(wire.STATES)}"
     bounds = (
         ("limit", 1, wire.LIMIT_MAX),
         ("preview", 0, wire.PREVIEW_MAX),
@@ -167,7 +167,7 @@ def _browse_fault(operation: p.Browse) -> str:
     after = operation.after
     length = 2 if operation.state in (wire.MessageState.READY, wire.MessageState.SCHEDULED) else 1
     if after is not None and (len(after) != length or _not_ids("after", after)):
-        return f"after is not the `next` of a page of {operation.state} messages"
+        return f"after must be the `next` cursor from a page of {operation.state} messages"
     return _too_many("ids", operation.ids, wire.LIMIT_MAX) or _not_ids("ids", operation.ids)
 
 
@@ -186,4 +186,4 @@ def _too_many(field: str, items: Sequence[object], limit: int) -> str:
 
 def _not_ids(field: str, numbers: tuple[Any, ...]) -> str:
     wrong = next((number for number in numbers if not 0 <= number < 1 << 64), None)
-    return "" if wrong is None else f"{field} has {wrong}, which is not between 0 and 2^64 - 1"
+    return "" if wrong is None else f"{field} contains {wrong}, which is not between 0 and 2^64 - 1"

@@ -18,22 +18,22 @@ counted.
 """
 
 _TEXTS: Final = {
-    "published": "Messages that clients published and this node, as leader, applied.",
-    "published_in_memory": "Published messages for memory queues, such as events and replies.",
+    "published": "Messages published by clients to the shards that this node leads.",
+    "published_in_memory": "Messages published to memory queues, such as events and replies.",
     "delivered": "Messages delivered to consumers by this node as leader.",
-    "delivered_in_memory": "Deliveries from memory queues.",
+    "delivered_in_memory": "Messages delivered from memory queues.",
     "redelivered": "Deliveries of messages that had been delivered before.",
-    "lost": "Running tasks whose worker went away. Another worker has been told to end them.",
-    "acked": "Messages that consumers acknowledged.",
-    "acked_in_memory": "Acknowledged messages of memory queues.",
-    "requeued": "Messages returned to their queue.",
+    "lost": "Running tasks whose worker was lost, delivered to another worker for finalization.",
+    "acked": "Messages acknowledged by consumers.",
+    "acked_in_memory": "Messages acknowledged in memory queues.",
+    "requeued": "Messages requeued by consumers.",
     "dropped": "Messages that consumers rejected without requeue.",
     "overflowed": "Messages dropped because a memory queue was full.",
     "expired": "Messages that expired while this node was the leader.",
-    "moved": "Messages that an operator moved and that have arrived.",
-    "dead_lettered": "Dead letters that have arrived on all their queues.",
-    "parked": "Messages that could not leave their queue, because no other queue took them.",
-    "unroutable": "Messages that no queue took.",
+    "moved": "Messages moved by an operator that reached their destination.",
+    "dead_lettered": "Dead letters that reached all of their destination queues.",
+    "parked": "Messages kept in their queue because they could not be routed to another queue.",
+    "unroutable": "Published messages that matched no queue.",
 }
 
 
@@ -83,7 +83,7 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
     yield dead
     messages = GaugeMetricFamily(
         "raftmq_queue_messages",
-        "Messages in a queue.",
+        "Messages in a queue, by state.",
         labels=["vhost", "queue", "state"],
     )
     consumers = GaugeMetricFamily(
@@ -102,22 +102,22 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
     )
     paused = GaugeMetricFamily(
         "raftmq_queue_paused",
-        "1 for a queue that is paused; others have no series.",
+        "1 if the queue is paused; other queues have no series.",
         labels=["vhost", "queue"],
     )
     unfinalized = GaugeMetricFamily(
         "raftmq_queue_unfinalized_tasks",
-        "Removed or lost tasks that wait for a worker to store their final state; no series for 0.",
+        "Removed or lost tasks waiting for a worker to store their final state; omitted if 0.",
         labels=["vhost", "queue"],
     )
     keys = GaugeMetricFamily(
         "raftmq_queue_keys",
-        "Keys that a queue knows; a queue without keys and limits has no series.",
+        "Fairness keys tracked by a queue; omitted for queues without keys or limits.",
         labels=["vhost", "queue"],
     )
     of_keys = GaugeMetricFamily(
         "raftmq_key_messages",
-        f"Ready and running messages of the {LARGEST} keys of a queue that have the most ready.",
+        f"Ready and running messages of each queue's {LARGEST} keys with the largest backlog.",
         labels=["vhost", "queue", "key", "state"],
     )
     permanent = [queue for queue in queues if not _is_temporary(queue)]

@@ -43,9 +43,7 @@ class PublishPlans:
             # Hot path: nearly every task has options, and they are not nested.
             flat = _SCALARS.issuperset(map(type, operation.options.values()))
             if not flat and nests_deeper(operation.options, NESTING_MAX):
-                plans.refuse_if(
-                    f"options of a message are nested more than {NESTING_MAX} levels deep"
-                )
+                plans.refuse_if(f"message options are nested more than {NESTING_MAX} levels deep")
             if wrong := options_fault(operation.options, limits.name_bytes_max):
                 plans.refuse_if(wrong)
             if "dedup_id" in operation.options:
@@ -56,7 +54,7 @@ class PublishPlans:
         if exchange:
             source = self._topology.exchange(caller.vhost, exchange)
             if source is not None and source.internal:
-                text = f"exchange '{exchange}' is internal: publish to one that is bound to it"
+                text = f"exchange '{exchange}' is internal: publish to an exchange bound to it"
                 raise plans.OperationRefused(Code.ACCESS_REFUSED, text)
         targets = self._topology.route(caller.vhost, exchange, key, lambda: headers_of(payload))
         if not targets:
@@ -68,7 +66,7 @@ class PublishPlans:
         ]
         if sends and len(sends[0].command) - len(operation.payload) > limits.header_bytes_max:
             most = limits.header_bytes_max
-            plans.refuse_if(f"options of a message exceed {most} bytes (header_bytes_max)")
+            plans.refuse_if(f"message options exceed {most} bytes (header_bytes_max)")
         if not sends:
             self._counters.unroutable += 1
             return p.Confirmed((seq,))
@@ -106,8 +104,8 @@ class PublishPlans:
         self._counters.unroutable += 1
         if operation.mandatory:
             text = (
-                f"no queue takes routing key '{operation.routing_key}' of exchange "
-                f"'{operation.exchange}'; declare and bind one first"
+                f"no queue matches routing key '{operation.routing_key}' on exchange "
+                f"'{operation.exchange}'; declare and bind a queue first"
             )
             raise plans.OperationRefused(Code.NO_ROUTE, text)
         return p.Confirmed((operation.seq,))

@@ -69,7 +69,7 @@ class QueueRoutes:
                 return self._at(caller, operation, self._keys.of_consumer(caller, operation))
             case p.DeclareQueue() | p.DeleteQueue() | p.PurgeQueue() if not operation.name:
                 raise plans.OperationRefused(
-                    Code.INVALID_ARGUMENT, "the name of the queue is empty"
+                    Code.INVALID_ARGUMENT, "the queue name must not be empty"
                 )
             case p.DeclareQueue() | p.SetKey() if (
                 rewritten := self._with_canonical_rates(caller, operation)

@@ -39,10 +39,10 @@ def timeline_of(
 
 
 REASONS = {
-    "expired": "its time to live was over",
+    "expired": "its TTL expired",
     "rejected": "a consumer rejected it",
     "maxlen": "the queue was full",
-    "delivery_limit": "it came back too often",
+    "delivery_limit": "it exceeded the delivery limit",
 }
 
 
@@ -62,7 +62,7 @@ def _deliveries(shown: wire.MessageView) -> list[wire.Moment]:
     moments = []
     if returned > 0:
         times = "once" if returned == 1 else f"{returned} times"
-        moments.append(wire.Moment(what="delivered", text=f"{times}, and came back"))
+        moments.append(wire.Moment(what="delivered", text=f"{times}, then requeued"))
     if holder is not None:
         whom = f"session {holder.session}"
         if holder.host or holder.pid:
@@ -74,15 +74,15 @@ def _deliveries(shown: wire.MessageView) -> list[wire.Moment]:
 def _now(shown: wire.MessageView) -> str:
     match shown.state:
         case "ready":
-            text = "waits for a consumer"
+            text = "waiting for a consumer"
         case "scheduled":
-            text = f"waits until {moment_text(shown.due_ms or 0)}"
+            text = f"waiting until {moment_text(shown.due_ms or 0)}"
         case "checked_out":
-            text = "a consumer works on it"
+            text = "in flight to a consumer"
         case "parked":
-            text = "dead, and kept until somebody requeues, moves or deletes it"
+            text = "kept as a dead letter until it is requeued, moved or deleted"
         case _:
-            text = "on its way to another queue"
+            text = "being transferred to another queue"
     if shown.expires_ms is not None and shown.state in ("ready", "scheduled"):
         text += f"; expires {moment_text(shown.expires_ms)}"
     return text

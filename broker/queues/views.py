@@ -102,7 +102,7 @@ class QueueViews:
         """Return (name, ready, consumers), or a `Refusal` if a `Count` command is needed."""
         counted = view.machine[QueueMachine].count(question.queue, self._cluster.unix_ms)
         if counted is None:
-            return Refusal(Code.NOT_FOUND, f"queue '{question.name}' is to be asked by a command")
+            return Refusal(Code.NOT_FOUND, f"counting queue '{question.name}' requires a command")
         return question.name, *counted
 
     def keys(self, view: View, question: KeysQuestion) -> KeysView:

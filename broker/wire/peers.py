@@ -332,7 +332,7 @@ def decode_peer_frame(data: bytes) -> PeerFrame:
     """Decode a peer frame. Raise `PeerProtocolError` if the data is invalid."""
     if not data or data[0] != VERSION:
         version = data[0] if data else "none"
-        raise PeerProtocolError(f"a peer frame of version {version}, and this one is {VERSION}")
+        raise PeerProtocolError(f"unsupported peer frame version {version}; expected {VERSION}")
     try:
         return _decoder.decode(memoryview(data)[1:])
     except _UNDECODABLE as error:

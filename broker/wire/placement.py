@@ -44,7 +44,7 @@ def replicas_of(shard: int, nodes: Sequence[str], factor: int) -> tuple[str, ...
     Every node hosts the metadata shard. With at most `factor` nodes, every node hosts every shard.
     """
     assert shard >= 0, shard
-    assert nodes, "a cluster without nodes"
+    assert nodes, "the cluster has no nodes"
     assert factor > 0, factor
     ordered = tuple(sorted(nodes))
     if shard == 0 or len(ordered) <= factor:

@@ -79,9 +79,9 @@ def owner_text(usage: Usage) -> str:
 
 
 _OWNERS: Final = {
-    RESULTS: "the results of tasks",
+    RESULTS: "task results",
     CHORDS: "open chords and other values in the result store",
     HISTORY: "the task history",
     CACHE: "the cache",
-    REMOVED: "removed tasks that wait for a worker",
+    REMOVED: "removed tasks pending finalization",
 }

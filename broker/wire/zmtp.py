@@ -244,32 +244,32 @@ class Wire:
     def _check(self, flags: int, size: int) -> None:
         """Raise `ZmtpError` for a frame that is not allowed."""
         if flags > LONG | COMMAND or (flags & COMMAND and flags & MORE):
-            raise ZmtpError(f"a frame with flags {flags:#x}")
+            raise ZmtpError(f"invalid frame flags {flags:#x}")
         if flags & COMMAND:
             if size > COMMAND_BYTES_MAX:
-                raise ZmtpError(f"a command of {size} bytes")
+                raise ZmtpError(f"command too large: {size} bytes")
         elif not self.ready:
-            raise ZmtpError("a message before READY")
+            raise ZmtpError("received a message before READY")
         elif size > self._message_bytes_max:
-            raise ZmtpError(f"a message of {size} bytes")
+            raise ZmtpError(f"message too large: {size} bytes")
 
     def _be_known(self, beginning: bytes) -> None:
         if self._knows is None or not self._knows(beginning):
-            raise ZmtpError("a large message from a stranger")
+            raise ZmtpError("oversized message from an unknown sender")
         self._unasked_bytes_max = self._message_bytes_max
 
     @staticmethod
     def _check_signature(data: bytes) -> None:
         # Old versions use the eight bytes in between as a length.
         if data[:1] != b"\xff"[: len(data)] or data[9:10] not in (b"", b"\x7f"):
-            raise ZmtpError("not ZeroMQ")
+            raise ZmtpError("not ZeroMQ: invalid greeting signature")
 
     def _greet(self, data: bytes) -> None:
         self._check_signature(data)
         if data[10] < 3:
-            raise ZmtpError(f"ZMTP {data[10]}, and this is 3")
+            raise ZmtpError(f"unsupported ZMTP version {data[10]}; expected 3")
         if data[_MECHANISM].rstrip(b"\0") != b"NULL":
-            raise ZmtpError("a mechanism other than NULL")
+            raise ZmtpError("unsupported security mechanism; expected NULL")
         self._greeted = True
 
     def _command(self, body: bytes) -> None:
@@ -287,15 +287,15 @@ class Wire:
 
     def _be_ready(self, body: bytes) -> None:
         if not body.startswith(_READY):
-            raise ZmtpError("another command before READY")
+            raise ZmtpError("received another command before READY")
         properties = _properties(body[len(_READY) :])
         if properties.get(b"socket-type") not in self._types:
-            raise ZmtpError("a socket of another type")
+            raise ZmtpError("incompatible socket type")
         self.identity = properties.get(b"identity", b"")
         self.proof = properties.get(b"proof", b"")
         # ZeroMQ reserves identities that start with a zero byte.
         if len(self.identity) > IDENTITY_BYTES_MAX or self.identity[:1] == b"\0":
-            raise ZmtpError("an identity that nobody may have")
+            raise ZmtpError("invalid identity: too long or reserved")
         self.ready = True
 
 
@@ -307,7 +307,7 @@ def _properties(data: bytes) -> dict[bytes, bytes]:
         start = name_end + 4
         stop = start + int.from_bytes(data[name_end:start], "big")
         if stop > len(data):
-            raise ZmtpError("properties that end too early")
+            raise ZmtpError("truncated READY properties")
         found[data[place + 1 : name_end].lower()] = data[start:stop]
         place = stop
     return found
