@@ -207,8 +207,8 @@ class Channel(StdChannel):
             self._broker.revoke_tasks(ids, timeout=REVOKE_TIMEOUT_S)
         except RaftMQError as error:
             logger.error(
-                "revoked %s at the workers, but could not remove the waiting messages from the "
-                "broker; revoke again: %s",
+                "revoked %s on the workers, but could not remove the queued messages from the "
+                "broker; repeat the revocation: %s",
                 f"task {ids[0]}" if len(ids) == 1 else f"{len(ids)} tasks",
                 error,
             )
@@ -261,7 +261,7 @@ class Channel(StdChannel):
         if type not in EXCHANGE_TYPES and not passive:
             kinds = ", ".join(sorted(EXCHANGE_TYPES))
             raise BrokerRefused(
-                f"exchange {exchange!r}: RaftMQ has no exchanges of type {type!r}, only {kinds}",
+                f"exchange {exchange!r}: unsupported exchange type {type!r}; use one of {kinds}",
                 Code.NOT_IMPLEMENTED,
             )
         self._ask(
@@ -434,7 +434,7 @@ class Channel(StdChannel):
         arguments = dict(arguments or {})
         priority = plain(arguments.pop("x-priority", 0))
         if type(priority) is not int or abs(priority) > CONSUMER_PRIORITY_MAX:
-            text = f"argument 'x-priority' must be a whole number of 32 bits, not {priority!r}"
+            text = f"argument 'x-priority' must be a 32-bit integer, not {priority!r}"
             raise refusal(text, Code.PRECONDITION_FAILED)
         self._open().has_consumed = True
         self._consumers[tag] = self._ask(

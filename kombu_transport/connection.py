@@ -231,7 +231,7 @@ class Connection:
             self._ahead.flush(timeout)
         except RaftMQError as error:
             self.forget_declared()  # the queue may have been deleted
-            text = f"a message published without waiting was not confirmed: {error}"
+            text = f"an asynchronously published message was not confirmed: {error}"
             # Kombu retries the publish that raises this error, but not the one that failed.
             logger.error("%s", text)
             raise PublishFailed(text) from error
@@ -297,7 +297,7 @@ class Connection:
             return
         if self._pid == os.getpid() and self.unconfirmed:
             logger.error(
-                "%d messages may be lost: they were published without waiting, and the "
+                "%d messages may be lost: they were published asynchronously, and the "
                 "connection was dropped before the broker confirmed them",
                 self.unconfirmed,
             )

@@ -59,4 +59,4 @@ def declare_for_worker(instance: Any, **_: Any) -> None:
             except NotFound:
                 declare_queues(connection, queues)
     except (AMQPError, KombuError, RaftMQError, OSError) as error:
-        log.debug("the worker declares its queues one by one: %s", error)
+        log.debug("falling back to sequential queue declaration: %s", error)

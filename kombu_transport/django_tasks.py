@@ -178,7 +178,7 @@ def task_of(record: TaskRecord) -> Any:
     """Return the Django task for a record, with the options that it was enqueued with."""
     task = import_string(record.task)
     if not isinstance(task, Task):
-        raise ImproperlyConfigured(f"{record.task} is no task of Django")
+        raise ImproperlyConfigured(f"{record.task} is not a Django task")
     return task.using(
         priority=record.priority,
         queue_name=record.queue_name,

@@ -41,7 +41,7 @@ def envelope_priority(properties: dict[str, Any]) -> int:
     """Return the priority clamped to 0-9. Raises channel error 406 if it is not an integer."""
     priority: int = properties.get("priority") or 0
     if type(priority) is not int and type(priority := plain(priority)) is not int:
-        text = f"priority must be a whole number, not {priority!r}"
+        text = f"priority must be an integer, not {priority!r}"
         raise refusal(text, Code.PRECONDITION_FAILED)
     return priority if 0 <= priority <= PRIORITY_MAX else min(max(priority, 0), PRIORITY_MAX)
 

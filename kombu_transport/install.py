@@ -68,7 +68,7 @@ PATCHES: Final = (
         Moment.FIRST_APP,
         "celery.canvas:group._apply_tasks",
         "publishing.celery_wrappers:publishing_in_batch",
-        "Publish a group in one batch, instead of waiting for one commit for each task.",
+        "Publish a group as one batch instead of waiting for a commit per task.",
     ),
     Patch(
         Moment.COMMAND_LINE,
@@ -81,7 +81,7 @@ PATCHES: Final = (
         Moment.CANCELLATION,
         "celery.worker.control:Panel.data.revoke",
         "worker.cancellation:noting_revocations",
-        "A running task must see that it was revoked.",
+        "A running task must be able to detect that it was revoked.",
     ),
     *(
         Patch(
@@ -113,7 +113,7 @@ PATCHES: Final = (
             Moment.WORKER,
             f"celery.app.task:Task.{method}",
             "worker.follow_ups:requeuing_if_unsent",
-            "A task must not fail because the broker cannot accept its next message for a while.",
+            "A task must not fail because the broker temporarily cannot accept its next message.",
         )
         for method in ("retry", "on_replace")
     ),
@@ -121,7 +121,7 @@ PATCHES: Final = (
         Moment.WORKER,
         "app:amqp._retry_publish",
         "worker.follow_ups:retrying_until_sent",
-        "The same for callbacks and the next task of a chain.",
+        "Callbacks and the next task of a chain must survive a temporary broker outage.",
         versions="since 5.7",
     ),
     Patch(
@@ -134,7 +134,7 @@ PATCHES: Final = (
         Moment.WORKER,
         "celery.backends.base:Backend.mark_as_failure",
         "worker.workflows:failing_rest_of_chain",
-        "Groups, chords and the followers of an ignored result would stay pending after a failure.",
+        "After a failure, groups, chords and tasks after an ignored result would stay pending.",
     ),
     Patch(
         Moment.WORKER,
@@ -307,4 +307,4 @@ class _InstallingLoader(SourceFileLoader):
         try:
             install_for_apps()
         except Exception:  # must not break an application that uses another broker
-            logger.exception("cannot extend Celery for RaftMQ")
+            logger.exception("cannot install RaftMQ's Celery extensions")

@@ -304,7 +304,7 @@ def encode_message(
         try:
             payload = encode_content(message)
         except UNENCODABLE as error:
-            raise Unsendable(f"{_unencodable(message)} is not plain data: {error}") from error
+            raise Unsendable(f"{_unencodable(message)} cannot be serialized: {error}") from error
     options = envelope_options(properties, message.headers, eta_lead_ms)
     return envelope_priority(properties), options, payload
 

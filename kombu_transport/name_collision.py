@@ -27,7 +27,7 @@ def collision_message() -> str | None:
         return None
     path = next(iter(spec.submodule_search_locations or ()), spec.origin)
     return (
-        f"{path} hides RaftMQ's own package 'broker'. To use RaftMQ, rename it (for example to "
+        f"{path} shadows RaftMQ's 'broker' package. To use RaftMQ, rename it (for example to "
         "'app_broker') or move it into your application's package, and update your imports"
     )
 

@@ -103,8 +103,8 @@ def parse(options: Mapping[str, Any] | None) -> Options:
 def _warn_if_mistyped(name: str) -> None:
     if name in _OF_REDIS_PRIORITIES:
         logger.warning(
-            "the transport option %r is for Redis, where priority 0 is the most urgent. With "
-            "RaftMQ 9 is: reverse the priorities of your tasks, and remove the option",
+            "the transport option %r is for Redis, where 0 is the highest priority. In "
+            "RaftMQ, 9 is the highest: reverse your task priorities and remove the option",
             name,
         )
     typed = name.lower().replace("-", "_")
@@ -137,7 +137,7 @@ def encrypted(address: Address, wish: object) -> Address:
             if _is_off(value):
                 raise ConfigError(
                     f"ssl (in Celery: broker_use_ssl): {name} is {_CHECKS[key]}, but RaftMQ always "
-                    f"checks certificates: remove it, and set the CA's file with ca_certs, or "
+                    f"verifies certificates: remove it, and set the CA file with ca_certs or "
                     f"with ?ca=FILE in the URL"
                 )
         elif key in _FILES:

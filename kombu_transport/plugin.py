@@ -140,15 +140,15 @@ def _seconds(ctx: click.Context, param: click.Parameter, value: str | None) -> f
         raise click.BadParameter(f"{value!r} is {error}", ctx, param) from error
 
 
-as_json = click.option("--json", "as_json", is_flag=True, cls=CeleryOption, help="For programs.")
+as_json = click.option("--json", "as_json", is_flag=True, cls=CeleryOption, help="Output JSON.")
 queues_option = click.option(
     "-Q",
     "--queues",
     type=COMMA_SEPARATED_LIST,
     cls=CeleryOption,
     help=(
-        "Queues to search, separated by commas. [default: all queues of the virtual host "
-        "that are not exclusive]"
+        "Comma-separated list of queues to search. [default: all non-exclusive queues "
+        "in the virtual host]"
     ),
 )
 limit_option = click.option(
@@ -158,7 +158,7 @@ limit_option = click.option(
     default=50,
     show_default=True,
     cls=CeleryOption,
-    help="How many messages to show.",
+    help="Maximum number of messages to show.",
 )
 older_option = click.option(
     "--older-than",
@@ -167,9 +167,7 @@ older_option = click.option(
     cls=CeleryOption,
     help="Only messages older than this, for example 90s, 15m, 2h or 1d.",
 )
-task_option = click.option(
-    "--task", cls=CeleryOption, help="Only messages of the task with this name."
-)
+task_option = click.option("--task", cls=CeleryOption, help="Only messages with this task name.")
 
 
 @_command(name="status")
@@ -200,12 +198,12 @@ def status(client: Client, as_json: bool, **_: Any) -> None:
         return
     state = "ready" if seen["ready"] else f"not ready: {seen['reason']}"
     click.echo(f"cluster {seen['cluster']!r}, version {seen['version']}: {state}")
-    nodes = [f"{n['node']}{'' if n['connected'] else ' (silent)'}" for n in shown["nodes"]]
+    nodes = [f"{n['node']}{'' if n['connected'] else ' (unreachable)'}" for n in shown["nodes"]]
     click.echo(f"nodes: {', '.join(sorted(nodes))}   sessions: {len(seen['sessions'])}")
     leaders = [f"{s['shard']}: {s['leader'] or 'none'}" for s in shown["shards"]]
     click.echo(f"leaders by shard: {', '.join(leaders)}\n")
     if not workers:
-        click.echo("no worker is connected")
+        click.echo("no workers are connected")
         return
     names = ("worker", "pool", "slots", "free", "running", "reserved", "prefetch", "node")
     click.echo(table(names, [[one.get(name) for name in names] for one in workers]))
@@ -255,10 +253,10 @@ def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) ->
     default="ready",
     show_default=True,
     cls=CeleryOption,
-    help="State of the messages; parked means dead.",
+    help="Message state to show. Parked messages are dead letters kept in their queue.",
 )
 @task_option
-@click.option("--task-id", cls=CeleryOption, help="Only messages of the task with this id.")
+@click.option("--task-id", cls=CeleryOption, help="Only messages with this task id.")
 @older_option
 @limit_option
 @as_json
@@ -358,12 +356,12 @@ def dead(
             m.queue if m.state == "parked" else str(m.deaths[0].get("queue", "")),
             _arguments(m),
         ),
-        "there are no dead messages",
+        "there are no dead letters",
     )
 
 
 @_command(name="purge")
-@click.option("--task", required=True, cls=CeleryOption, help="The task's name.")
+@click.option("--task", required=True, cls=CeleryOption, help="Name of the task to remove.")
 @queues_option
 @click.option(
     "--state",
@@ -373,7 +371,7 @@ def dead(
     default=("ready", "scheduled"),
     show_default=True,
     cls=CeleryOption,
-    help="State of the messages; can be given several times.",
+    help="Message state to remove. Can be repeated.",
 )
 @older_option
 @click.option(
@@ -402,16 +400,16 @@ def purge(
                 found.setdefault(message.queue, []).append(message.id)
     total = sum(map(len, found.values()))
     asks = total and not (dry_run or force)
-    if asks and not click.confirm(f"Remove {total} messages of {task}?", err=True):
+    if asks and not click.confirm(f"Remove {total} messages for task {task}?", err=True):
         raise click.ClickException("nothing was changed")
     removed = {} if dry_run else {name: _remove(client, name, ids) for name, ids in found.items()}
     if as_json:
         counts = {name: len(ids) for name, ids in found.items()}
         _print_json({"task": task, "found": counts, "removed": removed, "dry_run": dry_run})
     elif dry_run:
-        click.echo(f"{total} messages of {task} would be removed")
+        click.echo(f"{total} messages for task {task} would be removed")
     else:
-        click.echo(f"{sum(removed.values())} messages of {task} removed")
+        click.echo(f"{sum(removed.values())} messages for task {task} removed")
 
 
 # --- broker requests ----------------------------------------------------------------------

@@ -75,15 +75,15 @@ def _transport() -> str | type:
 
 def _no_broker() -> str:
     """Raise a helpful error. Kombu calls this for an http:// or https:// broker URL."""
-    problem = "http:// is not the URL of a broker"
+    problem = "http:// is not a broker URL scheme"
     if collision_message() is not None:
         raise ValueError(problem)
 
     from broker.errors import ConfigError
 
     raise ConfigError(
-        f"{problem}. For RaftMQ write raftmq://HOST//, or raftmqs://HOST// "
-        "with TLS: programs connect to port 7650, not to the port for HTTP"
+        f"{problem}. For RaftMQ, use raftmq://HOST//, or raftmqs://HOST// "
+        "for TLS. Clients connect to port 7650, not to the HTTP port"
     )
 
 

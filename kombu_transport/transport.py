@@ -59,7 +59,7 @@ class _Failures:
         now = time.monotonic()
         if self._count > 1 and now - self._said >= WARN_AGAIN_S:
             self._said = now
-            logger.warning("the broker still cannot be reached, trying again: %s", error)
+            logger.warning("the broker is still unreachable, retrying: %s", error)
 
     def end(self) -> None:
         """Reset the count after a successful connection."""

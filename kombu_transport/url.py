@@ -96,14 +96,14 @@ def warn_of_vhost(vhost: str) -> None:
     """Warn if the virtual host looks like a Redis database number or a misplaced node list."""
     if vhost.isdecimal() and len(vhost) <= 2:
         logger.warning(
-            "the URL names the virtual host %r. RaftMQ has no numbered databases: for the default "
-            "virtual host end the URL with // (%s://HOST//)",
+            "the URL selects virtual host %r. RaftMQ has no numbered databases; for the default "
+            "virtual host, end the URL with // (%s://HOST//)",
             vhost,
             SCHEME,
         )
     elif "," in vhost:
         logger.warning(
-            "the URL names the virtual host %r, with a comma. Several nodes belong before the "
+            "the URL selects virtual host %r, which contains a comma. List all nodes before the "
             "path: %s://HOST1,HOST2//",
             vhost,
             SCHEME,

@@ -119,7 +119,7 @@ def _check_fields(operation: ResultOperation, config: Config) -> None:
     plans.refuse_if(plans.number_fault(operation, BOUNDS))
     value = getattr(operation, "value", b"")
     if len(value) > config.body_bytes_max:
-        text = f"a value of {len(value)} bytes; the limit is {config.body_bytes_max}"
+        text = f"the value is {len(value)} bytes; the limit is {config.body_bytes_max}"
         raise plans.OperationRefused(Code.CONTENT_TOO_LARGE, f"{text} (body_bytes_max)")
 
 

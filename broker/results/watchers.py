@@ -68,10 +68,10 @@ class Watchers:
         for key, digest in keys:
             if (shard, digest) not in mine:
                 if len(mine) >= limits.watched_per_session_max:
-                    text = f"the session waits for {len(mine)} results at this node"
+                    text = f"the session is waiting for {len(mine)} results on this node"
                     return _full(f"{text}, which is the limit (watched_per_session_max)")
                 if self._count >= limits.watched_max:
-                    text = f"clients wait for {self._count} results at this node"
+                    text = f"clients are waiting for {self._count} results on this node"
                     return _full(f"{text}, which is the limit (watched_max)")
                 mine[shard, digest] = None
                 self._count += 1

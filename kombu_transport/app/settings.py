@@ -90,7 +90,7 @@ def _apply_defaults(conf: Any, defaults: dict[str, Any]) -> None:
 def _warn_if_replaced(name: str, before: object, safe: object) -> None:
     if before is not _UNSET and before != safe:
         logger.warning(
-            "safe_defaults changes %s from %r to %r. To keep your value, set it after the call.",
+            "safe_defaults changed %s from %r to %r. To keep your value, set it after the call.",
             name,
             before,
             safe,

@@ -155,7 +155,7 @@ def _put_back(task: Any, why: str) -> NoReturn:
         raise Reject(
             f"this task must wait, but cannot be published again: {error}", requeue=True
         ) from error
-    logger.info("Task %s[%s] tries again in %g s: %s", task.name, request.id, pause, why)
+    logger.info("Task %s[%s] will try again in %g s: %s", task.name, request.id, pause, why)
     raise Ignore(why)
 
 
@@ -337,7 +337,7 @@ def _check(kind: type[SingletonTask]) -> None:
     names = isinstance(key, list | tuple) and all(isinstance(one, str) for one in key)
     if not (key is None or isinstance(key, str) or callable(key) or names):
         raise ConfigError(
-            f"singleton_key is {key!r}; it must be names of arguments, a function, or None"
+            f"singleton_key is {key!r}; it must be argument names, a function or None"
         )
     if kind.singleton_on_running not in ON_RUNNING:
         known = ", ".join(ON_RUNNING)
@@ -346,7 +346,7 @@ def _check(kind: type[SingletonTask]) -> None:
         )
     limit: object = kind.singleton_limit
     if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
-        raise ConfigError(f"singleton_limit is {limit!r}; it must be a whole number, 1 or more")
+        raise ConfigError(f"singleton_limit is {limit!r}; it must be an integer of at least 1")
     for name, low in (
         ("singleton_wait", 0.0),
         ("singleton_countdown", 0.1),
@@ -356,5 +356,5 @@ def _check(kind: type[SingletonTask]) -> None:
         value: object = getattr(kind, name)
         if isinstance(value, bool) or not isinstance(value, int | float) or not value >= low:
             raise ConfigError(
-                f"{name} is {value!r}; it must be a number of seconds, {low:g} or more"
+                f"{name} is {value!r}; it must be a number of seconds, at least {low:g}"
             )

@@ -19,5 +19,5 @@ def is_raftmq_app(app: Any) -> bool:
         return True
     if re.match(r"raftmqs?:/(?!/)", str(connection.hostname)):
         # Kombu would treat the whole string as a RabbitMQ host name.
-        logger.error("the broker's URL needs two slashes after the colon: raftmq://HOST//")
+        logger.error("the broker URL needs two slashes after the colon: raftmq://HOST//")
     return False

@@ -73,7 +73,7 @@ class BeatElection:
             if state is LockState.JEOPARDY:
                 return BeatState.UNSURE
             logger.warning(
-                "beat: on standby, because this scheduler lost its lock (token %d)",
+                "beat: on standby after losing the scheduler lock (token %d)",
                 self._leadership.token,
             )
             self._leadership = None
@@ -85,7 +85,7 @@ class BeatElection:
             return BeatState.STANDBY
         self._seen = ""
         logger.warning(
-            "beat: active, because this scheduler has the lock (token %d)", self._leadership.token
+            "beat: active after acquiring the scheduler lock (token %d)", self._leadership.token
         )
         return BeatState.ELECTED
 
@@ -110,7 +110,5 @@ class BeatElection:
         with suppress(Unavailable):
             leader = election.leader() or ""
             if leader != self._seen:
-                logger.warning(
-                    "beat: on standby, because %s is active", leader or "another scheduler"
-                )
+                logger.warning("beat: on standby while %s is active", leader or "another scheduler")
                 self._seen = leader

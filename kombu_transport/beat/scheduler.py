@@ -125,7 +125,7 @@ class RaftMQScheduler(Scheduler):
         except AccessRefused:
             raise  # retrying cannot succeed, so let the process exit
         except (Unavailable, Refused, OperationalError, OSError) as error:
-            logger.error("beat: cannot send due tasks, trying again in %g s: %s", PAUSE_S, error)
+            logger.error("beat: cannot send due tasks, retrying in %g s: %s", PAUSE_S, error)
             self._disconnect()
             return PAUSE_S
 
@@ -136,8 +136,8 @@ class RaftMQScheduler(Scheduler):
                 self.records.settle(self.duties.client)
             except RaftMQError as error:
                 logger.warning(
-                    "beat: cannot save when the last task was sent, so the next scheduler may "
-                    "send it again: %s",
+                    "beat: cannot save the last run time, so the next scheduler may "
+                    "resend the task: %s",
                     error,
                 )
         self.duties.end()
@@ -256,8 +256,8 @@ class RaftMQScheduler(Scheduler):
         late = (now - due).total_seconds()
         if deadline is not None and isinstance(entry.schedule, crontab) and late > deadline:
             logger.warning(
-                "beat: %s is not sent, because it was due %d s ago and "
-                "beat_cron_starting_deadline is over",
+                "beat: skipping %s because it was due %d s ago, which exceeds "
+                "beat_cron_starting_deadline",
                 entry.name,
                 late,
             )
@@ -307,7 +307,7 @@ class RaftMQScheduler(Scheduler):
             return Firing(name_of(getattr(outcome, "id", None)), sent_us)
         if isinstance(outcome, self._transient_errors()):
             raise OperationalError(f"cannot send {entry.name}: {outcome}") from outcome
-        logger.error("beat: cannot send %s; this run is skipped", entry.name)
+        logger.error("beat: cannot send %s; skipping this run", entry.name)
         return Firing(fault=cut(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))
 
     def _transient_errors(self) -> tuple[type[Exception], ...]:

@@ -61,7 +61,7 @@ class Limit:
         """Release the lock and return the `LockLost` error to raise to its owner."""
         self.end()
         name, domain = self._hold.name, self._hold.domain
-        text = f"the lock {name!r} was released after its timeout: others may hold it now"
+        text = f"the lock {name!r} timed out and was released; another process may now hold it"
         return LockLost(text, name=name, domain=domain, token=self._token)
 
     def _started(self) -> Timer:
@@ -173,7 +173,7 @@ class CacheLock:
     def __enter__(self) -> CacheLock:
         """Acquire the lock, or raise `LockTimeout` if it is busy."""
         if not self.acquire():
-            raise LockTimeout(f"the lock {self.name!r} is taken")
+            raise LockTimeout(f"the lock {self.name!r} is already held")
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -33,7 +33,7 @@ def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
     if not IS_FOLLOW_UP.get():
         return send()
     connection, lost = producer.connection, 0
-    wait = SpaceWait("the next message of a task")
+    wait = SpaceWait("a follow-up message")
     while True:
         try:
             return send()

@@ -51,7 +51,7 @@ def revoked_tasks(message: Content) -> list[str]:
         control = loads(message.body, kind, encoding, accept={kind})
     except (KombuError, ValueError, TypeError) as error:
         logger.warning(
-            "cannot read a control message; if it revokes tasks, their waiting messages stay in "
+            "cannot decode a control message; if it revokes tasks, their queued messages stay in "
             "the broker: %s",
             error,
         )

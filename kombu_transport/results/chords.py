@@ -198,7 +198,7 @@ class Chords:
         try:
             values = self._header_values(group_id, key, body, gaps)
         except ChordError as error:
-            logger.exception("chord %r: a task of its header failed", group_id)
+            logger.exception("chord %r: a header task failed", group_id)
             self.chord_error_from_stack(body, error)
         except Exception as error:
             logger.exception("chord %r: cannot collect the results of its header", group_id)
@@ -243,7 +243,7 @@ class Chords:
             parts, missing = ChordRepair(self, group_id).prepare(body, parts, self._chord_ttl())
             gaps += missing
         except Exception:  # for example a full store; the chord must still fail with its own error
-            logger.exception("chord %r: retrying its failed parts will not complete it", group_id)
+            logger.exception("chord %r: cannot prepare for retries of its failed parts", group_id)
         return parts
 
     def _unpacked(self, part: bytes) -> Any:

@@ -223,9 +223,9 @@ class ThreadDrainer(Drainer):
             if ends_with_program():
                 # The process is exiting, so do not open a new session or report the error.
                 time.sleep(DAY_S if ends is None else max(0.0, ends - now))
-                raise TimeoutError("the program is ending")
+                raise TimeoutError("the process is exiting")
             if ends is not None and now >= ends:
-                raise TimeoutError("no result in time")
+                raise TimeoutError("timed out waiting for a result")
             until = ticks if ends is None else min(ticks, ends)
             try:
                 self._step(p, max(0.0, until - now), None if ends is None else ends - now)
@@ -468,7 +468,7 @@ class ResultConsumer(BaseResultConsumer):
                 raise ResultsUnavailable(f"cannot receive results: {error}") from error
             # This is Celery's shared drainer greenlet. Before Celery 5.7, an error would kill it.
             if not is_over():
-                logger.error("cannot receive results: %s; trying again in %g s", error, AGAIN_S)
+                logger.error("cannot receive results: %s; retrying in %g s", error, AGAIN_S)
             time.sleep(AGAIN_S)
             raise TimeoutError("no result") from error
 

@@ -42,7 +42,7 @@ class SpaceWait:
         """Sleep until the next attempt and return True, or return False if the time is up."""
         if self._deadline is None:
             self._deadline = time.monotonic() + SPACE_WAIT_S
-            logger.error("%s waits for free space: %s", self._what, error)
+            logger.error("%s is waiting for free space: %s", self._what, error)
         elif time.monotonic() >= self._deadline:
             return False
         time.sleep(SPACE_RETRY_S)
@@ -74,7 +74,5 @@ def pause_s(
     pause = float(min(step, policy["interval_max"]))
     if lost <= LOGGED or not lost % 60:
         of_all = "" if tries is None else f" of {tries}"
-        logger.error(
-            "cannot reach %s: %s; attempt %d%s is in %g s", what, error, lost, of_all, pause
-        )
+        logger.error("cannot reach %s: %s; retry %d%s in %g s", what, error, lost, of_all, pause)
     return pause

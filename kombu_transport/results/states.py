@@ -76,4 +76,4 @@ class Listener:
 
 def refused(error: Refused) -> BackendStoreError:
     """Convert a broker rejection to Celery's `BackendStoreError`."""
-    return BackendStoreError(f"the result backend refused the operation: {error}")
+    return BackendStoreError(f"the result backend rejected the operation: {error}")

@@ -266,7 +266,7 @@ class Unconfirmed:
             try:
                 work()
             except Exception:
-                logger.exception("cannot finish the work for a result")
+                logger.exception("error in the follow-up work for a result")
             finally:
                 self._finish(sent)
 
@@ -298,7 +298,7 @@ class Unconfirmed:
             # The remaining operations have waited just as long, so give up on them too.
             while self._lost:
                 lost = self._lost.popleft()
-                logger.critical("a result is lost: %s: %s", lost.key, error)
+                logger.critical("a result was lost: %s: %s", lost.key, error)
                 self._finish(lost)
         except BackendStoreError as error:
             if isinstance(error.__cause__, StorageFull):

@@ -92,7 +92,7 @@ class TaskConsumer(Consumer):
         try:
             request = request_to_finalize(message)
         except Exception:  # from a custom request class; it would crash each worker in turn
-            logger.exception("Cannot finalize task %s, so it is discarded", message.headers["id"])
+            logger.exception("Cannot finalize task %s; discarding it", message.headers["id"])
             return message.finish()
         return lifecycle.finalizer.finalize(request, reason)
 

@@ -58,7 +58,9 @@ def keep(app: Any, message: Any) -> None:
         publish_dead_letter(app, message)
     except (KombuError, AMQPError, OSError) as error:
         task, id = message.headers.get("task"), message.headers.get("id")
-        logger.error("cannot keep the failed task %s[%s] in %s: %s", task, id, FAILED_TASKS, error)
+        logger.error(
+            "cannot dead-letter failed task %s[%s] to %s: %s", task, id, FAILED_TASKS, error
+        )
 
 
 def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED) -> None:

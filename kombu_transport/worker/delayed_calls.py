@@ -39,7 +39,7 @@ class DelayedCalls:
             try:
                 call()
             except Exception:  # the remaining calls must still run
-                logger.exception("A delayed call has failed")
+                logger.exception("A delayed call failed")
 
     def _next(self) -> Callable[[], object] | None:
         with self._changed:

@@ -61,7 +61,7 @@ def check_own_result(job: Finalization) -> Action:
             return Action.SETTLE
         meta = own_result(request)  # the retry may have finished in the meantime
     if meta is not None and meta["status"] in states.READY_STATES:
-        logger.info("Task %s[%s] had finished as %s", request.name, request.id, meta["status"])
+        logger.info("Task %s[%s] already finished as %s", request.name, request.id, meta["status"])
         outcome = EndState[meta["status"]]
         if not message.delivery.end:
             record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
@@ -107,7 +107,7 @@ def check_worker_lost(job: Finalization) -> Action:
     request, message = job.request, job.request.message
     for running in tuple(worker_state.active_requests):
         if isinstance(running.message, Message) and running.message.came_again_as(message):
-            logger.info("Task %s[%s] still runs in this worker", request.name, request.id)
+            logger.info("Task %s[%s] is still running in this worker", request.name, request.id)
             running.message.continue_as(message)
             return Action.NOTHING
     for run_id, outcome in tuple(message.lifecycle.recent_runs):
@@ -118,7 +118,7 @@ def check_worker_lost(job: Finalization) -> Action:
         return action
     sessions = message.client.inspect("sessions")
     if any(reports_run(each["info"], message) for each in sessions if each["connected"]):
-        logger.info("Task %s[%s] still runs in another worker", request.name, request.id)
+        logger.info("Task %s[%s] is still running in another worker", request.name, request.id)
         return Action.PASS_ON
     if _retries_if_lost(request) and request._retry_worker_lost(
         job.result, exception_info(job.result)

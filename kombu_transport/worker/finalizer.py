@@ -281,7 +281,9 @@ def _announce(job: Finalization, reason: Reason) -> None:
 
 
 def _why(job: Finalization) -> str:
-    return "it has the result of another call" if job.state == states.SUCCESS else repr(job.result)
+    return (
+        "result copied from the original call" if job.state == states.SUCCESS else repr(job.result)
+    )
 
 
 def _send_failure(request: Any, error: BaseException) -> None:

@@ -46,7 +46,7 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
                 try:
                     send_follow_up(self.app, call_errbacks, self, request, *args, **options)
                 except Exception:
-                    logger.exception("An errback of task %s has failed", request.id)
+                    logger.exception("An errback of task %s failed", request.id)
         finally:
             request.errbacks = errbacks
 

@@ -21,8 +21,8 @@ class KeepFailedTasks(bootsteps.StartStopStep):
         super().__init__(parent, **options)
         if FAILED_TASKS in parent.app.amqp.queues.consume_from:
             raise ConfigError(
-                f"no worker may consume from {FAILED_TASKS}, which has the tasks that failed: to "
-                f"run them again, use `raftmq queue redrive {FAILED_TASKS}`"
+                f"workers must not consume from {FAILED_TASKS}, which stores failed tasks: to "
+                f"retry them, use `raftmq queue redrive {FAILED_TASKS}`"
             )
         parent.app.raftmq_keeps_failed = True
         extend_requests(parent.app)

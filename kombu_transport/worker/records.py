@@ -95,7 +95,7 @@ def record_run(
             end.error = name_of(error_name) or end.error
         delivery.end = encode_end(end)
     except Exception:  # from application objects; Celery must still settle the message
-        logger.exception("Cannot make the record of task %s", request.id)
+        logger.exception("Cannot build the history record for task %s", request.id)
         end = end_of(request.request_dict, state, delivery.message.sent_ms)
         delivery.end = encode_end(end)
 

@@ -56,13 +56,13 @@ def add_worker_options(worker: Any) -> None:
             ["--raftmq-report"],
             is_flag=True,
             default=None,
-            help="Has no effect: each worker reports its slots and running tasks to the broker.",
+            help="Has no effect. Workers always report their slots and running tasks.",
             help_group="RaftMQ",
         ),
         CeleryOption(
             ["--raftmq-ready-file"],
             metavar="PATH",
-            help=("Touch this file while the worker consumes; remove it when the worker stops."),
+            help=("Readiness file to touch while the worker is consuming. Removed on shutdown."),
             help_group="RaftMQ",
         ),
     ]
@@ -81,7 +81,7 @@ def report_worker(app: Any, *, ready_file: str | None = None, interval: float = 
         ValueError: `interval` is not positive.
     """
     if interval <= 0:
-        raise ValueError(f"interval must be more than 0 seconds, not {interval!r}")
+        raise ValueError(f"interval must be greater than 0 seconds, not {interval!r}")
 
     class Configured(Report):
         file = ready_file

@@ -74,7 +74,7 @@ class TrackedRequest(Request):
                 message.begin()
             elif not message.begin_before_running():
                 worker_state.task_ready(self)
-                logger.info("Task %s[%s] was requeued with the lost connection", self.name, self.id)
+                logger.info("Task %s[%s] was requeued after a connection loss", self.name, self.id)
                 # the only way to stop the pool from running the task
                 raise TaskRevokedError(self.id)
             if lifecycle.runs_in_process and message.delivery.message.count > 1:
@@ -175,7 +175,9 @@ class TrackedRequest(Request):
     def _hold(self, seconds: float) -> None:
         assert self.lifecycle is not None
         worker_state.task_ready(self)
-        logger.info("Task %s[%s] holds its key for %g s", self.name, self.id, seconds)
+        logger.info(
+            "Task %s[%s] put its fairness key on hold for %g s", self.name, self.id, seconds
+        )
         self.lifecycle.crashes.uncount_run(self.message)
         self.message.hold(seconds)
         self.acknowledged = True

@@ -76,5 +76,5 @@ def attach() -> bool:
         with open(path, "r+b") as file:
             current = WorkerMemory(mmap.mmap(file.fileno(), _SIZE))
     except OSError as error:
-        logger.warning("tasks in this process cannot see revocations: %s", error)
+        logger.warning("tasks in this process cannot detect revocations: %s", error)
     return True

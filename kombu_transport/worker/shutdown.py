@@ -54,7 +54,9 @@ def end_if_told() -> None:
         state.maybe_shutdown()
     except SystemExit:
         if threading.current_thread() is not threading.main_thread():
-            raise IrrecoverableConnectionError("no node answers, and the worker ends") from None
+            raise IrrecoverableConnectionError(
+                "the broker is unreachable and the worker is shutting down"
+            ) from None
         if not _End.has_begun:
             _End.has_begun = True
             raise
