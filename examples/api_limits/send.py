@@ -47,7 +47,7 @@ def main() -> None:
             bank.handle_request()
     for account, times in paid.items():
         print(f"{account}: {len(times)} payments, the last after {times[-1] - began:.0f} s")
-    print(f"refused as too fast: {refused['too fast']}, as locked: {refused['locked']}")
+    print(f"rejected: {refused['too fast']} over the rate limit, {refused['locked']} while locked")
 
 
 if __name__ == "__main__":

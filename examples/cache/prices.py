@@ -44,7 +44,7 @@ def main() -> None:
         for price in (4.2, 4.5):
             prices.put("tea", price, ttl=3600.0)
             here.send("tea")
-            print(f"the office says {price}, the shop {here.recv()}")
+            print(f"the office set {price}, the shop read {here.recv()}")
 
         begun = time.perf_counter()
         for _ in range(READS):
@@ -58,7 +58,7 @@ def main() -> None:
 
         @prices.memoize(ttl=60.0, key="article", name="label")
         def label(article: str, printer: object) -> str:
-            print(f"makes a label for {article}")
+            print(f"creating a label for {article}")
             return f"{article}: {prices.get(article)}"
 
         print(label("tea", None))

@@ -29,7 +29,7 @@ region.configure(
 @region.cache_on_arguments()
 def report(month: str) -> str:
     time.sleep(0.5)
-    return f"{month}, made at {time.time()} by {os.getpid()}"
+    return f"{month}, computed at {time.time()} by {os.getpid()}"
 
 
 def main() -> None:
@@ -40,9 +40,9 @@ def main() -> None:
     words = [sys.executable, __file__, "May"]
     others = [subprocess.Popen(words, stdout=subprocess.PIPE, text=True) for _ in range(3)]
     reports = {report("May"), *(other.communicate()[0].strip() for other in others)}
-    print(f"4 processes have {len(reports)} report")
+    print(f"4 processes computed {len(reports)} report")
     region.invalidate()
-    print("and a new one" if report("May") not in reports else "and the old one")
+    print("recomputed after invalidation" if report("May") not in reports else "still cached")
 
 
 if __name__ == "__main__":

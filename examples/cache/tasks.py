@@ -27,7 +27,7 @@ prices = app_cache(app, "example orders")
 @prices.memoize(ttl=300.0)
 def price(article: str) -> int:
     """Simulate a slow price lookup."""
-    print(f"looks up {article}")
+    print(f"looking up {article}")
     time.sleep(0.5)
     return len(article)
 

@@ -11,7 +11,7 @@ def main(count: int) -> None:
     for number in range(count):
         add.delay(number, number)
     fragile.delay(2)
-    print(f"{count + 1} tasks are on disk at a majority of the nodes")
+    print(f"{count + 1} tasks are on disk on a majority of the nodes")
 
 
 if __name__ == "__main__":

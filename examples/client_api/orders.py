@@ -27,24 +27,24 @@ def main() -> None:
             # Pipeline the messages. `flush` waits for all of their confirms.
             client.publish_nowait(b"order %d" % number, routing_key=QUEUE)
         client.flush()
-        print(f"{COUNT} orders are on disk at a majority of the nodes")
+        print(f"{COUNT} orders are on disk on a majority of the nodes")
 
         try:
             client.publish(b"lost?", routing_key="no-such-queue", mandatory=True)
         except NoRoute as error:
-            print(f"refused: {error}")
+            print(f"rejected: {error}")
 
         channel = client.channel()
         channel.set_prefetch(10)  # at most ten unacknowledged messages
         channel.consume(QUEUE)
         for _ in range(COUNT):
             event = client.next_event(timeout=5.0)
-            assert isinstance(event, Delivery), "the queue went away, or nothing came"
+            assert isinstance(event, Delivery), "no delivery arrived, or the queue was deleted"
             event.ack()
         channel.close()
 
         (queue,) = (q for q in client.inspect("queues") if q["name"] == QUEUE)
-        print(f"handled them all; {queue['ready'] + queue['checked_out']} are left")
+        print(f"handled all orders; {queue['ready'] + queue['checked_out']} are left")
         client.delete_queue(QUEUE)
 
 

@@ -56,5 +56,5 @@ def declare_dead_letters() -> None:
 def order(number: int) -> str:
     """Process an order, or reject it while the supplier is unavailable."""
     if not SUPPLIER.exists():
-        raise Reject("the supplier is away", requeue=False)
+        raise Reject("the supplier is unavailable", requeue=False)
     return f"order {number} is done"

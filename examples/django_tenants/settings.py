@@ -5,7 +5,7 @@ import os
 SECRET_KEY = "only for this example"
 ALLOWED_HOSTS = [".localhost"]
 ROOT_URLCONF = "examples.django_tenants.views"
-MIDDLEWARE = ["examples.django_tenants.tasks.note_customer"]
+MIDDLEWARE = ["examples.django_tenants.tasks.tenant_middleware"]
 
 CELERY_BROKER_URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//"

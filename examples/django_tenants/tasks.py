@@ -20,26 +20,26 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "examples.django_tenants.setting
 app = Celery("tenants")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 
-customer: ContextVar[str | None] = ContextVar("customer", default=None)
+tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
 
 
-def note_customer(get_response):
+def tenant_middleware(get_response):
     """Record the request's tenant, which is the first label of its host name."""
 
     def middleware(request):
-        token = customer.set(request.get_host().partition(".")[0])
+        token = tenant.set(request.get_host().partition(".")[0])
         try:
             return get_response(request)
         finally:
-            customer.reset(token)
+            tenant.reset(token)
 
     return middleware
 
 
 @before_task_publish.connect
-def add_key(headers, **more):
-    if customer.get():
-        headers.setdefault("x-key", customer.get())
+def add_fairness_key(headers, **kwargs):
+    if tenant.get():
+        headers.setdefault("x-key", tenant.get())
 
 
 @app.task

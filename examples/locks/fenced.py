@@ -54,11 +54,11 @@ def take_turns(lock: Lock, stock: Stock) -> None:
 def main() -> None:
     stock = Stock()
     with Client(URL, name="example") as client:
-        lock = client.lock(NAME, note="counts the stock")  # shared by all threads
+        lock = client.lock(NAME, note="stock count")  # shared by all threads
         with ThreadPoolExecutor(THREADS) as pool:
             for turn in [pool.submit(take_turns, lock, stock) for _ in range(THREADS)]:
                 turn.result()
-        print(f"counted to {stock.count()}, by {THREADS} threads in turns")
+        print(f"{THREADS} threads counted to {stock.count()}")
 
         told = threading.Event()
         late = client.lock(NAME, on_lost=lambda lock, reason: told.set())
@@ -70,8 +70,8 @@ def main() -> None:
         try:
             late.check()
         except LockLost as error:
-            print(f"told: {error}")
-        print("refused" if not stock.write(0, old) else "the row has taken an old token")
+            print(f"lock lost: {error}")
+        print("stale token rejected" if not stock.write(0, old) else "stale token accepted")
         try:
             late.release()
         except LockLost:

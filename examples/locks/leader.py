@@ -34,14 +34,14 @@ def main() -> None:
     with Client(URL, name=f"candidate {who}") as client:
         election = client.election("example-leader", ttl=TTL_S, note=who)
         while True:
-            print(f"{who} waits; the leader is {election.leader()}", flush=True)
+            print(f"{who} is waiting; the leader is {election.leader()}", flush=True)
             try:
                 with election.campaign() as leadership:
-                    print(f"{who} leads", flush=True)
+                    print(f"{who} is the leader", flush=True)
                     lead(leadership, rounds)
                     return
             except LockLost as error:
-                print(f"{who} leads no more: {error}", flush=True)
+                print(f"{who} lost the leadership: {error}", flush=True)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ class Account:
     highest = 0
 
     def write(self, token: int) -> None:
-        assert token >= self.highest, "another one has the lock since"
+        assert token >= self.highest, "stale fencing token"
         self.highest = token
 
 
@@ -47,4 +47,4 @@ def book(self, customer: str, amount: int) -> str:
 @singleton(app.task, key=(), on_running="skip")
 def report() -> str:
     time.sleep(3)
-    return "the report is made"
+    return "the report is ready"

@@ -58,7 +58,9 @@ def application(environ: dict[str, Any], start_response: Start) -> Iterable[byte
     try:
         enqueue(orders)
     except OperationalError as error:
-        return _answer(start_response, "503 Service Unavailable", f"not all were taken: {error}")
+        return _answer(
+            start_response, "503 Service Unavailable", f"not all orders were queued: {error}"
+        )
     return _answer(start_response, "202 Accepted", f"{len(orders)} orders are on disk")
 
 
