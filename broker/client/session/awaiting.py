@@ -1,4 +1,4 @@
-"""Runs the client's calls for threads and for asyncio: each is written once, as a coroutine."""
+"""Lets each client call be written once, as a coroutine, for both threads and asyncio."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ T = TypeVar("T")
 
 
 class WaitStrategy:
-    """How a call's coroutine waits: here by blocking the thread or the greenlet.
+    """Defines how a call's coroutine waits. This base class blocks the thread or greenlet.
 
-    Times are in seconds; None: no limit.
+    Timeouts are in seconds, and None waits indefinitely.
     """
 
     async def io_thread(self, session: Session, timeout: float | None) -> IoThread:
-        """The I/O thread of the live session; opens a session if there is none."""
+        """Return the session's I/O thread, opening the session if necessary."""
         return session.io_thread(timeout)
 
     async def answer(self, io: IoThread, call: Call, timeout: float | None) -> Any:
-        """The call's value. Raise the call's error, or `DeadlineExceeded` if no answer comes."""
+        """Return the call's result or raise its error. Raise `DeadlineExceeded` on timeout."""
         return io.wait(call, timeout)
 
     async def run_blocking(self, function: Callable[[], T]) -> T:
@@ -31,20 +31,23 @@ class WaitStrategy:
         return function()
 
     async def compute(self, function: Callable[[], Any]) -> Any:
-        """Run the application's function, await its result if necessary, and return the value."""
+        """Call an application function and return its result, awaiting it if necessary."""
         return function()
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that waits only with `WaitStrategy`, and return its result."""
-    # `_put` stores the result in a list, so no `StopIteration` carries it. After an interrupt, such
-    # an exception would keep the result alive, for example a lock.
+    """Run a coroutine synchronously and return its result.
+
+    The coroutine must wait only through the blocking `WaitStrategy`.
+    """
+    # Pass the result through a list rather than `StopIteration`. After an interrupt, that exception
+    # would keep the result, such as a lock, alive.
     results: list[T] = []
     try:
         yielded = next(_put(coroutine, results).__await__(), None)
     except RuntimeError as error:
-        # The application's function raised `StopIteration`, which no coroutine lets through. If a
-        # generator raised it, it stays an error.
+        # Python converts a `StopIteration` that escapes a coroutine to `RuntimeError`. Restore the
+        # application's original exception, unless the conversion happened in a generator.
         if isinstance(error.__cause__, StopIteration) and str(error).startswith("coroutine "):
             raise error.__cause__ from None
         raise

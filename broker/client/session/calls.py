@@ -1,11 +1,11 @@
-"""`Call`: a future for the outcome of one operation, which is a value or a typed error.
+"""`Call`, a lock-free future that holds an operation's result or error.
 
     Call()  --resolve(value)-->  done, value
-            --fail(error)----->  done, error          (the first of the two counts)
+            --fail(error)----->  done, error          (the first outcome wins)
 
-Only one thread settles calls; any thread may read them. No lock is needed. The settling thread
-writes the result first, then `done`, and then wakes the waiters. A waiting thread first adds itself
-to the waiters and then reads `done`. So the thread either sees the result or is woken.
+Only one thread completes calls, but any thread may read them. The completing thread writes the
+result, sets `done` and then wakes the waiters. A waiting thread registers itself as a waiter and
+then reads `done`, so it either sees the result or is woken.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from broker.errors import RaftMQError
 
 
 class Notice(Protocol):
-    """A waiter of a call: the thread that settles the call calls `set` once."""
+    """A waiter on a `Call`. Its `set` method is invoked once, when the call completes."""
 
     def set(self) -> None: ...
 
@@ -27,15 +27,15 @@ WINDOW_BYTES = 64 << 20
 
 
 class PublishGroup:
-    """The publishes of one pipeline: how many are under way, and the first error.
+    """Tracks a pipeline's unconfirmed publishes and its first error.
 
-    Only the thread that drives the session writes it; all threads may read it.
+    Only the I/O thread modifies it, but any thread may read it.
     """
 
     __slots__ = ("bytes_under_way", "error", "under_way", "window", "window_bytes")
 
     def __init__(self, window: int = WINDOW, window_bytes: int = WINDOW_BYTES) -> None:
-        """At most `window` publishes and about `window_bytes` bytes are unconfirmed at a time."""
+        """Limit unconfirmed publishes to `window` messages and about `window_bytes` bytes."""
         self.window, self.window_bytes = window, window_bytes
         self.under_way = 0
         self.bytes_under_way = 0
@@ -43,7 +43,7 @@ class PublishGroup:
 
 
 class Call:
-    """The future outcome of one operation that the application has requested."""
+    """Future for an operation requested by the application."""
 
     __slots__ = ("done", "error", "group", "value", "waiters")
 
@@ -55,7 +55,7 @@ class Call:
         self.waiters: list[Notice] = []
 
     def is_done(self) -> bool:
-        """Read `done` again, because another thread may have set it."""
+        """Return `done`, which another thread may have set since it was last read."""
         return self.done
 
     def resolve(self, value: Any = None) -> None:
@@ -79,12 +79,12 @@ class Call:
 
 
 class Barrier:
-    """Resolves a call once a number of other calls are done."""
+    """Resolves a call once all of a set of other calls have completed."""
 
     __slots__ = ("_call", "_left")
 
     def __init__(self, call: Call, calls: list[Call]) -> None:
-        """Create it in the thread that settles calls."""
+        """Resolve `call` after all `calls`. Must run in the thread that completes calls."""
         under_way = [each for each in calls if not each.done]
         self._call = call
         self._left = len(under_way)
@@ -100,7 +100,7 @@ class Barrier:
 
 
 class NoSignal(WakeSignal):
-    """Replaces a signal that no thread polls any more, so that its descriptor can close."""
+    """No-op replacement for a signal that is no longer polled, so its descriptor can be closed."""
 
     __slots__ = ()
 

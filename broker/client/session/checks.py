@@ -1,8 +1,8 @@
-"""Checks the arguments of calls in the caller's thread, before the client sends anything.
+"""Validates call arguments in the caller's thread, before anything is sent.
 
-The client sends the operations of a session together, and repeats them until each has its answer.
-So one operation that no node can read would make all others fail too. The checks prevent that: only
-the call with the wrong argument fails.
+A session batches its operations into frames and resends them until they get a response, so a single
+operation that the node cannot decode would make all the others fail. Validating early ensures that
+only the call with the invalid argument fails.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ R = TypeVar("R")
 def takes(
     like: Callable[Concatenate[Any, P], Any],
 ) -> Callable[[Callable[..., R]], Callable[Concatenate[Any, P], R]]:
-    """Decorate a method that passes all its arguments on to `like`.
+    """Return a decorator that gives a forwarding method the parameters of `like`.
 
-    `help`, editors and mypy then show the arguments of `like`.
+    This lets `help`, editors and mypy show the real parameters instead of `*args` and `**kwargs`.
     """
 
     def decorated(method: Callable[..., R]) -> Callable[Concatenate[Any, P], R]:
@@ -53,21 +53,20 @@ def takes(
 
 
 def check_name(field: str, name: str) -> None:
-    """Raise `InvalidArgument`, naming the field, unless `name` is a string of up to 255 bytes."""
+    """Raise `InvalidArgument` unless `name` is a string of at most 255 bytes."""
     size = check_text(field, name)
     if size > NAME_BYTES_MAX:
         raise InvalidArgument(f"{field} has {size} bytes, the limit is {NAME_BYTES_MAX}")
 
 
 def check_names(**names: str) -> None:
-    """Check several names as `check_name` does; each keyword is the field of its name."""
+    """Apply `check_name` to each keyword argument, using the keyword as the field name."""
     for field, name in names.items():
         check_name(field, name)
 
 
 def check_text(field: str, text: str) -> int:
-    """Return the length in UTF-8 bytes. Raise `InvalidArgument`, naming the field, if `text` is not
-    a string or not valid Unicode."""
+    """Return the UTF-8 length of `text`. Raise `InvalidArgument` if it is not a valid string."""
     if not isinstance(text, str):
         raise InvalidArgument(f"{field} must be a string, not {text!r}")
     if text.isascii():
@@ -79,7 +78,7 @@ def check_text(field: str, text: str) -> int:
 
 
 def check_key(field: str, key: str) -> None:
-    """Raise `InvalidArgument`, naming the field, if `key` is not a valid key of a result."""
+    """Raise `InvalidArgument` unless `key` is a non-empty string of at most 512 bytes."""
     size = check_text(field, key)
     if not size:
         raise InvalidArgument(f"{field} is empty")
@@ -88,7 +87,7 @@ def check_key(field: str, key: str) -> None:
 
 
 def checked_keys(keys: Iterable[str]) -> list[str]:
-    """These keys as a list. Raise `InvalidArgument` if one of them is not valid."""
+    """Return `keys` as a list. Raise `InvalidArgument` if any key is invalid."""
     if isinstance(keys, str | bytes):
         raise InvalidArgument("keys is one string; it must be a list of keys")
     names = list(keys)
@@ -98,11 +97,11 @@ def checked_keys(keys: Iterable[str]) -> list[str]:
 
 
 SECONDS_MAX: Final = float(1 << 30)
-"""Some 34 years."""
+"""Longest accepted duration, about 34 years."""
 
 
 def check_number(field: str, number: int, low: int, high: int) -> None:
-    """Raise `InvalidArgument`, naming the field, unless `number` is an int from `low` to `high`."""
+    """Raise `InvalidArgument` unless `number` is an int between `low` and `high` inclusive."""
     if isinstance(number, bool) or not isinstance(number, int):
         raise InvalidArgument(f"{field} is of type {type(number).__name__}; it must be an int")
     if not low <= number <= high:
@@ -110,7 +109,7 @@ def check_number(field: str, number: int, low: int, high: int) -> None:
 
 
 def checked_seconds(field: str, value: float, low: float) -> float:
-    """Return the value. Raise `InvalidArgument`, naming the field, if it is no valid duration."""
+    """Return a duration in seconds as a float. Raise `InvalidArgument` if it is invalid."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise InvalidArgument(
             f"{field} is of type {type(value).__name__}; it must be a number of seconds"
@@ -121,13 +120,13 @@ def checked_seconds(field: str, value: float, low: float) -> float:
 
 
 def ttl_in_ms(ttl: float) -> int:
-    """A time to live in milliseconds, at least 1; 0 means no limit."""
+    """Convert a time to live to milliseconds. Only 0, meaning no expiry, converts to 0."""
     seconds = checked_seconds("ttl", ttl, 0.0)
     return max(1, round(seconds * 1000)) if seconds else 0
 
 
 def checked_wait(wait: float | None) -> float | None:
-    """Return the value. Raise `InvalidArgument` if it is not a valid time to wait."""
+    """Return `wait` if it is None or a valid duration. Otherwise raise `InvalidArgument`."""
     if wait is None:
         return None
     return checked_seconds("wait", wait, 0.0)
@@ -144,9 +143,9 @@ def parts(items: Iterable[T], size: int) -> Iterator[tuple[T, ...]]:
 
 
 def bounded(text: str, most: int) -> str:
-    """The text, cut to at most `most` bytes of UTF-8; a changed text ends with its SHA-256.
+    """Truncate `text` to at most `most` UTF-8 bytes, appending its SHA-256 if it was altered.
 
-    JSON may contain half of a surrogate pair, which is not valid Unicode and is replaced.
+    Lone surrogates, which JSON allows but UTF-8 does not, are removed.
     """
     data = text.encode("utf-8", "surrogatepass")
     if len(data) <= most and data == text.encode("utf-8", "replace"):
@@ -156,13 +155,13 @@ def bounded(text: str, most: int) -> str:
 
 
 _FIELD = re.compile(r"(?: - at| of|, at)? ?(?:`key` in )?`\$\[1\]\[0\]\[(\d+)\].*`")
-"""Finds the field in an error message for a frame with one operation: fields follow the tag."""
+"""Extracts the field index from a decoding error for a one-operation frame. Index 0 is the tag."""
 
 PRIORITY_MAX = 9
 
 
 def check_sendable(operation: AnyOperation) -> None:
-    """Raise `InvalidArgument`, naming the field, if a field cannot be sent."""
+    """Raise `InvalidArgument` if a field of the operation cannot be encoded or decoded."""
     try:
         decode_operations(encode_operations(0, [operation]))
     except ProtocolError as error:
@@ -172,8 +171,8 @@ def check_sendable(operation: AnyOperation) -> None:
 
 
 def payload_of(content: Content) -> bytes:
-    """Encode the content for `publish`. Raise `InvalidArgument` if it is not plain data."""
-    if isinstance(given := plain(content), bytes):  # a subclass of bytes is already a payload
+    """Encode a message for `publish`. Raise `InvalidArgument` if it is not serializable."""
+    if isinstance(given := plain(content), bytes):  # a bytes subclass is already encoded
         return given
     try:
         return encode_content(content)
@@ -182,7 +181,7 @@ def payload_of(content: Content) -> bytes:
 
 
 def check_message(mandatory: bool, priority: Any, options: dict[str, Any] | None) -> None:
-    """Check the other arguments of a publish, besides names and payload. (Hot path.)"""
+    """Validate the `mandatory`, `priority` and `options` arguments of a publish. (Hot path.)"""
     if not isinstance(priority, int) or isinstance(priority, bool):
         raise InvalidArgument(f"priority must be a whole number, not {priority!r}")
     if not 0 <= priority <= PRIORITY_MAX:
@@ -204,7 +203,7 @@ def _named(text: str, operation: AnyOperation) -> str:
 
 
 def _unencodable(operation: AnyOperation) -> str:
-    """The name of the first field that cannot be sent."""
+    """Return the name of the operation's first field that cannot be encoded."""
     for field in msgspec.structs.fields(operation):
         if not _is_encodable(getattr(operation, field.name)):
             return field.name
@@ -231,6 +230,6 @@ _GROUPED: Final = re.compile(r"[0-9]{1,3}(?:,[0-9]{3})+", re.ASCII)
 
 
 def count(text: str) -> int:
-    """Parse a whole number, which may have commas: 20,000. Raise `ValueError` for other text."""
+    """Parse an integer with optional commas, such as "20,000". Raise `ValueError` if invalid."""
     text = text.strip()
     return int(text.replace(",", "") if _GROUPED.fullmatch(text) else text)

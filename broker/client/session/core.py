@@ -1,16 +1,17 @@
-"""The protocol of a client's session, without sockets and threads.
+"""The sans-I/O state machine of a client session.
 
-`SessionCore` opens and resumes the session on each new link. Each service of the client (queues,
-locks, caches, results) has a `Part` in it, which sends operations and handles the answers.
+`SessionCore` opens the session and resumes it on each new link. Each service (queues, locks,
+caches, results) plugs in a `Part`, which sends operations and handles their responses.
 
     link up ----> hello() --Welcome--> in service --link_lost()--> waiting for the next link
                      \\--Denied (fatal)--> error                     (hello() resumes)
 
-    the application's calls --> Part --Sender--> take() --> on the wire
+    application calls --------> Part --Sender--> take() --> on the wire
                                   ^                            |
-                                  +-------- receive() <--------+   finish_turn() closes a turn
+                                  +-------- receive() <--------+   finish_turn() ends an iteration
 
-One thread (or a simulation) makes all calls. Times are in ms of any clock that does not go back.
+All methods are called from a single thread, or by a simulation. Times are in milliseconds on any
+monotonic clock.
 """
 
 from __future__ import annotations
@@ -41,14 +42,14 @@ from broker.wire.keys import HoldKey, ListKeys, SetKey
 from broker.wire.tasks import RecordRun, TaskOperation
 
 _OTHER_LINK = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
-"""A `Denied` with one of these codes concerns only the link; the session may go on elsewhere."""
+"""`Denied` codes that affect only the current link. The session can resume on another node."""
 
 _NEEDED: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
     **dict.fromkeys((ListKeys, SetKey, HoldKey), Feature.KEYS),
     RecordRun: Feature.RECORDED_RUNS,
 }
-"""The feature that a node must have to decode an operation."""
+"""The feature level that a node needs in order to decode each type of operation."""
 _NEWEST_NEEDED: Final = max(_NEEDED.values())
 
 Takers: TypeAlias = "Mapping[type[Any], Callable[[Any], None]]"
@@ -56,97 +57,103 @@ SomePart = TypeVar("SomePart", bound="Part")
 
 
 class Part:
-    """The part of one service in a session: it sends operations and handles the answers.
+    """Base class for a service's session component, which sends operations and handles responses.
 
-    All methods here do nothing, so a service overrides only those that it needs. The session's
-    thread calls the methods unless their description says otherwise.
+    The hooks do nothing by default, so a service overrides only those it needs. They run on the I/O
+    thread unless documented otherwise.
     """
 
     def takers(self) -> Takers:
-        """The handlers for messages that the broker sends unasked, by the type of the message."""
+        """Return the handlers for messages pushed by the broker, keyed by message type."""
         return {}
 
     def calls(self) -> Iterable[Call]:
-        """The application's calls that fail if the session ends, except those of the `Sender`."""
+        """Return the pending calls to fail if the session ends, except those in `Sender`."""
         return ()
 
     def is_bound(self) -> bool:
-        """Whether the application uses something that no other session can go on with."""
+        """Return whether this component has state that a new session could not take over."""
         return False
 
     def before_request(self) -> None:
-        """The application is about to send a request: first send what is still kept back."""
+        """Flush deferred operations before the application's next request is sent."""
 
     def finish_turn(self, in_service: bool) -> None:
-        """All calls and answers of this turn are handled. in_service: operations can be sent."""
+        """Finish a loop iteration, after its calls and responses have been handled.
+
+        `in_service` is true if operations can be sent.
+        """
 
     def announce(self) -> None:
-        """The operations of this turn are sent: wake the callers that wait for new events."""
+        """Wake callers that wait for events. Called after the iteration's operations are sent."""
 
     def due_ms(self, in_service: bool) -> int | None:
-        """When `finish_turn` must run even if no call or answer comes; by the clock for leases."""
+        """Return the lease-clock time by which `finish_turn` must run again, or None."""
         return None
 
-    # --- the link -------------------------------------------------------------------------
+    # --- connection events ----------------------------------------------------------------
 
     def welcomed(self, welcome: Welcome) -> None:
-        """A node serves the session from now on."""
+        """Handle a node's acceptance of the session."""
 
     def resumed(self, *, moved: bool) -> None:
-        """The session has a new link, so messages on their way may be lost.
+        """Handle a reconnect, during which messages in transit may have been lost.
 
-        moved: the node is another one, or has restarted.
+        `moved` is true if the session is now on a different node, or its node has restarted.
         """
 
     def resynced(self, shard: int, term: int) -> None:
-        """Messages from this shard may be lost; perhaps it has a new leader, with this term."""
+        """Handle possible message loss from a shard, whose leader may have changed in `term`."""
 
-    # --- ends -----------------------------------------------------------------------------
+    # --- shutdown -------------------------------------------------------------------------
 
     def close(self) -> None:
-        """The client is about to end the session. Operations sent now still get answers."""
+        """Prepare for a clean shutdown. Operations sent now still receive responses."""
 
     def fail(self, error: RaftMQError) -> None:
-        """The session is over."""
+        """Handle the end of the session, caused by `error`."""
 
     def ended(self) -> None:
-        """The session's thread ends: wake all callers that wait."""
+        """Wake all waiting callers because the I/O thread is exiting."""
 
     def forked(self, error: RaftMQError) -> None:
-        """This process is a forked child, and the session belongs to its parent."""
+        """Invalidate state in a forked child, because the session belongs to the parent."""
 
 
 class SessionCore:
-    """The state of one session: its link, its unanswered operations and the services' parts."""
+    """State of a session: its link status, pending operations and service components."""
 
     def __init__(self, sender: Sender, parts: Iterable[Part], hello: Hello) -> None:
-        """parts: the parts of all services; they send their operations through `sender`.
+        """Create a session that is not yet open.
 
-        hello: opens the session. Its `token` is a random secret, with which the client resumes the
-        session on a new link.
+        Args:
+            sender: The queue through which all components send their operations.
+            parts: One component for each service.
+            hello: The operation that opens the session. Its `token` is a random secret that the
+                client presents to resume the session on a new link.
         """
         self.session = 0
         self.node = ""
         self.boot = 0
-        self.nodes: list[str] = []  #: host:port of all nodes, as the session's node last said
+        self.nodes: list[str] = []  #: host:port of every node, as last reported
         self.body_bytes_max: int | None = None
         self.header_bytes_max: int | None = None
         self.feature: int | None = None
-        """The newest `Feature` of the node. An operation that it does not know ends the session."""
+        """The node's highest `Feature` level. A newer operation would end the session."""
         self.in_service = False  #: the node has accepted the session on this link
-        #: the node's refusal, if it refused this link: try another node
+        #: set if the node rejected this link, in which case another node should be tried
         self.denied: Denied | None = None
-        self.serving = True  #: the node can serve, according to its last heartbeat
-        self.nearer = ""  #: host:port of the node that leads most shards this session uses
-        self.why = ""  #: why no node serves the session, as the last node said; "": a node does
-        self.error: RaftMQError | None = None  #: why the session ended; None: it has not
+        self.serving = True  #: the node's last heartbeat reported that it is available
+        self.nearer = ""  #: host:port of the node that leads most of this session's shards
+        self.why = ""  #: reason for unavailability reported by the last node, or ""
+        self.error: RaftMQError | None = None  #: the error that ended the session, if any
         self.sender = sender
         self.publish = sender.publish
         self.withdraw = sender.withdraw
         self.parts = tuple(parts)
-        self._hello = hello  #: the last one
+        self._hello = hello  #: the most recent `Hello`
         self._repeat_all = False
-        self._terms: dict[int, int] = {}  #: shard -> newest term in a `Resync`
+        self._terms: dict[int, int] = {}  #: shard -> highest term seen in a `Resync`
         self._by_type = {type(part): part for part in self.parts}
         self._takers: dict[type[Any], Callable[[Any], None]] = {
             Confirmed: self._confirmed,
@@ -159,14 +166,14 @@ class SessionCore:
         }
         for part in self.parts:
             self._takers.update(part.takers())
-        # Each turn calls these methods, so the lists have only the parts that override them.
+        # These hooks run on every iteration, so skip the components that do not override them.
         self._before_request = self._own("before_request")
         self._finish_turn = self._own("finish_turn")
         self._announce = self._own("announce")
         self._due_ms = self._own("due_ms")
 
     def _own(self, method: str) -> list[Callable[..., Any]]:
-        """This method of each part that overrides it."""
+        """Return the bound hook named `method` from each component that overrides it."""
         empty = getattr(Part, method)
         return [
             getattr(part, method) for part in self.parts if getattr(type(part), method) is not empty
@@ -174,54 +181,54 @@ class SessionCore:
 
     @property
     def is_bound(self) -> bool:
-        """Whether the application uses something that no other session can go on with."""
+        """Whether the session has state, such as consumers, that a new one could not take over."""
         return any(part.is_bound() for part in self.parts)
 
     def part(self, kind: type[SomePart]) -> SomePart:
-        """The part of this type."""
+        """Return the component of type `kind`."""
         return cast("SomePart", self._by_type[kind])
 
-    # --- the link -------------------------------------------------------------------------
+    # --- connection events ----------------------------------------------------------------
 
     def hello(self) -> Hello:
-        """The first operation on a new link; the client sends no other before the `Welcome`."""
+        """Return the `Hello` for a new link. Nothing else may be sent until `Welcome` arrives."""
         self.denied = None
         self._hello = replace(self._hello, seq=self.sender.seq, turn=self._hello.turn + 1)
         return self._hello
 
     def log_in_as(self, user: str, credentials: dict[str, bytes]) -> None:
-        """Say this user and these credentials from the next `hello` on."""
+        """Set the user and credentials for subsequent `hello` calls."""
         self._hello = replace(self._hello, user=user, credentials=credentials)
 
     def link_lost(self) -> None:
-        """The link is lost. The session sends nothing until the next link is in service."""
+        """Suspend sending until the session has resumed on a new link."""
         self.in_service = False
         self.serving = True
         self.nearer = ""
         self.denied = None
 
     def goodbye(self) -> Goodbye:
-        """The last operation on the link. Send it once all operations are answered, or at once."""
+        """Return the operation that closes the session, with or without operations pending."""
         return Goodbye()
 
-    # --- calls of the application ---------------------------------------------------------
+    # --- application calls ----------------------------------------------------------------
 
     def request(self, call: Call, build: Build) -> None:
-        """Send an operation that has one answer, and settle the call with this answer."""
+        """Send a request and complete `call` with its response."""
         for before_request in self._before_request:
             before_request()
         self.sender.send(build, call=call)
 
     def flush(self, call: Call, group: PublishGroup) -> None:
-        """Resolve `call` once all earlier publishes of this group are answered."""
+        """Resolve `call` once all earlier publishes in `group` are confirmed or rejected."""
         Barrier(call, self.sender.calls(group))
 
     def calls(self) -> list[Call]:
-        """The application's calls that are not answered yet."""
+        """Return all pending application calls."""
         return [*self.sender.calls(), *(call for part in self.parts for call in part.calls())]
 
     def fail(self, error: RaftMQError) -> None:
-        """End the session: all unanswered calls fail with this error."""
+        """End the session and fail all pending calls with `error`."""
         if self.error is None:
             self.error = error
         self.in_service = False
@@ -229,20 +236,20 @@ class SessionCore:
             part.fail(self.error)
         self.sender.fail(self.error)
 
-    # --- turns ----------------------------------------------------------------------------
+    # --- loop iterations ------------------------------------------------------------------
 
     @property
     def floor(self) -> int:
-        """Every operation below is answered."""
+        """The lowest seq that still awaits a response."""
         return self.sender.floor
 
     @property
     def unanswered(self) -> int:
-        """Operations that the broker has not answered."""
+        """Number of operations that await a response."""
         return len(self.sender)
 
     def finish_turn(self) -> None:
-        """Call this after the calls and answers of a turn, and before `take`."""
+        """Finish a loop iteration. Call this after handling its input and before `take`."""
         in_service = self.in_service
         for finish_turn in self._finish_turn:
             finish_turn(in_service)
@@ -251,12 +258,12 @@ class SessionCore:
             self.sender.send_all_again()
 
     def announce(self) -> None:
-        """Call this after sending a turn's operations; it wakes callers that wait for events."""
+        """Wake callers that wait for events. Call this after sending the iteration's frames."""
         for announce in self._announce:
             announce()
 
     def due_ms(self) -> int | None:
-        """When `finish_turn` must run even if no call or answer comes; by the clock for leases."""
+        """Return the lease-clock time by which `finish_turn` must run again, or None."""
         first: int | None = None
         for due_ms in self._due_ms:
             due = due_ms(self.in_service)
@@ -265,7 +272,7 @@ class SessionCore:
         return first
 
     def take(self, now_ms: int) -> list[AnyOperation]:
-        """The operations of the next frame. Call this again until the list is empty."""
+        """Return the operations for the next frame. Call repeatedly until the list is empty."""
         if not self.in_service or self.error is not None:
             return []
         operations = self.sender.take(now_ms)
@@ -274,18 +281,21 @@ class SessionCore:
         return list(filter(self._check_supported, operations)) or self.take(now_ms)
 
     def _check_supported(self, operation: Any) -> bool:
-        """Fail an operation that this node cannot decode, because it would end the session. That
-        is checked here, because a session can move to an older node while an operation waits."""
+        """Return whether the node can decode an operation, and fail the operation if not.
+
+        Sending it would end the session. The check happens at send time because the session can
+        move to an older node while the operation is pending.
+        """
         if (self.feature or 0) >= _NEEDED.get(type(operation), 0):
             return True
         text = f"node {self.node} runs an earlier version of RaftMQ: upgrade it first"
         self.sender.refused(operation.seq, refusal(Code.PRECONDITION_FAILED, text))
         return False
 
-    # --- answers --------------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------
 
     def receive(self, answers: list[AnyAnswer]) -> None:
-        """Handle the answers of one frame."""
+        """Dispatch the responses in one frame."""
         takers = self._takers
         for answer in answers:
             takers[type(answer)](answer)
@@ -303,7 +313,7 @@ class SessionCore:
         if answer.code == Code.SESSION_EXPIRED:
             self.fail(SessionExpired(answer.text))
         elif answer.seq == 0:
-            self.fail(error)  # the node could not read our frame, so repeating it is useless
+            self.fail(error)  # the node could not decode the frame, so resending cannot help
         else:
             self.sender.refused(answer.seq, error)
 
@@ -314,7 +324,7 @@ class SessionCore:
 
     def _resynced(self, answer: Resync) -> None:
         if answer.term < self._terms.get(answer.shard, 0):
-            return  # from a leader that a newer one has replaced
+            return  # from a deposed leader
         self._terms[answer.shard] = answer.term
         self._repeat_all = True
         for part in self.parts:

@@ -1,4 +1,4 @@
-"""Chooses the node to which a client connects, and the next one if that fails or is lost."""
+"""Chooses which node a client connects to, with failover and exponential backoff."""
 
 from __future__ import annotations
 
@@ -11,36 +11,38 @@ PATIENCE_MAX = 4
 
 
 _learnt: dict[tuple[str, ...], list[str]] = {}
-"""For the nodes in a URL, all nodes that the cluster had when a client of this process last used
-the URL. With them, a new session can connect even if the nodes in the URL are gone."""
+"""The last known cluster members for each URL's node list, shared by all clients in the process.
+
+This lets a new session connect even if the nodes in the URL no longer exist.
+"""
 
 
 @dataclass(slots=True)
 class Dialer:
-    """The nodes that a client knows, and the order in which it tries them. All times are in ms.
+    """The nodes known to a client and the order in which it tries them. Times are in ms.
 
-    try every node once, without delay; nodes with the fewest failures come first
-      -> end of the round: wait 50 ms, 100 ms, ... at most 1 s (each with jitter) -> next round
+    Each round tries every node once without delay, starting with those that have the fewest
+    failures. The backoff between rounds starts at 50 ms and doubles up to 1 s, with jitter.
     """
 
-    nodes: list[str]  #: host:port; the nodes in the URL come first
-    failures: dict[str, int] = field(default_factory=dict)  #: since the node last served us
-    _left: list[str] = field(default_factory=list)  #: not tried yet in this round
+    nodes: list[str]  #: host:port, starting with the nodes in the URL
+    failures: dict[str, int] = field(default_factory=dict)  #: per node, since its last success
+    _left: list[str] = field(default_factory=list)  #: not yet tried in this round
     _rounds: int = 0
     _url: tuple[str, ...] = ()  #: the nodes in the URL
-    _named: list[str] = field(default_factory=list)  #: the cluster's nodes, as last reported
+    _named: list[str] = field(default_factory=list)  #: cluster members, as last reported
 
     @classmethod
     def of_url(cls, nodes: Iterable[str]) -> Dialer:
-        """Begin with the nodes in a URL, and with those that an earlier client found there."""
+        """Create a dialer for a URL's nodes plus those discovered by earlier clients."""
         url = tuple(nodes)
         return cls(list(dict.fromkeys((*url, *_learnt.get(url, ())))), _url=url)
 
     def learn(self, nodes: list[str]) -> None:
-        """Update the list with the cluster's nodes, as a node reports them. Nodes in the URL stay.
+        """Merge in the cluster members that a node reports. Nodes in the URL are always kept.
 
-        A node that is missing in the report is removed only if it has failed too, because a node
-        that has just started does not know all others yet.
+        A node that is absent from the report is dropped only if it has also failed, because a node
+        that has just started may report an incomplete list.
         """
         if nodes is self._named:
             return
@@ -50,29 +52,29 @@ class Dialer:
         _learnt[self._url] = self.nodes
 
     def next(self) -> str:
-        """The node to try now."""
+        """Return the next node to try."""
         if not self._left:
             self._left = sorted(self.nodes, key=lambda node: self.failures.get(node, 0))
         return self._left.pop(0)
 
     @property
     def has_untried(self) -> bool:
-        """Whether this round has more nodes."""
+        """Whether any node is still to be tried in this round."""
         return bool(self._left)
 
     @property
     def patience(self) -> int:
-        """By how much to multiply the time limit for connecting: 1, then 2, then 4.
+        """Multiplier for the connect timeout: 1 in the first round, then 2, then 4.
 
-        If no node has served in a whole round, the nodes or this machine may only be busy. With
-        the same limit again, each attempt would end just before it succeeds.
+        If a whole round fails, the nodes or this machine may just be overloaded. With a fixed
+        timeout, every attempt could be abandoned shortly before it would succeed.
         """
         return min(1 << min(self._rounds, 10), PATIENCE_MAX)
 
     def failed(self, node: str, chance: float) -> int:
-        """Note that this node failed, and return the delay before the next try.
+        """Record a failed attempt and return the delay before the next one.
 
-        chance: a random number in [0, 1), for the jitter.
+        `chance` is a random number in [0, 1), used for jitter.
         """
         self.failures[node] = self.failures.get(node, 0) + 1
         if self._left:
@@ -82,16 +84,16 @@ class Dialer:
         return int(backoff * (0.5 + chance / 2))
 
     def served(self, node: str) -> None:
-        """Note that this node has accepted the session."""
+        """Record that `node` accepted the session, and reset the backoff."""
         self.failures[node] = 0
         self._left = []
         self._rounds = 0
 
     def lost(self, node: str, chance: float = 0.0) -> None:
-        """The link to the node that served the session is lost: begin with the other nodes.
+        """Start a new round after losing the link to `node`, which will be tried last.
 
-        chance: a random number in [0, 1). It chooses the first of them, so that the clients of a
-        dead node spread over all others.
+        `chance` is a random number in [0, 1) that selects the first node to try, so that the
+        clients of a failed node spread across the remaining nodes.
         """
         place = self.nodes.index(node) + 1 if node in self.nodes else 0
         others = self.nodes[place:] + self.nodes[: max(0, place - 1)]

@@ -1,4 +1,4 @@
-"""Parses durations and sizes as people write them: `90`, `1.5h`, `30 mins`, `10MB`, `2Gi`."""
+"""Parses human-readable durations and sizes, such as `90`, `1.5h`, `30 mins`, `10MB` and `2Gi`."""
 
 from __future__ import annotations
 
@@ -18,16 +18,18 @@ _NUMBER: Final = r"[0-9]{1,30}(?:\.[0-9]+)?|\.[0-9]+"
 _PART: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]+)", re.ASCII)
 _DURATION: Final = re.compile(rf"(?:{_PART.pattern}\s*)+", re.ASCII)
 _THOUSANDS: Final = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
-"""In many locales, 60.000 means sixty thousand. Fractions of a millisecond or a byte are never
-meant, so such a number is rejected with these units."""
+"""Matches numbers like 60.000, which means sixty thousand in many locales.
+
+Fractional milliseconds and bytes are never intended, so these units reject such a number.
+"""
 _NUMBER_MAX: Final = 1e30
-"""Keeps the result finite when a caller converts it to a smaller unit."""
+"""Upper bound that keeps the result finite when a caller converts it to a smaller unit."""
 
 
 def duration(text: str, unit_s: float = 1.0) -> float:
-    """Parse a duration, and return it in seconds. Raise `ValueError` if the text is not valid.
+    """Parse a duration and return it in seconds. Raise `ValueError` if it is invalid.
 
-    unit_s: the unit of a number without a unit, in seconds.
+    `unit_s` is the unit, in seconds, that is assumed for a bare number.
     """
     text = text.strip()
     number = inf
@@ -47,10 +49,10 @@ def duration(text: str, unit_s: float = 1.0) -> float:
 
 
 def size(text: str) -> int:
-    """Parse a size, and return it in bytes. Raise `ValueError` if the text is not valid.
+    """Parse a size and return it in bytes. Raise `ValueError` if it is invalid.
 
     kB, MB and GB are powers of 1000; KiB, MiB and GiB (or Ki, Mi and Gi) are powers of 1024. A bare
-    K, M or G is rejected, because Kubernetes and Docker disagree about its meaning.
+    K, M or G is rejected because Kubernetes and Docker interpret it differently.
     """
     text = text.strip()
     if text.isascii() and text.isdigit():

@@ -1,19 +1,19 @@
-"""The I/O thread of a session: the only thread that uses its sockets and its `SessionCore`.
+"""A session's I/O thread, which has exclusive use of its sockets and its `SessionCore`.
 
-    callers --commands--> [ run them, dial or receive, finish the turn, send ] --events--> callers
+    callers --commands--> [ run commands, connect or receive, finish, send ] --events--> callers
                                ^                    |
                                +----- sleep <-------+      woken by the node or by a caller
 
-Callers and the I/O thread share no lock. A caller appends a command to a deque, and wakes the I/O
-thread if it sleeps. So a call may come from any thread, from a signal handler, or from a finalizer
-in the middle of another call. An interrupted caller leaves nothing half done. The I/O thread sends
-all commands that came during a turn together, in one frame.
+Callers share no lock with the I/O thread. A caller appends a command to a deque and wakes the
+thread if it is asleep. Calls are therefore safe from any thread, from a signal handler, or from a
+finalizer that runs in the middle of another call, and an interrupted caller leaves no partial
+state. Commands submitted during one loop iteration are batched into one frame.
 
-If an unexpected error occurs in the I/O thread, the client fails with this error, and so do all
-calls that wait.
+An unexpected exception in the I/O thread fails the client and all pending calls.
 
-After a fork, the child process has no I/O thread. The child keeps the inherited objects, so that no
-finalizer closes a socket of the parent. Every call in the child raises `ClientClosed`.
+A forked child has no I/O thread, so every call on an inherited `IoThread` raises `ClientClosed`.
+The child keeps references to the inherited objects so that no finalizer closes the parent's
+sockets.
 """
 
 from __future__ import annotations
@@ -45,40 +45,38 @@ from broker.protocol import ProtocolError, decode_answers, encode_operations
 from broker.system.host_names import NAMES, Names
 
 CONNECT_MS = 500
-"""If a node takes longer than this for the handshake, the client tries the next node. Later
-rounds allow more: see `Dialer.patience`."""
+"""Handshake timeout before the next node is tried. `Dialer.patience` extends it in later rounds."""
 WELCOME_MS = 2_000
-"""How long a node may take to open or resume the session."""
+"""Time allowed for a node to open or resume the session."""
 REFUSED_MS = 1_000
-"""If all nodes refuse connections for this long, the first connect gives up."""
+"""The initial connect fails early if every node refuses connections for this long."""
 SILENCE_MS = 3_500
-"""A link without any message for this long is lost. This is three and a half heartbeats."""
+"""A link that is silent for this long (3.5 heartbeat intervals) is considered lost."""
 MOVE_AGAIN_MS = 10_000
-"""Shortest time between two moves to a nearer node, because leaders may change in between."""
+"""Minimum interval between moves to a nearer node, since leadership may change again."""
 UNREACHABLE_MS = 60_000
-"""After a nearer node could not be reached, the client makes no further move for this long."""
+"""Time for which moves are suspended after a nearer node turns out to be unreachable."""
 NEARER_POLL_MS = 20
-"""Interval at which the client checks other links that are not up yet: the one to a nearer node,
-and those to nodes that it has passed over."""
+"""Polling interval for secondary links that are still connecting: to a nearer or a skipped node."""
 NOT_SERVING_MS = 2_000
-"""If a node reports for this long that it cannot serve, the client connects to another node."""
+"""The client fails over to another node if its node reports being unavailable for this long."""
 SLEEP_MS = 1_200
-"""A little longer than between a node's heartbeats, so an idle client takes one turn for each."""
+"""Maximum sleep. It just exceeds the heartbeat interval, so an idle client wakes once per beat."""
 FRAMES_PER_TURN = 64
 
 T = TypeVar("T")
 Command: TypeAlias = "tuple[Callable[..., None], tuple[Any, ...]]"
 
-_inherited: list[object] = []  # objects of a parent process; never used, never freed
+_inherited: list[object] = []  # objects inherited across a fork; never used or freed
 _threads: weakref.WeakSet[IoThread] = weakref.WeakSet()
 _context: zmq.Context[zmq.Socket[bytes]] | None = None
 _line = ThreadLine()
 
 
 class IoThread:
-    """Runs one session in a thread of its own, and passes the callers' commands to the session.
+    """Runs a session in a dedicated thread and executes the commands that callers submit.
 
-    An `IoThread` is not used again after it has failed or was closed.
+    An instance cannot be reused after it fails or is closed.
     """
 
     def __init__(
@@ -92,12 +90,16 @@ class IoThread:
         new_link: NewLink = Link,
         login: Callable[[], LoginData] | None = None,
     ) -> None:
-        """nodes: host:port of each known node. new_link: begins to connect to one of them.
+        """Start the thread, which immediately begins to connect.
 
-        login: returns the user and the credentials for each login; None: those of the core.
-
-        connect_ms, reconnect_ms: how long the client may search for a node that serves, at first
-        and after a lost link.
+        Args:
+            core: The session's state machine.
+            nodes: host:port of each known node.
+            connect_ms: Time allowed for finding an available node initially.
+            reconnect_ms: Time allowed for finding one after the link is lost.
+            names: The host name resolver.
+            new_link: Factory that starts a connection to a node.
+            login: Returns the user and credentials for each login. None uses those of `core`.
         """
         self.core = core
         self.part = core.part
@@ -106,10 +108,10 @@ class IoThread:
         self.opened = Call()
         self.ended = Call()
         self.pid = os.getpid()
-        self.resumed = 0  #: how often the session moved to a new link
+        self.resumed = 0  #: number of reconnects
         self.platform = Platform()
-        self.asked: deque[Call] = deque()  #: calls of `*_nowait` methods; some may be done
-        self._leaving: list[Call] = []  #: resolved when all earlier operations have been sent
+        self.asked: deque[Call] = deque()  #: `*_nowait` calls, some possibly completed
+        self._leaving: list[Call] = []  #: resolved once all earlier operations are sent
         self._reconnect_ms = reconnect_ms
         self._place = Place(_line)
         self._asleep = False
@@ -117,24 +119,24 @@ class IoThread:
         self._abandoned = False
         self._wake = WakeSignal()
         self._space_waiters: deque[tuple[PublishGroup, int, int, Waiter]] = deque()
-        self._closing: int | None = None  #: when the session ends, answered or not
+        self._closing: int | None = None  #: deadline for a clean shutdown
         self._dialer = Dialer.of_url(nodes)
         self._names = names
         self._new_link = new_link
         self._login = login
         self._link: Link | None = None
-        self._passed: list[Link] = []  #: to silent nodes, which may still answer before the next
-        self._nearer: Link | None = None  #: the link to a nearer node, until it is up
+        self._passed: list[Link] = []  #: links to skipped silent nodes that may yet respond
+        self._nearer: Link | None = None  #: link to a nearer node, while it is connecting
         self._nearer_ends = 0
         self._move_at = 0  #: earliest time of the next move
         self._moving = False  #: the session is moving to the nearer node
         self._hello_sent = False
         self._hello_sent_at = 0
         self._attempt_ends = 0
-        self._halfway = 0  #: from the beginning of this attempt until the client gives up
+        self._halfway = 0  #: midpoint between this attempt's start and the overall deadline
         self._dial_at = 0
         self._heard = 0
-        self._unfit_since = 0  #: when the node first reported that it cannot serve; 0: it can
+        self._unfit_since = 0  #: when the node first reported being unavailable, or 0
         self._last_failure = "no node was tried"
         self._refused_only = True
         now = _now_ms()
@@ -146,10 +148,13 @@ class IoThread:
         _threads.add(self)
         self.platform.start(self._run, "raftmq-client")
 
-    # --- for callers, from any thread -----------------------------------------------------
+    # --- thread-safe interface for callers ------------------------------------------------
 
     def submit(self, act: Callable[..., None], *args: Any) -> None:
-        """Let the I/O thread call `act`. If the first argument is a `Call`, it always ends."""
+        """Schedule `act(*args)` on the I/O thread.
+
+        If the first argument is a `Call`, it is completed even if the thread has exited.
+        """
         self.commands.append((act, args))
         if self._asleep:
             self._asleep = False
@@ -158,18 +163,18 @@ class IoThread:
             args[0].fail(self.error)
 
     def submit_later(self, act: Callable[..., None], *args: Any) -> None:
-        """Let the I/O thread call `act` in its next turn, at most `SLEEP_MS` later."""
+        """Schedule `act(*args)` without waking the I/O thread. It runs within `SLEEP_MS`."""
         self.commands.append((act, args))
 
     def wake_up(self) -> None:
-        """Let the I/O thread begin another turn at once, even if it is in a turn now."""
+        """Make the I/O thread run another iteration immediately, even if one is in progress."""
         self._woken = True
         if self._asleep:
             self._asleep = False
             self._wake.set()
 
     def wait(self, call: Call, timeout: float | None) -> Any:
-        """The call's value. Raise the call's error, or `DeadlineExceeded` after the timeout."""
+        """Return the call's result or raise its error. Raise `DeadlineExceeded` on timeout."""
         if not call.done:
             waiter = self.platform.waiter()
             call.waiters.append(waiter)
@@ -180,9 +185,9 @@ class IoThread:
         return call.value
 
     def wait_until_sent(self) -> None:
-        """Wait until all operations that were submitted before have left for a node.
+        """Block until all previously submitted operations have been sent to a node.
 
-        While the client looks for a node, this waits. Raise the client's error if it finds none.
+        This also waits through a reconnect, and raises the client's error if that fails.
         """
         call = Call()
         self.submit(self._leaving.append, call)
@@ -190,22 +195,22 @@ class IoThread:
 
     @property
     def node_address(self) -> str:
-        """host:port of the current link's node; "" between two links."""
+        """The host:port of the current link's node, or "" if there is no link."""
         link = self._link
         return "" if link is None else link.node
 
     @property
     def why_silent(self) -> str:
-        """Why calls get no answer, if known: no node can serve, or no node can be reached."""
+        """The reason that calls get no response, or "" if none is known."""
         return self.core.why or ("" if self.core.in_service else self._last_failure)
 
     def check(self) -> None:
-        """Raise the client's error if the client has failed."""
+        """Raise the error that ended the session, if there is one."""
         if self.error is not None:
             raise_anew(self.error)
 
     def wait_for_space(self, group: PublishGroup, size: int, timeout: float) -> None:
-        """Wait until the group's window has room for a publish of `size` bytes.
+        """Block until the group's publish window has capacity for `size` more bytes.
 
         Raise `DeadlineExceeded` after `timeout` seconds.
         """
@@ -224,10 +229,10 @@ class IoThread:
             self.check()
 
     def _is_full(self, group: PublishGroup, size: int) -> bool:
-        """Whether the group's window has no room for a publish of `size` bytes.
+        """Return whether a publish of `size` bytes would exceed the group's window.
 
-        Each command that the I/O thread has not handled yet counts as one publish of no size. So
-        the publishes between two turns of the thread may exceed the limit on bytes.
+        Each queued command counts as one zero-length publish, so the publishes submitted between
+        two iterations may overshoot the byte limit.
         """
         return (
             group.under_way + len(self.commands) >= group.window
@@ -235,14 +240,14 @@ class IoThread:
         )
 
     def close(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the answers of all operations, and end the session."""
+        """Wait up to `timeout` seconds for pending operations, then close the session."""
         self.submit(self._close, _now_ms() + int(timeout * 1000))
         with suppress(DeadlineExceeded):
             self.wait(self.ended, timeout + 0.5)
         self.abandon(ClientClosed("the client is closed"))
 
     def abandon(self, error: RaftMQError) -> None:
-        """Drop the session without waiting and without a goodbye to the node; the thread ends."""
+        """Stop the thread without waiting for responses or sending `Goodbye` to the node."""
         if self.error is None:
             self.error = error
         self._abandoned = True
@@ -250,7 +255,7 @@ class IoThread:
             self.wake_up()
 
     def forked(self) -> None:
-        """This process is a forked child; the thread and the sockets belong to its parent."""
+        """Fail all calls in a forked child, leaving the parent's connections intact."""
         self.error = ClientClosed("this client belongs to the parent process")
         for link in filter(None, (self._link, self._nearer, *self._passed)):
             link.forked()
@@ -263,7 +268,7 @@ class IoThread:
             call.waiters.clear()  # the waiting threads do not exist in the child
             call.fail(self.error)
 
-    # --- the thread -----------------------------------------------------------------------
+    # --- main loop ------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -280,7 +285,7 @@ class IoThread:
             self._end(self.core.error or ClientClosed("the client is closed"))
 
     def _turn(self) -> bool:
-        """One turn of the I/O thread; False: the session is over."""
+        """Run one loop iteration. Return False when the session has ended."""
         self._place.begin_turn()
         if self._abandoned:
             self._send_last()
@@ -321,7 +326,7 @@ class IoThread:
         return True
 
     def _send_last(self) -> None:
-        """Send a last frame with earlier commands that no caller waits for: releases of locks."""
+        """Flush fire-and-forget commands, such as lock releases, before abandoning the link."""
         core, link = self.core, self._link
         if link is None or not core.in_service or core.error is not None:
             return
@@ -352,11 +357,11 @@ class IoThread:
         else:
             self._idle.poll(timeout_ms)
         self._asleep = False
-        self._place.begin_turn()  # at once: the next line lets go of the GIL
+        self._place.begin_turn()  # must come first, because the next line releases the GIL
         self._wake.clear()
 
     def _due(self, now: int) -> int:
-        """When the next turn must begin even if no message and no command comes."""
+        """Return the time of the next timer, at which the thread must wake without any input."""
         ends = now + SLEEP_MS
         if self._link is None:
             ends = min(ends, self._dial_at)
@@ -405,11 +410,11 @@ class IoThread:
             link.close(linger_ms=GOODBYE_LINGER_MS)
             self._link = None
         elif core.session and now < ends:
-            return False  # there is no link now, but the next link can still send the goodbye
+            return False  # disconnected; wait for a new link on which to send `Goodbye`
         return True
 
     def _end(self, error: RaftMQError) -> None:
-        """End the session, and wake every caller that still waits."""
+        """Fail the session, wake all waiting callers and close the links."""
         if self.error is None:
             self.error = error
         error = self.error
@@ -430,10 +435,10 @@ class IoThread:
                 link.close()
         self._link = self._nearer = None
         self._passed = []
-        self._wake = NoSignal()  # a caller that is about to set the old signal keeps it alive
+        self._wake = NoSignal()  # a caller about to set the old signal still holds a reference
         self.ended.resolve()
 
-    # --- the link -------------------------------------------------------------------------
+    # --- connection management ------------------------------------------------------------
 
     def _dial(self, now: int) -> None:
         if now >= self._give_up_at or self._is_refused(now):
@@ -479,7 +484,7 @@ class IoThread:
             if core.in_service and not was_in_service:
                 self._welcomed(link)
             elif not core.in_service and core.serving:
-                self._attempt_ends = now + WELCOME_MS  # the node asks the client to wait on
+                self._attempt_ends = now + WELCOME_MS  # the node asks for more time
         if core.error is not None:
             return
         if core.in_service:
@@ -494,20 +499,23 @@ class IoThread:
         elif link.up and not self._hello_sent:
             self._send_hello(link, now)
         elif link.is_delayed and now < self._delay_ends(link):
-            self._attempt_ends = now + CONNECT_MS  # the time limit covers only connecting
+            self._attempt_ends = now + CONNECT_MS  # the timeout covers only connecting
         elif now >= self._attempt_ends or now >= self._give_up_at:
             self._refused_only = False
             may_answer = link.is_unanswered and link.is_delayed
             self._lose(now, self._timeout_reason(link, now), keeps_open=may_answer)
 
     def _delay_ends(self, link: Link) -> int:
-        """Until when a link may be delayed. A silent node leaves half of the time to the others."""
+        """Return the deadline for a delayed link.
+
+        A silent node gets only half of the remaining time if other nodes are still untried.
+        """
         if link.is_unanswered and self._dialer.has_untried:
             return self._halfway
         return self._give_up_at
 
     def _look_back(self, now: int) -> None:
-        """Return to a node that was only busy, unless a later one has been quicker."""
+        """Switch back to a skipped node that has responded, unless a later link is already up."""
         for link in tuple(self._passed):
             present = self._link
             if present is None or not present.up:
@@ -526,9 +534,9 @@ class IoThread:
 
     def _timeout_reason(self, link: Link, now: int) -> str:
         if now < self._attempt_ends and self._dialer.failures:
-            return self._last_failure  # the time ended during this attempt: report the one before
+            return self._last_failure  # this attempt was cut short, so report the previous one
         what = "did not open the session" if self._hello_sent else "did not answer the handshake"
-        # Only a node sends heartbeats, and only at its port for clients.
+        # A heartbeat proves that the address is a node's client port.
         is_known = self.core.why or (self._hello_sent and self._heard > self._hello_sent_at)
         hint = "check that this is a node's port for clients, unless the node is only busy"
         return f"{link.node} {what} in time{'' if is_known else f': {hint}'}"
@@ -540,15 +548,15 @@ class IoThread:
         if self._login is not None:
             user, credentials = self._login()
             if not link.is_private:
-                credentials.pop(PASSWORD_KEY, None)  # nodes refuse passwords in clear text
+                credentials.pop(PASSWORD_KEY, None)  # nodes reject plaintext passwords
             self.core.log_in_as(user, credentials)
         link.send(encode_operations(self.core.floor, [self.core.hello()]))
 
     def _move_nearer(self, now: int) -> None:
-        """Move the session to the node that leads most of the shards that the client uses.
+        """Move the session to the node that leads most of the shards it uses.
 
-        The session stays at its old node until the link to the new one is up. Then the session
-        resumes on the new link, as after a lost link, but without the delay of noticing a loss.
+        The session stays on its current node until the new link is up. It then resumes on the new
+        link as in a failover, but without the delay of failure detection.
         """
         core, old, nearer = self.core, self._link, self._nearer
         if nearer is None:
@@ -617,21 +625,21 @@ class IoThread:
 
 
 class Mailbox(Generic[T]):
-    """Items of a session for the application. Any number of threads or greenlets may take them."""
+    """Queue from a session to the application, safe for any number of threads or greenlets."""
 
     def __init__(self) -> None:
         self._waiters: deque[Waiter] = deque()
 
     def take(self, io: IoThread) -> T | None:
-        """The next item; None: there is none. Raise the error of a failed session."""
+        """Return the next item, or None. Raise the session's error if it has failed."""
         raise NotImplementedError
 
     def is_empty(self) -> bool:
-        """Whether `take` has neither an item nor an error of its own."""
+        """Return whether the mailbox holds no items and no errors."""
         raise NotImplementedError
 
     def next(self, io: IoThread, timeout: float | None) -> T | None:
-        """The next item; None after `timeout` seconds. Raise the error of a failed session."""
+        """Wait for the next item, returning None on timeout. Raise the session's error if any."""
         ends = None if timeout is None else time.monotonic() + timeout
         while True:
             item = self.take(io)
@@ -644,30 +652,30 @@ class Mailbox(Generic[T]):
             self._waiters.append(waiter)
             if self.is_empty() and io.error is None:
                 waiter.wait(left)
-            with suppress(ValueError):  # another thread has woken this waiter
+            with suppress(ValueError):  # `wake` has already removed the waiter
                 self._waiters.remove(waiter)
 
     def wake(self) -> None:
-        """Wake all callers that wait, so that they check for an item again."""
-        with suppress(IndexError):  # another thread wakes them too
+        """Wake all waiting callers so that they check for items again."""
+        with suppress(IndexError):  # another thread may be draining the waiters too
             while self._waiters:
                 self._waiters.popleft().set()
 
 
 def no_answer(timeout: float | None, why: str = "") -> DeadlineExceeded:
-    """The error of a call that got no answer within `timeout` seconds."""
+    """Return the error for a call that got no response within `timeout` seconds."""
     within = "" if timeout is None else f" within {round(timeout, 3):g} s"
     text = f"no answer{within}; the operation may have been done or not"
     return DeadlineExceeded(f"{text} ({why})" if why else text)
 
 
 def raise_anew(error: RaftMQError) -> None:
-    """Raise a copy of the error. One object for many callers would collect all their tracebacks."""
+    """Raise a copy of `error`, so that tracebacks do not accumulate across callers."""
     raise copy.copy(error) from error.__cause__
 
 
 def end_process() -> None:
-    """At exit, let libzmq send the last goodbyes, if all I/O threads of this process have ended."""
+    """Let libzmq flush the final `Goodbye` frames at exit, if all I/O threads have stopped."""
     global _context
     if _context is not None and all(io.ended.done for io in _threads):
         _context.term()
@@ -679,9 +687,9 @@ def _now_ms() -> int:
 
 
 def _shared_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """The ZeroMQ context of all clients in this process.
+    """Return the ZeroMQ context shared by all clients in this process.
 
-    It is not the application's own context, because the application could terminate that one.
+    It is separate from the global context, which the application might terminate.
     """
     global _context
     if _context is None:

@@ -1,4 +1,4 @@
-"""The clock for leases: a monotonic clock that also counts the time while the machine sleeps."""
+"""The clock used for leases: monotonic, and still running while the machine is suspended."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import time
 if hasattr(time, "CLOCK_BOOTTIME"):
 
     def lease_clock() -> int:
-        """Now, in ms since an arbitrary time."""
+        """Return the milliseconds since an arbitrary epoch, including time spent suspended."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 else:
 
     def lease_clock() -> int:
-        """Now, in ms since an arbitrary time.
+        """Return the milliseconds since an arbitrary epoch.
 
-        This clock may stop while the machine sleeps, so a holder may not notice that its lease has
-        expired. In this case only the fencing token protects against such a holder.
+        This fallback clock may stop during suspend, so a lock holder may not notice that its lease
+        has expired. Only the fencing token protects against such a holder.
         """
         return time.monotonic_ns() // 1_000_000

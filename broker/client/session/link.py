@@ -1,15 +1,15 @@
-"""`Link`: one connection of a client to a node, as a DEALER socket and a monitor.
+"""`Link`, a client's connection to one node over a ZeroMQ DEALER socket.
 
-    looking up --> connecting --handshake--> up --disconnected--> down    (never back: the next
-         |          |  ^  |                                        ^       is a new one)
-         |          +--+  |  refused: the name's next address      |
+    resolving ---> connecting --handshake--> up --disconnected--> down    (final: reconnecting
+         |          |  ^  |                                        ^       creates a new link)
+         |          +--+  |  refused: try the host's next address  |
          +--no address----+--no address left-----------------------+
 
-libzmq gets only numeric addresses. Otherwise it would look up names in the one thread that serves
-all sockets of the process, and use only the first address of a name.
+Only numeric addresses are passed to libzmq, because it would resolve names in the single thread
+that serves all of the process's sockets, and would try only the first address.
 
-libzmq's own reconnection is off. If a link came back by itself, the client would not notice that
-the node has lost frames of the session. A link belongs to the thread that created it.
+Automatic reconnection in libzmq is disabled, because a transparent reconnect would hide the loss of
+frames from the client. A link may be used only by the thread that created it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _POLLIN = int(zmq.POLLIN)
 
 
 class Link:
-    """One connection to a node. It begins to connect at once, and never comes back once down."""
+    """A single-use connection to a node. It starts connecting when created and never reconnects."""
 
     def __init__(
         self,
@@ -53,24 +53,24 @@ class Link:
         wake: WakeSignal,
         names: Names = NAMES,
     ) -> None:
-        """node: host:port. wake: lets other threads end a `wait`."""
+        """Start connecting to `node` (host:port). Other threads set `wake` to interrupt `wait`."""
         self.node = node
         self.up = False
         self.down = False
-        self.served = False  #: the caller sets this when the node has accepted the session
-        self.fault = NOT_REACHABLE  #: why the link is down, if the node has not served the session
-        self.refused = True  #: the host refused the connection; False: no host answered
+        self.served = False  #: set by the caller once the node has accepted the session
+        self.fault = NOT_REACHABLE  #: reason for failure before the session was accepted
+        self.refused = True  #: true if the host refused the connection, false if none responded
         host, _, port = node.rpartition(":")
         self._host = host.removeprefix("[").removesuffix("]")
         self._port = (
             int(port) if port.isdecimal() else 0
-        )  # a node may name a wrong port: the connection then fails
+        )  # an invalid port reported by a node makes the connection fail
         self._context, self._wake, self._names = context, wake, names
         self._socket: Any = None
         self._monitor: Any = None
         self._barrier: WriteBarrier | None = None
-        self._address = ""  #: the address to which the socket connects
-        self._left: list[str] = []  #: addresses to try after that
+        self._address = ""  #: the IP address being connected to
+        self._left: list[str] = []  #: remaining addresses to try
         self._lookup: Lookup | None = names.look_up(self._host, wake.set)
         self._poller = zmq.Poller()
         self._poller.register(wake.fd, zmq.POLLIN)
@@ -78,24 +78,24 @@ class Link:
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the link waits for something that may take longer than connecting: here, for the
-        addresses of the host's name."""
+        """Whether the link is in a phase exempt from the connect timeout, here name resolution."""
         return self._lookup is not None
 
     @property
     def is_unanswered(self) -> bool:
-        """Whether the link is delayed by a node that has not sent a byte. The node may be busy,
-        but it may also stand still, because its kernel accepts connections even then."""
+        """Whether the node accepted the TCP connection but has not sent any data.
+
+        The node may be busy or hung, because its kernel accepts connections in either case.
+        """
         return False
 
     @property
     def is_private(self) -> bool:
-        """Whether no other machine can read the traffic: the node is on this machine, or the link
-        uses TLS."""
+        """Whether the traffic is safe from eavesdropping, through loopback or TLS."""
         return self._address == "::1" or self._address.startswith("127.")
 
     def wait(self, timeout_ms: int) -> None:
-        """Wait for a message from the node, a wake-up by a caller, or the end of the timeout."""
+        """Block until a message arrives, a caller sets the wake signal or the timeout expires."""
         if self.down:
             return
         if self._lookup is not None:
@@ -103,7 +103,7 @@ class Link:
         self._poller.poll(timeout_ms)
 
     def look(self) -> None:
-        """Update `up` and `down` from the events of the socket's monitor."""
+        """Process the socket monitor's events and update `up` and `down`."""
         if self._lookup is not None:
             self._find()
         while self._monitor is not None and self._monitor.get(zmq.EVENTS) & _POLLIN:
@@ -119,13 +119,13 @@ class Link:
                 self._connect_next()
 
     def _end(self) -> None:
-        """A link that was up is down."""
+        """Mark an established link as down."""
         self.down = True
         if not self.served:
             self.fault = CLOSED_EARLY
 
     def _find(self) -> None:
-        """Connect if the addresses are known, or if looking them up again took too long."""
+        """Start connecting once name resolution has finished or timed out."""
         lookup = self._lookup
         assert lookup is not None
         if lookup.left_s:
@@ -145,7 +145,7 @@ class Link:
                 self._connect(self._address)
                 return
             except (zmq.ZMQError, OSError, OverflowError) as error:
-                # For example an IPv6 address, on a machine without IPv6.
+                # For example, an IPv6 address on a machine without IPv6.
                 if self.fault == NOT_REACHABLE:
                     self.fault = f"{NOT_REACHABLE}: {error}"
                 self._names.failed(self._host, self._port, self._address)
@@ -154,7 +154,7 @@ class Link:
 
     def _connect(self, address: str) -> None:
         self._socket = socket = self._context.socket(zmq.DEALER)
-        # A random identity, so that the node never confuses two links. It must not begin with 0.
+        # A random identity keeps the node from confusing two links. It must not start with 0.
         socket.set(zmq.ROUTING_ID, b"c" + os.urandom(15))
         for option, value in (
             (zmq.LINGER, 0),
@@ -195,7 +195,7 @@ class Link:
         socket.close(linger_ms)
 
     def send(self, frame: bytes) -> bool:
-        """Send a frame; False: the link is down."""
+        """Send a frame. Return False if the link is down."""
         if self._socket is None:
             return False
         try:
@@ -207,25 +207,27 @@ class Link:
 
     @property
     def holds_back(self) -> bool:
-        """Whether some sent bytes are still in this process. Always false with libzmq, which does
-        not report it: see `await_written`."""
+        """Whether sent data is still buffered in this process.
+
+        Always false here, because libzmq does not expose this. See `await_written`.
+        """
         return False
 
     def await_written(self) -> None:
-        """Wait until libzmq's thread has passed the sent frames to the kernel."""
+        """Block until libzmq's I/O thread has handed all sent frames to the kernel."""
         if self._barrier is None:
             self._barrier = WriteBarrier(self._context)
         self._barrier.wait()
 
     def receive(self) -> bytes | None:
-        """The next frame from the node, if there is one."""
+        """Return the next frame from the node, or None if there is none."""
         if self._socket is None or not self._socket.get(zmq.EVENTS) & _POLLIN:
             return None
         parts: list[bytes] = self._socket.recv_multipart(zmq.NOBLOCK)
         return parts[-1]
 
     def close(self, *, linger_ms: int = 0) -> None:
-        """Close the link without waiting. Frames that cannot leave within `linger_ms` are lost."""
+        """Close the link without blocking. Frames not sent within `linger_ms` are discarded."""
         self._lookup = None
         self._drop(linger_ms=linger_ms)
         if self._barrier is not None:
@@ -233,11 +235,11 @@ class Link:
             self._barrier = None
 
     def forked(self) -> None:
-        """This process is a forked child: the link belongs to its parent."""
+        """Handle a fork in the child process, without disturbing the parent's connection."""
 
 
 class NewLink(Protocol):
-    """Begins to connect to a node: `Link`, `ClearLink`, or `TlsLink` with its files."""
+    """Factory that starts a connection to a node and returns a `Link`, `ClearLink` or `TlsLink`."""
 
     def __call__(
         self, context: zmq.Context[zmq.Socket[bytes]], node: str, wake: WakeSignal, names: Names

@@ -1,10 +1,10 @@
-"""Finds the user and the password of a client: in the URL, a file or the environment.
+"""Resolves a client's user name and password from the URL, a file or the environment.
 
-user       in the URL, else RAFTMQ_USER
-password   in the URL, else in the file of its option `password_file`, else as
-           `broker.security.credentials` says
+user       from the URL, otherwise RAFTMQ_USER
+password   from the URL, otherwise from the URL's `password_file`, otherwise as described in
+           `broker.security.credentials`
 
-Files are read again at each login, so a running program uses a new password without a restart.
+Files are reread at each login, so passwords can be rotated without restarting the application.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _OF_CELERY: Final = ("worker", "beat", "flower", "events")
 
 
 def program_name(words: Sequence[str]) -> str:
-    """Return a short name for a program with this command line, for operators: `celery worker`."""
+    """Derive a short display name, such as "celery worker", from a process's command line."""
     path = Path(words[0]) if words else Path()
     name = path.parent.name if path.name == "__main__.py" else path.name
     if name == "celery":
@@ -45,21 +45,21 @@ class LoginData(NamedTuple):
     credentials: dict[str, bytes]
 
     def __repr__(self) -> str:
-        """Leave out the password, because error trackers show the variables of a program."""
+        """Omit the password, because error trackers capture local variables."""
         return f"<login of {self.user}>"
 
 
 class Login:
-    """Returns the login data of one client, for each login anew."""
+    """Callable that looks up a client's current credentials for each login."""
 
     def __init__(self, address: Address) -> None:
-        """Raise `ConfigError` if the password cannot be read."""
+        """Read the initial password. Raise `ConfigError` if it cannot be read."""
         self._address = address
         self._password = self._find()
 
     def __call__(self) -> LoginData:
-        """Return the present login data. If a file cannot be read, use the password it had last."""
-        with suppress(ConfigError):  # another program may be writing the file
+        """Return the current credentials, reusing the last password if its file is unreadable."""
+        with suppress(ConfigError):  # another process may be rewriting the file
             self._password = self._find()
         address = self._address
         is_named = address.user != GUEST or address.password

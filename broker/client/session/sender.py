@@ -1,13 +1,13 @@
-"""Sends a session's operations, and repeats each one until the broker has answered it.
+"""Sends a session's operations and resends each one until the broker responds.
 
-send, publish --> unanswered, fresh --take()--> on the wire --answered, refused--> forgotten
+    send, publish --> pending, unsent --take()--> on the wire --answered, refused--> removed
                                   ^                     |
                                   +---------------------+
-                    no answer for `repeat_ms`, or `send_all_again` after a new link: in order
+          resent in order after `repeat_ms` without a response, or by `send_all_again`
 
-The broker carries out an operation once, even if it receives the operation several times. `floor`
-tells the broker which answers it need not remember. Only the session's thread, or a simulation,
-uses this module.
+The broker deduplicates operations, so each is applied once however often it is sent. `floor` lets
+the broker discard the responses that it no longer needs for deduplication. This module is used only
+by the I/O thread, or by a simulation.
 """
 
 from __future__ import annotations
@@ -22,46 +22,49 @@ from broker.protocol import AddChordPart, AnyOperation, Publish, PutCached, PutR
 
 REPEAT_MS = 2_000
 LARGE_BYTES_PER_MS = 2 << 10
-"""A large operation is repeated later by its size at this rate, because a node may hold it back."""
+"""Assumed transfer rate that delays resending a large operation, which a node may throttle."""
 LARGE_DELAY_MS_MAX = 4_000
-"""Leaves time for a repeat within the default timeout of a request."""
+"""Cap on that extra delay, which leaves time for one resend within the default timeout."""
 FRAME_OPERATIONS_MAX = 4_096
 FRAME_BYTES_MAX = 1 << 20
-"""Most bytes of payloads in one frame; a larger payload gets a frame of its own."""
+"""Maximum total payload size of a frame. A larger payload is sent in a frame of its own."""
 
 Build: TypeAlias = Callable[[int], AnyOperation]
-"""Creates an operation with the number (`seq`) that it is given."""
+"""Function that builds an operation from its sequence number (`seq`)."""
 Answered: TypeAlias = Callable[[Any], None]
 Refused: TypeAlias = Callable[[RaftMQError], None]
 Entry: TypeAlias = "tuple[AnyOperation, Call | None, Answered | None, Refused | None]"
 
 
 class Sender:
-    """The outgoing queue of one session: all operations that the broker has not answered yet."""
+    """A session's outgoing queue, which holds every operation that awaits a response."""
 
     def __init__(
         self, repeat_ms: int = REPEAT_MS, lease_clock: Callable[[], int] = lambda: 0
     ) -> None:
-        """lease_clock: a monotonic clock in ms that also counts while the machine sleeps.
+        """Create an empty queue.
 
-        The parts of the session that keep leases use this clock.
+        Args:
+            repeat_ms: Time without a response after which an operation is resent.
+            lease_clock: A monotonic clock in ms that keeps running during suspend, for the session
+                components that track leases.
         """
-        self.seq = 1  #: number of the next operation
+        self.seq = 1  #: sequence number of the next operation
         self.lease_clock = lease_clock
         self._repeat_ms = repeat_ms
         self._unanswered: dict[int, Entry] = {}
         self._fresh: list[AnyOperation] = []
         self._fresh_bytes = 0
-        self._sent: list[tuple[int, list[int]]] = []  #: a heap of (due to be repeated, seqs)
+        self._sent: list[tuple[int, list[int]]] = []  #: heap of (resend time, seqs)
         self._repeated: set[int] = set()  #: seqs that were sent more than once
 
     def __len__(self) -> int:
-        """How many operations the broker has not answered."""
+        """Return the number of operations that await a response."""
         return len(self._unanswered)
 
     @property
     def floor(self) -> int:
-        """The lowest unanswered number: the broker has answered every operation below it."""
+        """The lowest seq that still awaits a response."""
         for seq in self._unanswered:
             return seq
         return self.seq
@@ -76,10 +79,14 @@ class Sender:
         *,
         call: Call | None = None,
     ) -> int:
-        """Send an operation until it is answered, and return its seq.
+        """Queue an operation, to be resent until the broker responds, and return its seq.
 
-        answered, refused: called with the broker's answer, unless the session ends first.
-        call: the application's call. It gets the same answer after them, or the session's error.
+        Args:
+            build: Builds the operation from its seq.
+            answered: Called with the result, unless the session ends first.
+            refused: Called with the error if the broker rejects the operation.
+            call: Completed with the same outcome after those callbacks, or with the session's error
+                if the session ends first.
         """
         seq = self.seq
         self.seq = seq + 1
@@ -99,7 +106,7 @@ class Sender:
         options: dict[str, Any] | None,
         payload: bytes,
     ) -> None:
-        """Send a message. (Hot path.)"""
+        """Queue a `Publish` operation. (Hot path.)"""
         group = call.group
         if group is not None:
             group.under_way += 1
@@ -112,7 +119,7 @@ class Sender:
         self._fresh_bytes += len(payload)
 
     def forget(self, seq: int) -> None:
-        """Stop repeating an operation, and ignore its answer."""
+        """Stop resending an operation and ignore its response."""
         entry = self._unanswered.pop(seq, None)
         if entry is not None:
             op = entry[0]
@@ -123,7 +130,7 @@ class Sender:
                     break
 
     def withdraw(self, call: Call) -> None:
-        """Forget the operation of a call."""
+        """Stop resending the operation that belongs to `call`, and ignore its response."""
         for seq, (op, each, _, _) in self._unanswered.items():
             if each is call:
                 self.forget(seq)
@@ -133,9 +140,9 @@ class Sender:
     # --- frames ---------------------------------------------------------------------------
 
     def take(self, now_ms: int) -> list[AnyOperation]:
-        """The operations of the next frame. Call this again until the list is empty.
+        """Return the operations for the next frame. Call repeatedly until the list is empty.
 
-        now_ms: of any clock that does not go back.
+        `now_ms` may come from any monotonic clock.
         """
         sent = self._sent
         while sent and sent[0][0] <= now_ms:
@@ -172,32 +179,32 @@ class Sender:
         return taken
 
     def has_fresh(self) -> bool:
-        """Whether there are operations that were not sent yet."""
+        """Return whether any operation is waiting to be sent."""
         return bool(self._fresh)
 
     def repeat_due_ms(self) -> int | None:
-        """When `take` will next have an operation to repeat."""
+        """Return the time at which the next resend is due, or None."""
         return self._sent[0][0] if self._sent else None
 
     def send_all_again(self) -> None:
-        """Send all unanswered operations again, because earlier frames may be lost."""
+        """Resend all pending operations, because earlier frames may have been lost."""
         self._sent.clear()
         self._note_repeats(self._unanswered)
         self._fresh = [entry[0] for entry in self._unanswered.values()]
         self._fresh_bytes = sum(map(_weight, self._fresh))
 
     def was_repeated(self, seq: int) -> bool:
-        """Whether an operation was sent more than once. Then its first answer may be lost."""
+        """Return whether an operation was resent, in which case its first response may be lost."""
         return seq in self._repeated
 
     def _note_repeats(self, seqs: Iterable[int]) -> None:
         self._repeated.intersection_update(self._unanswered)
         self._repeated.update(seqs)
 
-    # --- answers --------------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------
 
     def answered(self, seq: int, value: Any = None) -> None:
-        """The broker has carried out an operation. (Hot path.)"""
+        """Complete an operation that the broker has applied. (Hot path.)"""
         entry = self._unanswered.pop(seq, None)
         if entry is None:
             return
@@ -210,7 +217,7 @@ class Sender:
             call.resolve(value)
 
     def refused(self, seq: int, error: RaftMQError) -> None:
-        """The broker has refused an operation, and will not carry it out."""
+        """Fail an operation that the broker has rejected."""
         entry = self._unanswered.pop(seq, None)
         if entry is None:
             return
@@ -222,7 +229,7 @@ class Sender:
             call.fail(error)
 
     def fail(self, error: RaftMQError) -> None:
-        """The session has ended: fail all calls with this error."""
+        """Fail all pending calls with `error` because the session has ended."""
         entries = list(self._unanswered.values())
         self._unanswered.clear()
         self._fresh.clear()
@@ -231,14 +238,14 @@ class Sender:
                 call.fail(error)
                 _leave_group(op, call)
 
-    # --- looking --------------------------------------------------------------------------
+    # --- inspection -----------------------------------------------------------------------
 
     def operations(self) -> Iterator[AnyOperation]:
-        """The operations that are not answered at this moment."""
+        """Iterate over a snapshot of the operations that await a response."""
         return iter([entry[0] for entry in self._unanswered.values()])
 
     def calls(self, group: PublishGroup | None = None) -> list[Call]:
-        """The application's calls that are not answered: all, or those of a group of publishes."""
+        """Return the pending application calls, optionally only those in `group`."""
         return [
             call
             for _, call, _, _ in list(self._unanswered.values())
@@ -253,7 +260,7 @@ def _leave_group(op: AnyOperation, call: Call) -> None:
 
 
 def _weight(op: AnyOperation) -> int:
-    """The size of an operation's payload, which counts towards the limit of a frame."""
+    """Return an operation's payload size, which counts toward `FRAME_BYTES_MAX`."""
     kind = type(op)
     if kind is Publish:
         return len(op.payload)  # type: ignore[union-attr]

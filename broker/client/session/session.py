@@ -1,11 +1,11 @@
-"""`Session`: a client's session with the cluster, shared by all threads and services of the client.
+"""`Session`, a client's session with the cluster, shared by all of its threads and services.
 
-    Session --open()--> a session, kept across lost links --close()--> ended at the cluster too
-       |                     \\--the session is lost--> failed: every call raises why
-       +- a fork: the child's copy opens a session of its own at its first call
+    Session --open()--> open, survives reconnects --close()--> closed in the cluster too
+       |                     \\--session lost--> failed: every call raises the cause
+       +- fork: the child's copy opens its own session on first use
 
-After a fork, the child process may go on using a client that only publishes or declares. A client
-that has consumed is closed in the child, because its deliveries belong to the parent.
+A forked child can keep using a client that only publishes or declares. A client that has consumed
+messages is closed in the child, because its deliveries belong to the parent.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ from broker.version import __version__
 CLOSE_S = 5.0
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
 _child = 0
-"""The process in which `_end_with_child` has registered the finalizer."""
+"""Id of the process in which `_end_with_child` last registered its finalizer."""
 
 SomeSession = TypeVar("SomeSession", bound="Session")
 
 
 class SessionSettings(NamedTuple):
-    """The arguments of `Client` that concern its session. Times are in seconds."""
+    """The session-related arguments of `Client`. Times are in seconds."""
 
     timeout: float
     connect_timeout: float
@@ -58,37 +58,37 @@ class SessionSettings(NamedTuple):
 
 
 def check_above_0(**settings: float) -> None:
-    """Raise `ConfigError`, naming the setting that is not above 0."""
+    """Raise `ConfigError` if any of the given settings is not positive."""
     for setting, value in settings.items():
         if value <= 0:
             raise ConfigError(f"{setting} is {value}; it must be above 0")
 
 
 class Session:
-    """A client's session with the cluster. The session opens at the first call.
+    """A client's session with the cluster, opened on first use.
 
-    Services send an operation with `call`. For anything more complex, they use `io_thread` and
-    `wait`.
+    Services use `call` for simple requests, and `io_thread` and `wait` for anything more complex.
     """
 
     _io: IoThread | None = None
-    _connect_s = 0.0  #: how long `_io` may take for its first connection
+    _connect_s = 0.0  #: connect timeout that `_io` was started with
 
     def __init__(
         self, url: str, new_core: Callable[..., SessionCore], settings: SessionSettings
     ) -> None:
-        """new_core: creates the core of a new session, with the parts of all services.
+        """Validate the settings without connecting. Raise `ConfigError` if one is invalid.
 
-        Raise `ConfigError`, naming the wrong setting.
+        `new_core` creates the state machine, including all service components, for each new
+        session.
         """
         self.address: Address = parse_url(url)
         self.in_clear = ""
-        """host:port of the node in whose process this client runs. It is reached without TLS."""
+        """For a client embedded in a node, that node's host:port, which is reached without TLS."""
         self.leaves_at_once = False
-        """Whether each frame goes to the kernel as soon as it is sent: see `ClearLink`."""
-        new_links(self.address)  # raises an error here if a TLS file cannot be used
+        """Whether frames are written straight to the kernel instead of libzmq. See `ClearLink`."""
+        new_links(self.address)  # fail early if a TLS file is unusable
         self.login: Callable[[], LoginData] = Login(self.address)
-        """Returns the data for each login. Clients inside a node replace this function."""
+        """Returns the credentials for each login. Clients embedded in a node replace it."""
         check_above_0(timeout=settings.timeout, connect_timeout=settings.connect_timeout)
         for setting, value in (("grace", settings.grace), ("reconnect", settings.reconnect)):
             if value < 0:
@@ -99,18 +99,20 @@ class Session:
         self._closed = False
         _sessions.add(self)
 
-    # --- life -----------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------
 
     def open(self: SomeSession, timeout: float | None = None) -> SomeSession:
-        """Open the session. Idempotent. Raise `ConnectFailed` if no node answers in time."""
+        """Open the session if it is not open. Raise `ConnectFailed` if no node responds in time."""
         self.io_thread(timeout)
         return self
 
     def close(self, timeout: float | None = None) -> None:
-        """Wait for the answers of all operations under way, and end the session.
+        """Wait for pending operations to complete, then close the session.
 
-        timeout: longest wait in seconds; the default and the maximum are 5. Idempotent. The method
-        raises no error if the cluster does not answer.
+        This is idempotent and does not raise if the cluster is unresponsive.
+
+        Args:
+            timeout: Seconds to wait. The default and the maximum are both 5.
         """
         self._closed = True
         io = self._io
@@ -119,9 +121,9 @@ class Session:
         io.close(CLOSE_S if timeout is None else max(0.0, min(timeout, CLOSE_S)))
 
     def collect(self) -> None:
-        """Drop the session at once, without telling the broker, which will notice the loss.
+        """Abandon the session immediately, leaving the broker to detect the disconnect.
 
-        Use this in a child process after a fork, and after errors.
+        Use this in a forked child or after an error.
         """
         self._closed = True
         io = self._io
@@ -144,46 +146,48 @@ class Session:
 
     @property
     def is_linked(self) -> bool:
-        """Whether a node serves the session now; False while the client looks for another node."""
+        """Whether the session is currently connected to a node. False while reconnecting."""
         return self.is_open and self.io_thread().core.in_service
 
     @property
     def resumed(self) -> int:
-        """How often the session has resumed on a new link."""
+        """Number of times the session has resumed after a reconnect."""
         return 0 if self._io is None else self._io.resumed
 
     @property
     def error(self) -> RaftMQError | None:
-        """The error with which the client failed; None: it has not failed."""
+        """The error that caused the client to fail, or None."""
         return None if self._io is None else self._io.error
 
     @property
     def session(self) -> int:
-        """The session's id; 0 before the session is open."""
+        """The session id, or 0 before the session is open."""
         return 0 if self._io is None else self._io.core.session
 
     @property
     def node(self) -> str:
-        """The name of the node that serves the session, or served it last."""
+        """Name of the node that the session is, or was last, connected to."""
         return "" if self._io is None else self._io.core.node
 
     @property
     def node_address(self) -> str:
-        """host:port of the node that the session is connected or connecting to; "" if none."""
+        """The host:port of the node that the session is connected or connecting to, or ""."""
         return "" if self._io is None else self._io.node_address
 
     @property
     def body_bytes_max(self) -> int | None:
-        """The largest body that the cluster accepts, in bytes; None before the session is open."""
+        """The cluster's maximum message body size in bytes, or None before the session is open."""
         return None if self._io is None else self._io.core.body_bytes_max
 
-    # --- for services ---------------------------------------------------------------------
+    # --- interface for services -----------------------------------------------------------
 
     def call(self, build: Build, timeout: float | None) -> Any:
-        """Send an operation that has one answer, and return the answer.
+        """Send a request and return the broker's response.
 
-        build: creates the operation with the seq that it is given. timeout: in seconds; None: the
-        client's. If no answer comes in time, the broker may have done the operation or not.
+        Args:
+            build: Builds the operation from its sequence number.
+            timeout: Seconds to wait, or None for the client's default. After a timeout, the
+                operation may or may not have been applied.
         """
         ends = time.monotonic() + (self.timeout if timeout is None else timeout)
         check_sendable(build(0))
@@ -193,19 +197,20 @@ class Session:
         return self.wait(io, call, ends)
 
     def inspect(self, what: str, *, timeout: float | None = None, **arguments: Any) -> Any:
-        """Plain data about the cluster; `what` is "queues", "sessions", "status", "caches",
-        "exchanges", "bindings" or "policies".
+        """Return information about the cluster as plain lists and dicts.
 
-        arguments: of the last three, only those of this `vhost`; of bindings also only those
-        from this `exchange` or to this `queue`.
+        Args:
+            what: "queues", "sessions", "status", "caches", "exchanges", "bindings" or "policies".
+            **arguments: Filters. The last three kinds accept `vhost`, and "bindings" also accepts
+                the source `exchange` and the destination `queue`.
         """
         return self.call(lambda seq: Inspect(seq, what, arguments or None), timeout)
 
     @staticmethod
     def wait(io: IoThread, call: Call, ends: float) -> Any:
-        """The answer to a call. After `DeadlineExceeded` the client stops repeating the operation.
+        """Return a call's result, waiting until the `time.monotonic` deadline `ends`.
 
-        ends: the deadline, by `time.monotonic`.
+        On timeout, stop resending the operation and raise `DeadlineExceeded`.
         """
         try:
             return io.wait(call, max(0.0, ends - time.monotonic()))
@@ -215,7 +220,7 @@ class Session:
             raise
 
     def io_thread(self, timeout: float | None = None) -> IoThread:
-        """The I/O thread of the live session; opens a session if this process has none yet."""
+        """Return the session's I/O thread, opening a session if this process has none."""
         io = self._io
         if io is not None and io.error is None and io.opened.done:
             return io
@@ -232,13 +237,13 @@ class Session:
                 self._await_opening(io)
                 return io
             except ConnectFailed:
-                # Another thread may have begun this attempt, with less time than this one has.
+                # Retry if another thread started this attempt with a shorter timeout.
                 is_cut_short, left_s = given_s < left_s, ends - time.monotonic()
                 if not is_cut_short or left_s <= 0 or io.core.session:
                     raise
 
     def _present_or_new(self, connect_s: float) -> tuple[IoThread, float]:
-        """Return the I/O thread, and the seconds that it got for its first connection."""
+        """Return the I/O thread, starting one if needed, and its connect timeout in seconds."""
         with self._opening:
             io = self._io
             if self._closed:
@@ -267,8 +272,8 @@ class Session:
             with self._opening:
                 if self._io is io and not io.core.session:
                     io.abandon(ClientClosed("the client could not connect"))
-                    self._io = None  # no operation was sent, so the next call may try again
-            if isinstance(error, DeadlineExceeded):  # the I/O thread has not even given up in time
+                    self._io = None  # nothing was sent, so the next call can safely retry
+            if isinstance(error, DeadlineExceeded):  # the I/O thread missed its own deadline
                 raise ConnectFailed(
                     f"could not connect to any of {', '.join(self.address.nodes)} in time: this "
                     "process or its machine is too busy"
@@ -302,14 +307,14 @@ class Session:
 
 
 def new_links(address: Address, in_clear: str = "", *, leaves_at_once: bool = False) -> NewLink:
-    """Return the function or class that creates links to the nodes of this cluster.
+    """Return the factory that creates links to the cluster's nodes.
 
-    in_clear: the one node that is reached without TLS. Raise `ConfigError` if a TLS file
-    cannot be used.
+    `in_clear` is the address of a node to reach without TLS. Raise `ConfigError` if a TLS file is
+    unusable.
     """
     if not address.tls:
         return ClearLink if leaves_at_once else Link
-    # Imported here because the `ssl` module takes long to load.
+    # Imported lazily because the `ssl` module is slow to load.
     from broker.client.session.tls_link import TlsLink
     from broker.security.tls import Trust, context_for
 
@@ -327,9 +332,9 @@ def new_links(address: Address, in_clear: str = "", *, leaves_at_once: bool = Fa
 
 
 def _at_exit() -> None:
-    """At exit, close the sessions that the application did not close.
+    """Close any sessions that are still open at exit.
 
-    So their messages return to the queues at once, not after the grace period.
+    This requeues their messages immediately rather than after the grace period.
     """
     for session in list(_sessions):
         session.close(1.0)
@@ -337,9 +342,9 @@ def _at_exit() -> None:
 
 
 def _end_with_child() -> None:
-    """Register `_at_exit` as a finalizer in a child process of `multiprocessing`.
+    """Register `_at_exit` as a finalizer if this is a `multiprocessing` child.
 
-    Such a process runs its finalizers when it ends, but no `atexit` functions.
+    Such processes run finalizers on exit, but not `atexit` handlers.
     """
     global _child
     if "multiprocessing.util" not in sys.modules or _child == os.getpid():
@@ -355,7 +360,7 @@ def _after_fork() -> None:
     for session in list(_sessions):
         session._opening = (
             threading.RLock()
-        )  # a thread that exists only in the parent may hold the old lock
+        )  # the old lock may be held by a thread that exists only in the parent
 
 
 at_exit(_at_exit)

@@ -1,13 +1,13 @@
-"""Lets the I/O threads of a process take their turns a few at a time, if there are many of them.
+"""Limits how many I/O threads run concurrently in a process that has many clients.
 
-    asleep --woken--> in line, blocked on a lock of its own --> takes its turn --> asleep
+    asleep --woken--> queued, blocked on its own lock --> runs one iteration --> asleep
 
-A thread that waits for Python's global interpreter lock (GIL) wakes every 5 ms to ask for it. When
-a node dies, all I/O threads of its clients wake at once, and with hundreds of them the asking takes
-more CPU than the work. A thread in this line costs nothing while it waits.
+A thread that is waiting for the global interpreter lock (GIL) wakes every 5 ms to request it. When
+a node fails, the I/O threads of all its clients wake at once, and with hundreds of threads this
+contention costs more CPU than the actual work. A thread that waits in this queue uses no CPU.
 
-The line only saves time, and protects no data. It has no lock that threads share, because its
-holder would wait for the GIL too. Each step is one atomic call of a set or a deque.
+The queue is purely an optimization and protects no data. It has no shared lock, because the holder
+would also have to wait for the GIL. Each step is a single atomic set or deque operation.
 """
 
 from __future__ import annotations
@@ -19,29 +19,32 @@ from typing import Final
 from broker.system.native_threads import lock
 
 FEW: Final = 16
-"""So many I/O threads of a process need no line."""
+"""Number of I/O threads up to which the queue is bypassed."""
 AT_ONCE: Final = 3
-"""So many threads take their turns at a time. While one is in a system call, another one runs."""
+"""Number of threads admitted at a time, so that one can run while another is in a system call."""
 STUCK_S: Final = 0.5
-"""If no turn begins for this long, the present turns wait for something, and count no longer."""
+"""If no thread is admitted for this long, the running ones are presumed blocked and ignored."""
 LOOK_S_MAX: Final = 30.0
-"""A thread looks whether the line moves when it joins it. Then the first looks every `STUCK_S`, the
-second half as often, and so on up to this time. Each look needs the GIL: on a busy machine frequent
-looks would keep the line from moving."""
+"""Maximum interval between a queued thread's checks for a stalled queue.
+
+A thread checks once on joining. After that, the first in the queue checks every `STUCK_S`, the
+second half as often, and so on. Each check needs the GIL, so on a busy machine frequent checks
+would themselves stall the queue.
+"""
 
 
 class ThreadLine:
-    """The line of one process. Threads get their turns in the order in which they came."""
+    """Per-process FIFO queue that admits I/O threads to run a loop iteration."""
 
     def __init__(self, stuck_s: float = STUCK_S) -> None:
-        self.places: set[Place] = set()  #: of all threads, awake or not
+        self.places: set[Place] = set()  #: one per I/O thread, awake or asleep
         self.waiting: deque[Place] = deque()
         self.running: set[Place] = set()
         self._stuck_s = stuck_s
-        self._moved = 0.0  #: when the last turn began
+        self._moved = 0.0  #: when a thread was last admitted
 
     def wait(self, place: Place) -> None:
-        """Wait until it is the turn of this place."""
+        """Block until the thread that owns `place` is admitted."""
         look_s = min(self._stuck_s * (1 + len(self.waiting)), LOOK_S_MAX)
         self.waiting.append(place)
         while True:
@@ -52,11 +55,11 @@ class ThreadLine:
                 return
 
     def move(self) -> None:
-        """Call the next threads, if there is room for them."""
+        """Admit waiting threads until `AT_ONCE` are running."""
         while self.waiting and len(self.running) < AT_ONCE:
             try:
                 place = self.waiting.popleft()
-            except IndexError:  # another thread has called it
+            except IndexError:  # another thread emptied the queue
                 return
             self.running.add(place)
             self._moved = time.monotonic()
@@ -64,13 +67,13 @@ class ThreadLine:
 
 
 class Place:
-    """One thread's place in the line, for as long as its `with` block lasts."""
+    """A thread's registration with a `ThreadLine`, valid for the duration of a `with` block."""
 
     __slots__ = ("_has_turn", "_line", "called")
 
     def __init__(self, line: ThreadLine) -> None:
         self._line, self._has_turn = line, False
-        self.called = lock()  #: released when the thread's turn has come
+        self.called = lock()  #: released when the thread is admitted
         self.called.acquire()
 
     def __enter__(self) -> None:
@@ -81,13 +84,13 @@ class Place:
         self._line.places.discard(self)
 
     def begin_turn(self) -> None:
-        """Wait for this thread's turn, if the process has many threads and it has not begun."""
+        """Block until admitted, unless the process has few threads or this one is running."""
         if len(self._line.places) > FEW and not self._has_turn:
             self._line.wait(self)
             self._has_turn = True
 
     def end_turn(self) -> None:
-        """Let the next thread take its turn. Call this before the thread waits for anything."""
+        """Yield to the next queued thread. Call this before any blocking operation."""
         if self._has_turn:
             self._has_turn = False
             self._line.running.discard(self)

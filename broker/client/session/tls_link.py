@@ -1,14 +1,15 @@
-"""`TlsLink`: a `Link` with TLS, over a plain socket of its own in place of libzmq's.
+"""`TlsLink`, a `Link` that uses TLS over its own socket instead of libzmq.
 
-looking up --> connecting --> TLS handshake --> READY --> up --end--> down
+    resolving ---> connecting --> TLS handshake --> READY --> up --end--> down
                        ^                |             |
-                       +-- the next address of the name: refused, or a `TlsFault`
+                       +-- try the host's next address after a refusal or `TlsFault`
 
-For the node, this link differs from one of libzmq in one thing: it answers no PINGs while the
-program holds Python's global interpreter lock (GIL). So nodes wait longer for links with TLS.
+From the node's side, the only difference from a libzmq link is that this one cannot reply to PINGs
+while the application holds the global interpreter lock (GIL). Nodes therefore use a longer timeout
+for TLS links.
 
-gevent and eventlet replace the classes in `socket`. This code runs in a real thread, so it uses
-the original ones in `_socket`.
+gevent and eventlet monkey-patch the classes in `socket`. This code runs in a native thread, so it
+uses the originals from `_socket`.
 """
 
 from __future__ import annotations
@@ -30,17 +31,19 @@ from broker.system.host_names import NAMES, Names
 from broker.wire.zmtp import Wire, ZmtpError, framed, heading, opening
 
 HANDSHAKE_S = 5.0
-"""Time limit for each answer of the node in a TLS handshake. It is long because all clients of a
-node that has died connect at the same time, and a node does one handshake after the other."""
+"""Timeout for each of the node's replies during the TLS handshake.
+
+It is long because all clients of a failed node reconnect at once, and a node handles handshakes
+sequentially.
+"""
 RECEIVE_BYTES = 64 << 10
 RECEIVES_AT_ONCE = 16
-"""After this many reads the client handles the received messages, and sends its own."""
+"""Maximum consecutive reads before the client processes what it received and sends its output."""
 WAITING_MAX = 1000
-"""Limit for received messages that the client has not handled. Above it the link does not read."""
+"""The link stops reading while more than this number of received messages are unprocessed."""
 MESSAGE_BYTES_MAX = 1 << 31
 JOINED_BYTES_MAX = 64 << 10
-"""Up to this size a message is copied to join it with its header. Longer ones are sent as two
-parts."""
+"""Largest message that is copied into one buffer with its header. Larger ones avoid the copy."""
 
 _TYPES = frozenset({b"ROUTER"})
 _READABLE, _POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
@@ -48,7 +51,7 @@ _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 
 
 class TlsLink(Link):
-    """One connection to a node. It begins to connect at once, and never comes back once down."""
+    """A single-use TLS connection to a node. It starts connecting when created."""
 
     def __init__(
         self,
@@ -58,11 +61,11 @@ class TlsLink(Link):
         wake: WakeSignal,
         names: Names = NAMES,
     ) -> None:
-        """trust: the files that the client's URL names. context: not used."""
+        """Start connecting with the TLS files in `trust`. `context` is unused."""
         self._trust = trust
         self._tls: Tls | Clear | None = None  #: None until the socket is connected
         self._wire = Wire(_TYPES, MESSAGE_BYTES_MAX)
-        self._error = 0  #: errno if `connect` failed at once; otherwise 0
+        self._error = 0  #: errno if `connect` failed immediately, otherwise 0
         self._handshake_ends = 0.0
         self._has_heard = False
         self._messages: deque[bytes] = deque()
@@ -71,28 +74,28 @@ class TlsLink(Link):
 
     @property
     def is_delayed(self) -> bool:
-        """See `Link`. A TLS handshake may have to wait for other handshakes at that node."""
+        """Whether the link is resolving the host or in a TLS handshake, which may be queued."""
         if self._tls is not None and not self.up:
             return time.monotonic() < self._handshake_ends
         return super().is_delayed
 
     @property
     def is_unanswered(self) -> bool:
-        """See `Link`."""
+        """Whether the node accepted the TCP connection but has not sent any data."""
         return self._tls is not None and not self._has_heard
 
     @property
     def is_private(self) -> bool:
-        """See `Link`."""
+        """Whether the traffic is safe from eavesdropping, which is always true with TLS."""
         return True
 
     def wait(self, timeout_ms: int) -> None:
-        """See `Link`."""
+        """Block as `Link.wait` does, unless received messages are already queued."""
         if not self._messages:
             super().wait(timeout_ms)
 
     def look(self) -> None:
-        """Read received data, send waiting data, and update `up` and `down`."""
+        """Read incoming data, flush buffered output, and update `up` and `down`."""
         if self._lookup is not None:
             self._find()
         if self._socket is None or self.down:
@@ -109,7 +112,7 @@ class TlsLink(Link):
             self._fail(self.fault if self._tls is None else CLOSED_EARLY)
 
     def _fail(self, fault: str) -> None:
-        """Handle the end of the connection."""
+        """Mark an established link as down, or try the next address if still connecting."""
         if self.up:
             self._end()
             return
@@ -117,7 +120,7 @@ class TlsLink(Link):
         self._connect_next()
 
     def _send_alert(self, fault: TlsFault) -> None:
-        """Send the node the TLS alert with the reason, so that the node's log has it too."""
+        """Send the TLS alert before failing, so that the node logs the reason too."""
         assert self._tls is not None
         with suppress(OSError):
             self._socket.send(self._tls.take())
@@ -144,7 +147,10 @@ class TlsLink(Link):
         self._poller.register(connecting.fileno(), _READABLE | _POLLOUT)
 
     def _is_connected(self) -> bool:
-        """Begin the handshake if the socket is connected. Raise `OSError` if connecting failed."""
+        """Return whether the socket has connected, and if so start the handshake.
+
+        Raise `OSError` if the connection failed.
+        """
         connected: Any = self._socket
         error = self._error or connected.getsockopt(_socket.SOL_SOCKET, _socket.SO_ERROR)
         if error:
@@ -176,7 +182,7 @@ class TlsLink(Link):
                 return
             if not data:
                 raise ConnectionResetError
-            if not self.up:  # the node has done its part, so it would be a waste to leave now
+            if not self.up:  # the node is making progress, so extend the deadline
                 self._has_heard = True
                 self._handshake_ends = time.monotonic() + HANDSHAKE_S
             said = tls.open(data)
@@ -191,7 +197,7 @@ class TlsLink(Link):
                 return
 
     def _write(self, data: bytes) -> None:
-        """Send bytes. Keep those that the kernel does not accept now."""
+        """Write to the socket, buffering whatever the kernel does not accept immediately."""
         if not data:
             return
         if self._unsent:
@@ -220,7 +226,7 @@ class TlsLink(Link):
         self._poller.modify(self._socket.fileno(), _READABLE)
 
     def send(self, frame: bytes) -> bool:
-        """Send a frame; False: the link is down."""
+        """Send a frame. Return False if the link is down."""
         if self._socket is None or self._tls is None or self.down:
             return False
         if len(frame) > JOINED_BYTES_MAX:
@@ -236,14 +242,14 @@ class TlsLink(Link):
 
     @property
     def holds_back(self) -> bool:
-        """See `Link`."""
+        """Whether sent data is still buffered in this process."""
         return bool(self._unsent)
 
     def await_written(self) -> None:
-        """Do nothing, because this link writes to the kernel itself."""
+        """Return immediately, because this link writes directly to the kernel."""
 
     def receive(self) -> bytes | None:
-        """The next frame from the node, if there is one."""
+        """Return the next frame from the node, or None if there is none."""
         return self._messages.popleft() if self._messages else None
 
     def _drop(self, *, linger_ms: int = 0) -> None:
@@ -259,15 +265,20 @@ class TlsLink(Link):
         dropped.close()
 
     def forked(self) -> None:
-        """See `Link`. Close the child's copy of the socket. Otherwise the connection would outlive
-        the parent, and the node would not notice the parent's end."""
+        """Close the forked child's copy of the socket.
+
+        Otherwise the connection would outlive the parent, and the node would not detect the
+        parent's exit.
+        """
         if self._socket is not None:
             self._socket.close()
 
     def _send_rest(self, dropped: Any, linger_s: float) -> None:
-        """Send the waiting data, and read until the node closes the connection. If a socket is
-        closed while it has unread data, the kernel resets the connection, and the node may lose
-        data that it has not read."""
+        """Flush buffered output, then read until the node closes the connection.
+
+        Closing a socket with unread data makes the kernel reset the connection, and the node could
+        then lose data that it has not read yet.
+        """
         ends = time.monotonic() + linger_s
 
         def left() -> float:
@@ -284,7 +295,7 @@ class TlsLink(Link):
 
 
 class Clear:
-    """Has the methods of `Tls`, but does not encrypt."""
+    """Stand-in for `Tls` that passes data through unencrypted."""
 
     __slots__ = ("_early", "_opened")
 
@@ -301,19 +312,18 @@ class Clear:
         return b""
 
     def take(self) -> bytes:
-        """Return the data that was sealed before the first call. `Tls` sends it after its
-        handshake."""
+        """Return the data queued before the first call, which `Tls` sends after its handshake."""
         early, self._early, self._opened = self._early, b"", True
         return early
 
 
 class ClearLink(TlsLink):
-    """A `TlsLink` without TLS.
+    """A `TlsLink` without encryption, used to write frames directly to the kernel.
 
-    While `holds_back` is false, the kernel has all frames, so they are sent even if this process is
-    killed. libzmq cannot promise that, because it sends in a thread of its own. The disadvantage:
-    if the program holds the GIL for 3 s, the link does not answer the node's PINGs, and the node
-    ends the connection.
+    While `holds_back` is false, all frames are in the kernel and will be sent even if the process
+    is killed. libzmq cannot guarantee this because it sends from a background thread. The drawback
+    is that if the application holds the GIL for 3 s, the link misses the node's PINGs and the node
+    closes the connection.
     """
 
     def __init__(self, context: Any, node: str, wake: WakeSignal, names: Names = NAMES) -> None:
@@ -321,7 +331,7 @@ class ClearLink(TlsLink):
 
     @property
     def is_delayed(self) -> bool:
-        """See `Link`. Without TLS a handshake takes no longer than that of libzmq."""
+        """Whether the link is resolving the host. A plaintext handshake needs no extra time."""
         return self._lookup is not None
 
     def _new_encryption(self, buffer: memoryview) -> Clear:

@@ -1,17 +1,17 @@
 """Parses cluster URLs: `raftmq://[user[:password]@]host[:port][,host2[:port2]...][/[vhost]]`.
 
-`raftmqs://` is the same with TLS. It may end with `?ca=FILE&cert=FILE&key=FILE`: the trusted CA,
-and the client's own certificate with its key. Both schemes may end with `?password_file=FILE`
-instead of a password in the URL.
+The `raftmqs://` scheme enables TLS and accepts `?ca=FILE&cert=FILE&key=FILE` for the trusted CA,
+the client certificate and its private key. Both schemes accept `?password_file=FILE` instead of a
+password in the URL.
 
-The path after the first slash is the virtual host, as in AMQP's URLs: `raftmq://h//` and
-`raftmq://h` mean "/", `raftmq://h/shop` means "shop". Slashes at the end of the path are ignored,
-so `raftmq://h/shop/` means "shop", too. White space around the URL or a host is also ignored. A
-bare `host` or `host:port`, or several with commas, is a valid URL too. User, password and vhost
-are percent-decoded, so `shop%2F` is the virtual host "shop/".
+As in AMQP URLs, the path after the first slash is the virtual host: `raftmq://h//` and `raftmq://h`
+select "/", and `raftmq://h/shop` selects "shop". Trailing slashes are ignored, so
+`raftmq://h/shop/` also selects "shop". Whitespace around the URL or a host is ignored. A bare
+`host` or `host:port`, or a comma-separated list of them, is also valid. The user, password and
+virtual host are percent-decoded, so `shop%2F` is the virtual host "shop/".
 
-No error message quotes a part of the URL, because any part may belong to the password: for
-example if the password has a `/`.
+Error messages never quote the URL, because any part of it could belong to the password, for example
+if the password contains an unescaped `/`.
 """
 
 from __future__ import annotations
@@ -41,25 +41,25 @@ URL_OPTIONS = (*TLS_OPTIONS, "password_file")
 
 
 class Address(msgspec.Struct, frozen=True):
-    """The parts of a cluster URL: nodes, virtual host, user, password, and the files for TLS."""
+    """A parsed cluster URL: nodes, virtual host, credentials and TLS files."""
 
-    nodes: tuple[str, ...]  #: host:port, in the order given, without repeats
+    nodes: tuple[str, ...]  #: host:port, in URL order, without duplicates
     vhost: str = "/"
     user: str = GUEST
     password: str = ""
     tls: bool = False
-    ca: str = ""  #: file or directory of trusted CAs; "": RAFTMQ_CA, or those of the system
-    cert: str = ""  #: file with the client's own certificate
-    key: str = ""  #: file with the certificate's key; "": the key is in the file `cert`
-    password_file: str = ""  #: file with the password, read at each login
+    ca: str = ""  #: trusted CA file or directory; "" uses RAFTMQ_CA or the system CAs
+    cert: str = ""  #: client certificate file
+    key: str = ""  #: private key file; "" if the key is in `cert`
+    password_file: str = ""  #: password file, reread at each login
 
     def as_url(self) -> str:
-        """The address as a URL with a masked password, for people and logs."""
+        """Return the address as a URL with the password masked, for display and logging."""
         user = f"{quote(self.user, safe='')}:**@" if self.password else ""
         return self.url_with(user)
 
     def url_with(self, login: str) -> str:
-        """The address as a URL. login: user and password with an '@' at the end, or ""."""
+        """Return the address as a URL with the given `login`, either "user:password@" or ""."""
         given = [(name, getattr(self, name)) for name in URL_OPTIONS if getattr(self, name)]
         options = "&".join(f"{name}={quote(value, safe='/')}" for name, value in given)
         place = f"{','.join(self.nodes)}/{quoted_vhost(self.vhost)}"
@@ -71,12 +71,12 @@ class Address(msgspec.Struct, frozen=True):
 
 
 def quoted_vhost(vhost: str) -> str:
-    """A virtual host, quoted for the path of a URL."""
+    """Percent-encode a virtual host for use as a URL path."""
     return "/" if vhost == "/" else quote(vhost, safe="")
 
 
 def parse_url(url: str) -> Address:
-    """The address in a URL. Raise `ConfigError`, which names the wrong part without quoting it."""
+    """Parse a cluster URL. Raise `ConfigError`, without quoting the URL, if it is invalid."""
     scheme, separator, rest = url.strip().partition("://")
     if not separator:
         scheme, rest = SCHEME, url.strip()
@@ -94,7 +94,7 @@ def parse_url(url: str) -> Address:
     if "@" in login:
         raise ConfigError(f"URL user: there is more than one '@' before the host; {_ESCAPES}")
     if "@" in path:
-        # If the password has a '/', the part that looks like the host is the user's name.
+        # If the password contains a '/', what looks like the host is really the user name.
         raise ConfigError(f"URL user: there is an '@' after the first '/'; {_ESCAPES}")
     if password and "password_file" in options:
         raise ConfigError("URL query: there is a password before the host too: remove one of them")
@@ -109,7 +109,7 @@ def parse_url(url: str) -> Address:
 
 
 def _options(query: str, *, tls: bool) -> dict[str, str]:
-    """Parse the query of a URL: the part after the '?'."""
+    """Parse and validate a URL's query string."""
     found: dict[str, str] = {}
     for part in filter(None, query.split("&")):
         name, _, value = part.partition("=")
@@ -125,7 +125,10 @@ def _options(query: str, *, tls: bool) -> dict[str, str]:
 
 
 def parse_nodes(hosts: str) -> tuple[str, ...]:
-    """The nodes in a list of `host[:port]` with commas, each with its port; or `ConfigError`."""
+    """Parse a comma-separated `host[:port]` list, adding the default port where it is missing.
+
+    Raise `ConfigError` if an entry is invalid.
+    """
     nodes: dict[str, None] = {}
     for place, part in enumerate(hosts.split(","), 1):
         part = part.strip()

@@ -1,9 +1,8 @@
-"""Lets callers wait for the I/O thread: as threads, or as greenlets of gevent and eventlet.
+"""Primitives that let threads and gevent or eventlet greenlets wait for the I/O thread.
 
-The I/O thread of a client is always a real thread. A caller that waits for it is either a real
-thread too, or a greenlet, which must not block the other greenlets of its thread. The client
-decides this when it is created: callers are greenlets if gevent or eventlet has patched
-`threading`.
+A client's I/O thread is always a native thread. A caller is either a native thread or a greenlet,
+which must not block the other greenlets in its thread. The client detects which when it is created:
+callers are greenlets if gevent or eventlet has monkey-patched `threading`.
 """
 
 from __future__ import annotations
@@ -20,12 +19,15 @@ from broker.client.session.wake_signal import WakeSignal
 from broker.system.native_threads import green_library, reentrant_lock, start_thread
 
 HUB_S = 3600.0
-"""A hub without a timer gives up, because it does not know that a thread may still wake a greenlet.
-So greenlets that wait without a limit wake up after this time, and wait again."""
+"""Timer interval for greenlets that wait indefinitely.
+
+A hub with no timers exits its loop, because it cannot detect that another thread will wake a
+greenlet.
+"""
 
 
 class GeventWaiter:
-    """Lets a gevent greenlet wait until another thread calls `set`, through the hub's loop."""
+    """`Waiter` for a gevent greenlet, woken from another thread through the hub's loop."""
 
     __slots__ = ("_event", "_loop")
 
@@ -48,7 +50,7 @@ class GeventWaiter:
 
 
 class EventletWaiter:
-    """Lets an eventlet greenlet wait until another thread calls `set`."""
+    """`Waiter` for an eventlet greenlet, woken from another thread."""
 
     __slots__ = ("_calls", "_event")
 
@@ -72,10 +74,7 @@ class EventletWaiter:
 
 
 class _EventletCalls:
-    """Functions that other threads want to run in an eventlet hub.
-
-    The hub is that of the thread that created this object.
-    """
+    """Lets other threads schedule callbacks on the creating thread's eventlet hub."""
 
     def __init__(self, hub: Any) -> None:
         self.pid = os.getpid()
@@ -84,13 +83,13 @@ class _EventletCalls:
         hub.add(hub.READ, self._wake.fd, self._run, lambda _: None, lambda: None)
 
     def add(self, run: Callable[[], object]) -> None:
-        """Let the hub call `run`. Any thread may call this method. `run` must not raise."""
+        """Schedule `run` on the hub, from any thread. `run` must not raise."""
         self._due.append(run)
         self._wake.set()
 
     def _run(self, _: int) -> None:
         if self.pid != os.getpid():
-            return  # this is a forked child, and the descriptor belongs to the parent
+            return  # forked child: the descriptor belongs to the parent
         self._wake.clear()
         while self._due:
             self._due.popleft()()
@@ -100,7 +99,7 @@ _eventlet_calls: WeakKeyDictionary[Any, _EventletCalls] = WeakKeyDictionary()
 
 
 def eventlet_calls() -> _EventletCalls:
-    """The `_EventletCalls` of this thread's hub, created if there is none."""
+    """Return the callback queue of this thread's eventlet hub, creating it if necessary."""
     from eventlet.hubs import get_hub  # type: ignore[import-untyped]
 
     hub = get_hub()
@@ -111,7 +110,7 @@ def eventlet_calls() -> _EventletCalls:
 
 
 def green_caller(library: str) -> Callable[[Callable[[], None]], None]:
-    """A function with which any thread can run functions as greenlets in the present thread."""
+    """Return a thread-safe function that spawns a greenlet in the current thread."""
     if library == "gevent":
         from gevent import get_hub, spawn
 
@@ -124,18 +123,18 @@ def green_caller(library: str) -> Callable[[Callable[[], None]], None]:
 
 
 class Waiter(Protocol):
-    """A one-time event: one caller creates it and waits, and another thread sets it."""
+    """A one-shot event that one caller creates and waits on, and another thread sets."""
 
     def set(self) -> None: ...
 
     def wait(self, timeout: float | None) -> bool:
-        """Wait until the event is set; False: `timeout` seconds have passed first."""
+        """Block until the event is set. Return False if `timeout` seconds pass first."""
 
 
 class ThreadWaiter:
-    """The `Waiter` of real threads.
+    """`Waiter` for a native thread.
 
-    It is a lock that is acquired at creation, at a third of the cost of a `threading.Event`.
+    It uses a pre-acquired lock, which costs a third as much as a `threading.Event`.
     """
 
     __slots__ = ("_lock",)
@@ -154,7 +153,7 @@ class ThreadWaiter:
 
 
 class Platform:
-    """Creates waiters and threads that fit this process: with gevent, with eventlet, or neither."""
+    """Factory for waiters, locks and threads that suit gevent, eventlet or plain threading."""
 
     def __init__(self) -> None:
         self._library = green_library()
@@ -162,17 +161,17 @@ class Platform:
         self.waiter: Callable[[], Waiter] = _WAITERS[self._library]
 
     def start(self, run: Callable[[], None], name: str) -> None:
-        """Call `run` in a real thread that does not keep the process alive."""
+        """Call `run` in a native daemon thread."""
         start_thread(run, name)
 
     def native_lock(self) -> AbstractContextManager[Any]:
-        """A reentrant lock of real threads, for code that never switches greenlets while locked."""
+        """Return a native reentrant lock. Its holder must not switch greenlets."""
         return reentrant_lock()
 
     def caller(self, name: str) -> Callable[[Callable[[], None]], None]:
-        """A function that starts other functions, which may block, and does not wait for them.
+        """Return a function that runs a possibly blocking callback in the background.
 
-        Each function runs in a thread of its own, or in a greenlet of the present thread.
+        Each callback gets its own thread, or a greenlet in the current thread.
         """
         if self.green:
             return green_caller(self._library)

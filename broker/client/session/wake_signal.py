@@ -1,4 +1,4 @@
-"""`WakeSignal`: wakes a thread that polls file descriptors."""
+"""`WakeSignal`, which wakes a thread that is polling file descriptors."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-try:  # eventlet replaces the functions of `os` with others that switch greenlets
+try:  # eventlet patches the `os` functions to switch greenlets
     from posix import read, write
-except ImportError:  # Windows, where only sockets are polled
+except ImportError:  # Windows, where only sockets can be polled
     from os import read, write
 
 
 class WakeSignal:
-    """A file descriptor that is readable from `set` until `clear`; any thread may call both.
+    """A thread-safe flag backed by a file descriptor that is readable from `set` until `clear`.
 
-    It closes when no reference to the object is left, because until then a caller may still set it.
+    The descriptor is closed only on garbage collection, because any holder of a reference may still
+    call `set`.
     """
 
     __slots__ = ("_close", "_read", "_write", "fd")
@@ -26,7 +27,7 @@ class WakeSignal:
     def __init__(self) -> None:
         self._write: Callable[[bytes], int]
         self._read: Callable[[int], bytes]
-        self._close: Callable[[], None] = close_all  # closes nothing if opening fails below
+        self._close: Callable[[], None] = close_all  # a no-op, in case opening fails below
         if hasattr(os, "eventfd"):
             self.fd = fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
             self._write, self._read = partial(write, fd), partial(read, fd)
@@ -41,7 +42,7 @@ class WakeSignal:
         try:
             self._write(_ONE)
         except BlockingIOError:
-            pass  # the buffer is full of wake-ups, so the descriptor is readable
+            pass  # the buffer is full, so the descriptor is already readable
 
     def clear(self) -> None:
         try:
@@ -55,15 +56,15 @@ class WakeSignal:
 
 
 _ONE = (1).to_bytes(8, sys.byteorder)
-"""The number 1 as an eventfd expects it: 8 bytes."""
+"""The value 1 in the 8-byte format that eventfd requires."""
 
 
 def _socket_pair() -> tuple[_socket.socket, _socket.socket]:
-    """Two connected sockets that do not block, and that gevent and eventlet have not replaced."""
+    """Return a pair of connected non-blocking sockets that gevent and eventlet have not patched."""
     near, far = (_socket.socket(fileno=each.detach()) for each in socket.socketpair())
     near.setblocking(False)
     far.setblocking(False)
-    if far.family == _socket.AF_INET:  # Windows: it must not hold back a second wake-up
+    if far.family == _socket.AF_INET:  # Windows: Nagle's algorithm would delay a second wake-up
         far.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
     return near, far
 

@@ -1,8 +1,9 @@
-"""Waits until libzmq has written the frames that it was given, which it does not report.
+"""Waits until libzmq has written its queued frames, which libzmq does not report itself.
 
-libzmq writes in one thread for each context, in the order in which it is woken. So when a later
-message has passed through that thread, the earlier ones are in the kernel, unless a socket's buffer
-was full. An `inproc` socket would bypass the thread, so this uses a Unix socket.
+libzmq writes from one thread per context, in the order in which that thread is woken. Once a later
+marker message has passed through that thread, the earlier frames are therefore in the kernel,
+unless a socket's buffer was full. The marker uses a Unix socket because `inproc` would bypass the
+thread.
 """
 
 from __future__ import annotations
@@ -22,13 +23,16 @@ TIMEOUT_MS: Final = 1000
 
 
 class WriteBarrier:
-    """Belongs to one thread. If it cannot be set up, it logs a warning and does not wait."""
+    """Flush barrier for a ZeroMQ context, for use by a single thread.
+
+    If setup fails, it logs a warning and `wait` does nothing.
+    """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
         self._sockets: list[zmq.Socket[bytes]] = []
         self._in_flight = 0
         try:
-            for kind in (zmq.PAIR, zmq.PAIR):  # which refuse a second peer
+            for kind in (zmq.PAIR, zmq.PAIR):  # PAIR sockets reject a second peer
                 self._sockets.append(socket := context.socket(kind))
                 socket.linger, socket.rcvtimeo = 0, TIMEOUT_MS
             self._connect()
@@ -39,16 +43,16 @@ class WriteBarrier:
     def _connect(self) -> None:
         sender, receiver = self._sockets
         with ExitStack() as stack:
-            if sys.platform == "linux":  # an abstract name needs no writable folder
+            if sys.platform == "linux":  # an abstract socket name needs no writable directory
                 address = f"ipc://@raftmq-{os.urandom(16).hex()}"
             else:
                 address = f"ipc://{stack.enter_context(tempfile.TemporaryDirectory())}/barrier"
             receiver.bind(address)
             sender.connect(address)
-            self.wait()  # connects, before the folder is removed
+            self.wait()  # complete the connection before the directory is removed
 
     def wait(self) -> None:
-        """Return after `TIMEOUT_MS` at the latest."""
+        """Block until earlier frames have reached the kernel, for at most `TIMEOUT_MS`."""
         if not self._sockets:
             return
         sender, receiver = self._sockets
