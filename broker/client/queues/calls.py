@@ -1,11 +1,11 @@
-"""The application's calls for queues: it publishes, declares and consumes.
+"""`Client` methods for publishing messages, individually or through a pipeline.
 
-A pipeline publishes without waiting for each confirm; a window limits the unconfirmed messages:
+A pipeline publishes without waiting for each confirm, up to a window of unconfirmed messages:
 
     with client.pipeline() as pipeline:
         for payload in payloads:
             pipeline.publish(payload, routing_key="orders")
-    # here all of them are confirmed, or the first error was raised
+    # Every message is now confirmed, or the first error has been raised.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from broker.errors import (
 
 
 class Pending(Call):
-    """A publish whose confirm has not been awaited yet."""
+    """Future for the confirm of a published message."""
 
     __slots__ = ("_io", "_timeout")
 
@@ -40,26 +40,32 @@ class Pending(Call):
         self._timeout = timeout
 
     def wait(self, timeout: float | None = None) -> None:
-        """Wait until the broker has confirmed the message.
+        """Block until the broker confirms the message.
 
-        Raise the broker's refusal, the error of a failed client, or `DeadlineExceeded` after
-        `timeout` seconds (default: the client's).
+        If the client has failed, raise the error that caused the failure.
+
+        Args:
+            timeout: Seconds to wait, or None for the client's default.
+
+        Raises:
+            Refused: The broker rejected the message.
+            DeadlineExceeded: The timeout expired.
         """
         self._io.wait(self, self._timeout if timeout is None else timeout)
 
     def withdraw(self) -> None:
-        """Stop repeating the publish. The message may have been published already."""
+        """Stop resending the message. The broker may already have accepted it."""
         self._io.submit(self._io.core.withdraw, self)
 
 
 class Pipeline:
-    """Publishes a batch of messages, and waits for all their confirms together.
+    """Publishes a batch of messages and waits for all of their confirms at once.
 
-    Only one thread may use a pipeline at a time.
+    A pipeline is not thread-safe.
     """
 
     def __init__(self, session: Session, *, window: int, window_bytes: int) -> None:
-        """window, window_bytes: see `PublishGroup`."""
+        """Allow up to `window` unconfirmed messages, totaling about `window_bytes` bytes."""
         assert window > 0 and window_bytes > 0
         self._session = session
         self._group = PublishGroup(window, window_bytes)
@@ -76,10 +82,13 @@ class Pipeline:
         options: dict[str, Any] | None = None,
         timeout: float | None = None,
     ) -> Pending:
-        """Send a message without waiting for its confirm.
+        """Send a message and return a future for its confirm.
 
-        If the window is full, the method waits for at most `timeout` seconds. Then it raises
-        `DeadlineExceeded`, and this message was not sent.
+        If the window is full, block for up to `timeout` seconds. See `Client.publish` for the other
+        arguments.
+
+        Raises:
+            DeadlineExceeded: The window remained full. The message was not sent.
         """
         session = self._session
         io = session.io_thread()
@@ -104,9 +113,9 @@ class Pipeline:
         return pending
 
     def flush(self, timeout: float | None = None) -> None:
-        """Wait for the confirms of all messages; raise the first error since the last flush.
+        """Wait for all outstanding confirms, and raise the first error since the last flush.
 
-        After `DeadlineExceeded`, the client goes on publishing the unconfirmed messages.
+        After `DeadlineExceeded`, the client keeps resending the unconfirmed messages.
         """
         io, group = self._io, self._group
         if io is None:
@@ -122,13 +131,13 @@ class Pipeline:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Flush, unless the block raised an exception, because that is the more useful error."""
+        """Flush, unless the block raised an exception, which a flush error would mask."""
         if kind is None:
             self.flush()
 
 
 class Publishing(Session):
-    """The part of a `Client` that publishes."""
+    """`Client` mixin for publishing messages."""
 
     _publish_window = WINDOW
     _publish_window_bytes = WINDOW_BYTES
@@ -145,11 +154,22 @@ class Publishing(Session):
         options: dict[str, Any] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Publish a message, and wait until it is safely stored in every matching queue.
+        """Publish a message and wait until it is durably stored in every matching queue.
 
-        Raise `NoRoute` if the message is mandatory and no queue accepts it. Raise `ContentTooLarge`
-        before anything is sent. After `DeadlineExceeded`, the message may have been published or
-        not, and the client stops trying.
+        Args:
+            payload: The message, as a `Content` or as raw bytes.
+            exchange: The exchange. The default exchange, "", routes by queue name.
+            routing_key: The routing key.
+            mandatory: Raise `NoRoute` instead of dropping an unroutable message.
+            priority: The message priority, from 0 to 9.
+            options: Broker options for this message, such as `dedup_id`.
+            timeout: Seconds to wait for the confirm, or None for the client's default.
+
+        Raises:
+            NoRoute: The message is mandatory and no queue matches.
+            ContentTooLarge: The message exceeds the cluster's limits. Nothing was sent.
+            DeadlineExceeded: The message may or may not have been published. The client stops
+                resending it.
         """
         ends = time.monotonic() + (self.timeout if timeout is None else timeout)
         io = self.io_thread(timeout)
@@ -165,19 +185,21 @@ class Publishing(Session):
 
     @takes(Pipeline.publish)
     def publish_nowait(self, *args: Any, **options: Any) -> Pending:
-        """Publish without waiting for the confirm; `flush` or `Pending.wait` raises errors.
+        """Publish without waiting for the confirm. `flush` or `Pending.wait` raises any error.
 
-        If the publish window is full, the method waits for at most `timeout` seconds. Then it
-        raises `DeadlineExceeded`, and this message was not sent.
+        If the publish window is full, block for up to `timeout` seconds.
+
+        Raises:
+            DeadlineExceeded: The window remained full. The message was not sent.
         """
         return self._pipeline.publish(*args, **options)
 
     def flush(self, timeout: float | None = None) -> None:
-        """Wait for the confirms of all `publish_nowait` calls; raise the first error among them."""
+        """Wait for the confirms of all `publish_nowait` calls, and raise the first error if any."""
         self._pipeline.flush(timeout)
 
     def pipeline(self, window: int | None = None) -> Pipeline:
-        """A new pipeline to publish a batch. window: most unconfirmed messages."""
+        """Return a new `Pipeline` that allows up to `window` unconfirmed messages."""
         if window is not None and window <= 0:
             raise ConfigError(f"window is {window}; it must be above 0")
         return Pipeline(
@@ -188,7 +210,7 @@ class Publishing(Session):
 
 
 def check_publish(io: IoThread, exchange: str, routing_key: str, payload: bytes) -> None:
-    """Raise an error for a message that the broker would refuse, before the client sends it."""
+    """Raise an error if the broker would reject the message for its size or names."""
     body_max, header_max = io.core.body_bytes_max, io.core.header_bytes_max
     if body_max is not None and header_max is not None:
         fault = p.content_fault(payload, body_max, header_max)

@@ -1,4 +1,4 @@
-"""`Channel`: a group of consumers that share one prefetch limit."""
+"""`Channel`, a group of consumers that share a prefetch limit."""
 
 from __future__ import annotations
 
@@ -26,17 +26,18 @@ from broker.errors import (
 from broker.wire.commands import Outcome
 from broker.wire.plain_values import plain
 
-_consumer_ids = count(FETCHER + 1)  # unique in the process, and so in each session
+_consumer_ids = count(FETCHER + 1)  # unique per process, and therefore per session
 
 
 class Channel:
-    """Consumes, fetches and settles messages. `Client.channel` creates it.
+    """Consumes, fetches and settles messages. Created by `Client.channel`.
 
-    All consumers of a channel share its prefetch limit. A channel ends with the client's session.
+    All consumers on a channel share its prefetch limit. The channel closes when the client's
+    session ends.
     """
 
     def __init__(self, client: Session, io: IoThread) -> None:
-        self.client: Any = client  #: the `Client` that made it
+        self.client: Any = client  #: the `Client` that owns this channel
         self.closed = False
         self._io = io
         self._consuming = io.part(Consuming)
@@ -45,17 +46,20 @@ class Channel:
 
     @property
     def is_open(self) -> bool:
-        """Whether the channel can be used: neither it nor the client's session has ended."""
+        """Whether the channel and its session are both still open."""
         return not self.closed and self._io.error is None
 
     def set_prefetch(self, count: int, *, read_ahead: bool = False) -> None:
-        """Limit how many unsettled messages the consumers of this channel may hold together.
+        """Limit the total number of unacknowledged messages across this channel's consumers.
 
-        count: 0 means no limit. The new limit applies at once, also to running consumers. The
-        method does not wait.
+        The limit takes effect immediately, including for running consumers. This method does not
+        block.
 
-        read_ahead: while the channel's only consumer takes less than 3 ms for a message, the client
-        fetches 32 messages more than the limit. It returns them if a message takes longer.
+        Args:
+            count: The limit, or 0 for no limit.
+            read_ahead: Buffer 32 messages beyond the limit while the channel has a single consumer
+                that takes less than 3 ms per message. The buffered messages are returned to the
+                queue if the consumer slows down.
         """
         count = plain(count)
         if type(count) is not int or count < 0:
@@ -78,11 +82,14 @@ class Channel:
         arguments: dict[str, Any] | None = None,
         timeout: float | None = None,
     ) -> Consumer:
-        """Start a consumer. Its deliveries arrive as events of the client.
+        """Start a consumer. Its deliveries arrive through `Client.next_event` or `Client.dispatch`.
 
-        no_ack: messages are settled as soon as the application gets them, and do not count for the
-        prefetch limit. The method raises the broker's refusal, or `DeadlineExceeded`; in the latter
-        case, the client cancels the consumer again.
+        With `no_ack`, messages are acknowledged as soon as the application receives them, and do
+        not count toward the prefetch limit.
+
+        Raises:
+            Refused: The broker rejected the consumer.
+            DeadlineExceeded: The timeout expired. The client cancels the consumer.
         """
         check_name("queue", queue)
         check_sendable(p.Consume(0, 0, queue, 1, exclusive, priority, arguments))
@@ -105,7 +112,7 @@ class Channel:
         io.submit(self._consuming.consume, call, consumer)
         try:
             io.wait(call, self._seconds(timeout))
-        except BaseException:  # also after an interrupt: the caller has no consumer to cancel
+        except BaseException:  # including interrupts: the caller has no consumer to cancel
             if not call.done or call.error is None:
                 consumer.deaf = True
                 io.submit(self._consuming.cancel, Call(), consumer)
@@ -113,9 +120,9 @@ class Channel:
         return consumer
 
     def cancel(self, consumer: Consumer, timeout: float | None = None) -> None:
-        """End a consumer, and wait until its last delivery is among the client's events.
+        """Cancel a consumer and wait until its last delivery is in the client's event queue.
 
-        After `DeadlineExceeded`, the client goes on ending the consumer.
+        After `DeadlineExceeded`, the cancellation continues in the background.
         """
         io = self._live()
         call = Call()
@@ -125,7 +132,7 @@ class Channel:
     def get(
         self, queue: str, no_ack: bool = False, timeout: float | None = None
     ) -> Delivery | None:
-        """Fetch one message; None: the queue has no ready message."""
+        """Fetch a single message, or return None if the queue has no ready message."""
         check_name("queue", queue)
         io = self._live()
         fetcher = self._fetchers.get((queue, no_ack))
@@ -142,51 +149,58 @@ class Channel:
         return delivery
 
     def settle(self, deliveries: Iterable[Delivery], outcome: Outcome) -> None:
-        """Settle messages of this channel. Any thread may call this method, and it does not wait.
+        """Acknowledge, requeue or otherwise settle deliveries, according to `outcome`.
 
-        The client repeats the settlement until the broker has confirmed it. Messages that were
-        settled before are ignored.
+        This method is thread-safe and does not block. The client resends the settlement until the
+        broker confirms it. Deliveries that are already settled are ignored.
         """
         io, ahead = self._live(), self._window.ahead
         if not ahead.kept or len(self._consuming.events.queue) <= self._window.limit // 2:
             io.submit(self._consuming.settle, tuple(deliveries), int(outcome))
             return
-        # A fast consumer settles the next message in a moment. One turn then handles both.
+        # A fast consumer will settle its next message shortly, so batch the two.
         io.submit_later(self._consuming.settle, tuple(deliveries), int(outcome))
         if not ahead.kept:
-            io.wake_up()  # the session's thread may have gone to sleep for longer meanwhile
+            io.wake_up()  # the I/O thread may have started a longer sleep in the meantime
 
     def begin(self, delivery: Delivery) -> None:
-        """Settle a message because work on it begins. Nobody repeats the work.
+        """Acknowledge a message early, as work on it starts, so that the work is never repeated.
 
-        The message frees its place in the prefetch limit, but the broker keeps it until `end`. If
-        this session ends before, another consumer gets the message as `is_lost`. Call this only if
-        `delivery.message.may_begin`. It does not wait.
+        The message stops counting toward the prefetch limit, but the broker keeps it until `end` is
+        called. If the session ends first, the message goes to another consumer with `is_lost` set.
+        Call this only if `delivery.message.may_begin` is true. It does not block.
         """
         self._live().submit(self._consuming.settle, (delivery,), int(Outcome.BEGUN))
 
     def end(self, delivery: Delivery, outcome: Outcome = Outcome.ENDED) -> None:
-        """Note that the work on a message is over for which `begin` was called.
+        """Report that work has finished on a message that was passed to `begin`.
 
-        outcome: `REQUEUE`, `DROP` and `RELEASE` treat the message as `settle` does.
+        The outcomes `REQUEUE`, `DROP` and `RELEASE` have the same effect as in `settle`.
         """
         self._live().submit(self._consuming.end, delivery, int(outcome))
 
     def start(self, delivery: Delivery) -> None:
-        """Note that the work on a message begins now, for the rates of its queue and its key.
+        """Record that work on a message starts now, for its queue's and key's rate limits.
 
-        Without this or `begin`, a message counts for them until a window after it is settled. The
-        method does not wait.
+        If neither this method nor `begin` is called, the message counts against those limits until
+        one rate window after it is settled. This method does not block.
         """
         if delivery.message.is_counted:
             self._live().submit(self._consuming.start, delivery)
 
     def hold(self, delivery: Delivery, seconds: float, *, has_begun: bool = False) -> None:
-        """Return a message to its place, and let its key wait for so long. Other keys go on.
+        """Return a message to its queue position and put its fairness key on hold.
 
-        The delivery does not count for the queue's delivery limit. has_begun: `begin` was called,
-        and this is in place of `end`. The method does not wait. It raises `InvalidArgument` unless
-        `delivery.message.may_hold`.
+        Other keys are unaffected, and this delivery does not count toward the queue's delivery
+        limit. This method does not block.
+
+        Args:
+            delivery: The message to return.
+            seconds: The duration of the hold.
+            has_begun: True if `begin` was called, in which case this call replaces `end`.
+
+        Raises:
+            InvalidArgument: `delivery.message.may_hold` is false.
         """
         if not delivery.message.may_hold:
             raise InvalidArgument(
@@ -195,14 +209,14 @@ class Channel:
         self._live().submit(self._consuming.hold, delivery, hold_ms_of(seconds), has_begun)
 
     def recover(self) -> None:
-        """Requeue all messages that this channel holds. The method does not wait."""
+        """Requeue all of this channel's unacknowledged messages, without blocking."""
         io = self._live()
         io.submit(self._consuming.recover, self._window)
 
     def close(self, timeout: float | None = None) -> None:
-        """Cancel the consumers, and requeue all messages that the channel holds. Idempotent.
+        """Cancel the channel's consumers and requeue its unacknowledged messages.
 
-        After `DeadlineExceeded`, the client goes on closing the channel.
+        This is idempotent. After `DeadlineExceeded`, closing continues in the background.
         """
         if self.closed:
             return

@@ -1,26 +1,26 @@
-"""The consuming part of a session: passes deliveries to the application, and settles them.
+"""Session component that passes deliveries to the application and sends their settlements.
 
-    delivery --> ignored (a duplicate), released (the prefetch limit is reached), or an event
-    event --the application--> settled --> `SettleMessages`, one per queue, outcome and turn
+    delivery --> ignored (duplicate), released (prefetch limit reached), or queued as an event
+    event --application--> settled --> one `SettleMessages` per queue, outcome and loop iteration
 
-The broker may send a delivery twice. The session ignores a delivery in three cases:
+The broker may send a delivery twice, so the session ignores a delivery if:
 
-- the delivery has an old term;
-- the application holds the message already;
-- the application has settled the message, and the broker has not confirmed that yet. Then the
-  broker sent the delivery before it received the settlement.
+- it carries an old term;
+- the application already has the message; or
+- the application has settled the message but the broker has not confirmed this yet, which means
+  that the delivery was sent before the settlement arrived.
 
-A requeued message is an exception to the last case. If its delivery count has grown, the session
-truly has the message again. A release does not raise the count, so such a delivery stays in doubt
-until the broker has confirmed the release. Then the session sends `AttachSession`, which lists the
-messages that it holds, and the broker sends again any other message that belongs to the session.
+The last rule has exceptions. A requeued message whose delivery count has increased is a real
+redelivery. A release does not increase the count, so a delivery of a released message is ambiguous
+until the broker confirms the release. The session then sends `AttachSession` with the messages it
+has, and the broker resends any others that are in flight to the session.
 
-If deliveries may be lost, there is a gap. Later deliveries wait until the gap is closed, because
-the application gets messages in the order in which the broker sent them:
+Whenever deliveries may have been lost, the session opens a *gap* and holds back later deliveries
+until it is closed, so that the application receives messages in the order in which they were sent:
 
     ... 4 5 [6 7 lost] 8 9 --AttachSession--> 6 7, Confirmed
 
-The application gets 4 5, then 6 7 8 9.
+The application receives 4 5, and then 6 7 8 9.
 """
 
 from __future__ import annotations
@@ -53,32 +53,33 @@ from broker.protocol import MEMORY_SHARD
 from broker.wire.commands import Outcome
 
 IDS_MAX = 4_096
-"""Most message ids in one `SettleMessages`."""
+"""Maximum number of message ids in one `SettleMessages`."""
 ENDS_BYTES_MAX = 256 << 10
-"""With so many bytes of records, a `SettleMessages` is full."""
+"""Total size of `TaskEnd` records at which a `SettleMessages` is considered full."""
 
 _ACK, _REQUEUE, _RELEASE = int(Outcome.ACK), int(Outcome.REQUEUE), int(Outcome.RELEASE)
 _BEGUN, _ENDED = int(Outcome.BEGUN), int(Outcome.ENDED)
 
 
 class Consuming(Part):
-    """The part of a session that consumes: its consumers, and the messages that it holds."""
+    """Session component that tracks consumers and their in-flight messages."""
 
     def __init__(self, sender: Sender) -> None:
         self.events = Events()
         self.consumers: dict[int, Consumer] = {}
         self._sender = sender
         self._shards = ShardViews()
-        self._resync: dict[int, None] = {}  #: shards that must get an `AttachSession`, in order
+        self._resync: dict[int, None] = {}  #: ordered set of shards that need an `AttachSession`
         self._settling: dict[tuple[Consumer | None, QueueCheckouts, int], list[int]] = {}
-        self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}  #: of messages in `_settling`
-        self._ends_due_ms: int | None = None  #: when ends must be sent that wait for company
-        self._windows: dict[ChannelWindow, None] = {}  #: of the channels that have consumers
+        #: `TaskEnd` records for `_settling`
+        self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}
+        self._ends_due_ms: int | None = None  #: deadline for sending batched task completions
+        self._windows: dict[ChannelWindow, None] = {}  #: of channels that have consumers
 
-    # --- calls of the application ---------------------------------------------------------
+    # --- application calls ----------------------------------------------------------------
 
     def consume(self, call: Call, consumer: Consumer) -> None:
-        """Start a consumer. The call resolves with None once the queue has the consumer."""
+        """Start a consumer. `call` resolves once the queue has registered it."""
         self._flush_settlements()
         self._stop_ahead(consumer.window.ahead)
         assert consumer.id not in self.consumers
@@ -89,7 +90,7 @@ class Consuming(Part):
         self._subscribe(consumer, call)
 
     def cancel(self, call: Call, consumer: Consumer) -> None:
-        """End a consumer. The call resolves after its last delivery, or at once if it has ended."""
+        """Cancel a consumer. `call` resolves after its last delivery, or now if it is gone."""
         self._flush_settlements()
         if consumer.id not in self.consumers:
             call.resolve()
@@ -103,7 +104,7 @@ class Consuming(Part):
             self._send_cancel(consumer, call)
 
     def get(self, call: Call, fetcher: Consumer) -> None:
-        """Fetch one message of `fetcher.queue`: the call's value is a Delivery or None."""
+        """Fetch one message from `fetcher.queue`. `call` resolves with a `Delivery` or None."""
         self._flush_settlements()
 
         def fetched(answer: p.Fetched | None) -> None:
@@ -113,20 +114,20 @@ class Consuming(Part):
         self._sender.send(lambda seq: p.FetchMessage(seq, fetcher.queue), fetched, call=call)
 
     def abandon(self, call: Call, error: RaftMQError) -> None:
-        """The caller no longer waits for this fetch: release the message if one comes."""
+        """Abandon a fetch that timed out, releasing the message if one arrives."""
         if call.done and isinstance(call.value, Delivery):
             self.settle((call.value,), _RELEASE)
         call.fail(error)
 
     def set_prefetch(self, window: ChannelWindow, count: int, reads_ahead: bool = False) -> None:
-        """Set a channel's prefetch limit, also for running consumers. count: 0 means no limit."""
+        """Set a channel's prefetch limit (0 for none) and update its running consumers."""
         window.ahead.allowed = reads_ahead
         if not reads_ahead:
             self._stop_ahead(window.ahead)
         self._send_windows(window.resize(count))
 
     def settle(self, deliveries: Iterable[Delivery], outcome: int) -> None:
-        """Settle messages. Those that the session no longer holds are ignored."""
+        """Queue settlements for deliveries, ignoring those that are no longer in flight."""
         settling = self._settling
         for delivery in deliveries:
             checkouts = delivery.checkouts
@@ -153,7 +154,7 @@ class Consuming(Part):
                 ids.append(id)
 
     def end(self, delivery: Delivery, outcome: int = _ENDED) -> None:
-        """The work is over that had begun on a message."""
+        """Queue the final settlement of a message that was settled as `BEGUN`."""
         checkouts, id = delivery.checkouts, delivery.message.id
         if not checkouts.lost:
             checkouts.settling[id] = (outcome, delivery.message.count)
@@ -162,12 +163,12 @@ class Consuming(Part):
                 self._ends[checkouts, id] = delivery.end
 
     def start(self, delivery: Delivery) -> None:
-        """The work on a message begins, which a rate counts."""
+        """Report that work on a message has started, for rate limiting."""
         if not delivery.checkouts.lost:
             self._sender.send(lambda seq: p.StartMessage(seq, *_named(delivery)))
 
     def hold(self, delivery: Delivery, hold_ms: int, has_begun: bool) -> None:
-        """Release a message, and let its key wait. One operation does both."""
+        """Release a message and put its fairness key on hold, in a single operation."""
         self._flush_settlements()
         if not has_begun:
             self.settle((delivery,), _RELEASE)
@@ -181,7 +182,7 @@ class Consuming(Part):
             )
 
     def recover(self, window: ChannelWindow) -> None:
-        """Requeue all messages that a channel holds."""
+        """Requeue all of a channel's unacknowledged messages."""
         self._stop_ahead(window.ahead)
         held = [
             delivery
@@ -193,7 +194,7 @@ class Consuming(Part):
         self.settle(held, _REQUEUE)
 
     def close_channel(self, call: Call, window: ChannelWindow) -> None:
-        """Cancel a channel's consumers and requeue its messages; then the call resolves."""
+        """Cancel a channel's consumers and requeue its messages, then resolve `call`."""
         calls: list[Call] = []
         for consumer in [each for each in self.consumers.values() if each.window is window]:
             consumer.deaf = True
@@ -204,7 +205,7 @@ class Consuming(Part):
         self._flush_settlements()
         Barrier(call, calls)
 
-    # --- the session ----------------------------------------------------------------------
+    # --- session hooks --------------------------------------------------------------------
 
     def takers(self) -> Takers:
         return {
@@ -254,7 +255,7 @@ class Consuming(Part):
                 self._miss(self._shards[consumer.checkouts.shard])
         for view in self._shards.values():
             if view.held_seq:
-                self._miss(view)  # the broker may have done it, and its deliveries may be lost
+                self._miss(view)  # the deliveries triggered by `AttachSession` may be lost
         if moved:
             self._resync.pop(MEMORY_SHARD, None)
             self._lose_memory_queues()
@@ -289,7 +290,7 @@ class Consuming(Part):
             return
         if message.term > view.term:
             if view.term:
-                self._miss(view)  # the leader's `Resync` is lost or late
+                self._miss(view)  # the new leader's `Resync` was lost or delayed
             view.term = message.term
         checkouts = view.queues[message.queue]
         id = message.id
@@ -319,7 +320,7 @@ class Consuming(Part):
         delivery = Delivery(consumer, checkouts, message)
         checkouts.held[id] = delivery
         if consumer.checkouts is None and not view.gap:
-            self._miss(view)  # the reply to `Consume` is lost, and perhaps deliveries
+            self._miss(view)  # the reply to `Consume` was lost, so deliveries may be too
         if view.gap:
             view.behind[message.queue, id] = message
             return
@@ -329,7 +330,7 @@ class Consuming(Part):
         checkouts = self._shards[message.shard].queues[message.queue]
         delivery = Delivery(fetcher, checkouts, message)
         checkouts.held[message.id] = delivery
-        if call.done:  # the caller no longer waits
+        if call.done:  # the caller has stopped waiting
             self.settle((delivery,), _RELEASE)
         else:
             call.resolve(delivery)
@@ -342,27 +343,27 @@ class Consuming(Part):
         outcome, count = checkouts.settling[message.id]
         if outcome == _RELEASE:
             checkouts.doubtful.add(message.id)
-            view.gap = True  # the session sends `AttachSession` after the release is confirmed
+            view.gap = True  # `AttachSession` is sent once the release is confirmed
             view.behind[checkouts.queue, message.id] = message
         return outcome == _REQUEUE and message.count > count
 
     def _release(self, checkouts: QueueCheckouts, message: p.MessageDelivery | p.Fetched) -> None:
-        """Return a message that the application never got and that is in no prefetch window."""
+        """Release a message that never reached the application or a prefetch window."""
         checkouts.settling[message.id] = (_RELEASE, message.count)
         self._settling.setdefault((None, checkouts, _RELEASE), []).append(message.id)
 
     # --- gaps -----------------------------------------------------------------------------
 
     def _miss(self, view: ShardView) -> None:
-        """Deliveries of this shard may be lost: begin a gap, and ask for the missing ones."""
+        """Open a gap and schedule an `AttachSession`, because deliveries may have been lost."""
         view.gap = True
         self._resync[view.number] = None
 
     def _send_held(self, shard: int) -> None:
-        """Tell a shard which messages and consumers the session has there.
+        """Send `AttachSession` with the messages and consumers that the session has on a shard.
 
-        The shard sends again all other messages that are checked out to the session, and names the
-        consumers that have ended.
+        The shard resends all other messages that are in flight to the session, and reports the
+        consumers that no longer exist.
         """
         view = self._shards.get(shard)
         if view is None:
@@ -391,7 +392,7 @@ class Consuming(Part):
         )
 
     def _close_gap(self, view: ShardView) -> None:
-        """No delivery is missing any more: pass on those that waited, in the broker's order."""
+        """Close a gap and pass on the held-back deliveries in the order they were sent."""
         view.gap = False
         if view.behind:
             for delivery in view.kept_back():
@@ -403,21 +404,21 @@ class Consuming(Part):
             view.behind.clear()
 
     def _lose_memory_queues(self) -> None:
-        """The node with the session's memory queues has changed, so these queues are empty now.
+        """Reset the in-memory queues and resubscribe their consumers after a node change.
 
-        Start their consumers again.
+        These queues existed only on the previous node, so their messages are lost.
         """
         view = self._shards.pop(MEMORY_SHARD, None)
         if view is None:
             return
-        self._close_gap(view)  # no more deliveries come from the old node
+        self._close_gap(view)  # the old node will send no more deliveries
         for checkouts in view.queues.values():
             checkouts.lost = True
         for op in self._sender.operations():
             if not isinstance(op, p.SettleMessages | p.CreditConsumer | p.AttachSession | p.Cancel):
                 continue
             if op.shard == MEMORY_SHARD:
-                self._sender.answered(op.seq)  # the old node will never answer
+                self._sender.answered(op.seq)  # the old node will never respond
         for consumer in self.consumers.values():
             if consumer.checkouts is not None and consumer.checkouts.lost:
                 consumer.checkouts = None
@@ -428,9 +429,10 @@ class Consuming(Part):
     # --- settlements ----------------------------------------------------------------------
 
     def _may_wait(self) -> bool:
-        """Whether the settlements are only ends of tasks, and these are new.
+        """Return whether the queued settlements can be delayed for batching.
 
-        Nobody waits for an end. With the beginning of the next task it costs the nodes no turn.
+        Only recent task completions can. Nothing waits on them, and sending them together with the
+        start of the next task saves the nodes a loop iteration.
         """
         if any(outcome != _ENDED for _, _, outcome in self._settling):
             return False
@@ -440,7 +442,7 @@ class Consuming(Part):
         return now_ms < self._ends_due_ms
 
     def _flush_settlements(self) -> None:
-        """Send the settlements since the last call: one operation for each queue and outcome."""
+        """Send the queued settlements, batched by queue and outcome."""
         if not self._settling:
             return
         settling, self._settling = self._settling, {}
@@ -460,7 +462,7 @@ class Consuming(Part):
         ids: tuple[int, ...],
         ends: tuple[bytes, ...],
     ) -> None:
-        # A refusal counts as success, because the queue or its messages no longer exist.
+        # Treat a rejection as success: it means that the queue or the messages no longer exist.
         answered = self._when_settled(consumer, checkouts, outcome, ids)
         self._sender.send(
             lambda seq: p.SettleMessages(seq, checkouts.shard, checkouts.queue, outcome, ids, ends),
@@ -475,7 +477,7 @@ class Consuming(Part):
         outcome: int,
         ids: tuple[int, ...],
     ) -> Callable[[object], None]:
-        """Return what has to be done when the broker has answered a settlement."""
+        """Return the callback that handles the broker's response to a settlement."""
 
         def answered(_: object) -> None:
             if consumer is not None and consumer.credit is not None:
@@ -496,7 +498,7 @@ class Consuming(Part):
         return answered
 
     def _drop_idle(self, checkouts: QueueCheckouts) -> None:
-        """Forget a queue if the session has neither consumers nor messages of the queue."""
+        """Discard a queue's state if the session has no consumers or messages left there."""
         if checkouts.held or checkouts.settling or checkouts.doubtful:
             return
         view = self._shards.get(checkouts.shard)
@@ -510,7 +512,7 @@ class Consuming(Part):
     # --- consumers ------------------------------------------------------------------------
 
     def _subscribe(self, consumer: Consumer, call: Call | None) -> None:
-        """Ask the queue to accept a consumer. call: None if the application has the consumer."""
+        """Send `Consume` for a consumer. `call` is None when resubscribing an existing one."""
         window = consumer.credit.window if consumer.credit is not None else NO_ACK_WINDOW
 
         def refused(_: object) -> None:
@@ -535,11 +537,11 @@ class Consuming(Part):
         )
 
     def _consumes(self, consumer: Consumer, window: int, value: Any, seq: int) -> None:
-        """A queue has accepted the consumer, with this prefetch window."""
+        """Handle the response to a `Consume` that requested the prefetch window `window`."""
         shard, queue = value
         consumer.checkouts = self._shards[shard].queues[queue]
         if self._sender.was_repeated(seq):
-            self._miss(self._shards[shard])  # the first answer may be lost, and deliveries with it
+            self._miss(self._shards[shard])  # the first response and its deliveries may be lost
         credit = consumer.credit
         if credit is not None and not credit.left:
             if credit.window == window:
@@ -567,7 +569,7 @@ class Consuming(Part):
             self._end(consumer)
 
     def _end(self, consumer: Consumer) -> None:
-        """The broker has ended a consumer. The application keeps the messages that it holds."""
+        """Remove a consumer that the broker canceled. Its in-flight messages stay valid."""
         self._forget_consumer(consumer)
         if consumer.cancel is None:
             self.events.add(ConsumerCancelled(consumer))
@@ -582,7 +584,7 @@ class Consuming(Part):
         if consumer.checkouts is not None:
             view = self._shards.get(consumer.checkouts.shard)
             if view is not None and view.behind:
-                # Release these too, so that the next consumer gets them after the missing ones.
+                # Release the held-back deliveries so that the next consumer gets them in order.
                 ours = [each for each in view.kept_back() if each.consumer is consumer]
                 self.settle(ours, _RELEASE)
             self._drop_idle(consumer.checkouts)
@@ -601,7 +603,7 @@ class Consuming(Part):
                 self._send_window(consumers[credit])
 
     def _send_window(self, consumer: Consumer) -> None:
-        """Send the consumer's latest window, and stop repeating an older one."""
+        """Send the consumer's current window, superseding any unconfirmed earlier update."""
         checkouts, credit = consumer.checkouts, consumer.credit
         assert credit is not None
         if checkouts is None or credit.left:
@@ -619,12 +621,12 @@ class Consuming(Part):
             lambda seq: p.CreditConsumer(seq, shard, consumer.id, window), answered, answered
         )
 
-    # --- reading ahead --------------------------------------------------------------------
+    # --- read-ahead -----------------------------------------------------------------------
 
     def _keep(self, view: ShardView, delivery: Delivery, message: p.MessageDelivery) -> None:
-        """Keep a message that came beyond the limit, or return it to its queue."""
+        """Buffer a message that arrived beyond the prefetch limit, or release it."""
         ahead = delivery.consumer.window.ahead
-        if ahead.consumer is not delivery.consumer:  # the client reads ahead for it no longer
+        if ahead.consumer is not delivery.consumer:  # read-ahead has stopped for this consumer
             self._release(delivery.checkouts, message)
             return
         delivery.checkouts.held[message.id] = delivery
@@ -634,7 +636,7 @@ class Consuming(Part):
             ahead.kept.append(delivery)
 
     def _hand_on(self, window: ChannelWindow, in_service: bool) -> None:
-        """Pass kept messages to the application within its limit, and check the consumer's pace."""
+        """Deliver buffered messages up to the prefetch limit, then start or stop read-ahead."""
         ahead = window.ahead
         while ahead.kept and not window.is_full:
             delivery = ahead.kept.popleft()
@@ -642,20 +644,20 @@ class Consuming(Part):
             window.arrive(delivery.consumer.credit)
             self.events.add(delivery)
         if ahead.consumer is not None and not (in_service and self._is_whole(ahead.consumer)):
-            return  # returned now, these messages would come again after the missing ones
+            return  # releasing the buffer during a gap would reorder messages
         has_more, now_ms = window.unsettled > 0, self._sender.lease_clock()
         is_fast = ahead.is_fast(window.settled, now_ms, has_more=has_more)
         if not (is_fast and window.may_read_ahead):
             self._stop_ahead(ahead)
         elif ahead.consumer is None and not ahead.ending:
-            (credit,) = window.credits  # other consumers are ending, or need no settlements
+            (credit,) = window.credits  # any other consumers are being canceled or use `no_ack`
             consumer = next(each for each in self.consumers.values() if each.credit is credit)
             if self._is_whole(consumer) and not self._is_releasing(consumer):
                 ahead.consumer = consumer
                 self._send_window(consumer)
 
     def _is_whole(self, consumer: Consumer) -> bool:
-        """Whether the consumer's queue is replicated, and none of its deliveries may be missing."""
+        """Return whether the consumer's queue is replicated and its shard has no gap."""
         checkouts = consumer.checkouts
         if checkouts is None or checkouts.shard == MEMORY_SHARD:
             return False
@@ -663,17 +665,17 @@ class Consuming(Part):
 
     @staticmethod
     def _is_releasing(consumer: Consumer) -> bool:
-        """Whether messages are on their way back, so that the shard would send later ones first."""
+        """Return whether a release is pending, during which later messages could overtake it."""
         assert consumer.checkouts is not None
         return any(outcome == _RELEASE for outcome, _ in consumer.checkouts.settling.values())
 
     def _stop_ahead(self, ahead: ReadAhead[Consumer, Delivery]) -> None:
-        """Stop reading ahead, and return the kept messages to their queue."""
+        """Stop reading ahead and release the buffered messages."""
         consumer, ahead.consumer = ahead.consumer, None
         if consumer is None:
             return
         ahead.ending = True
-        # The window goes first. Otherwise the shard would send the messages again.
+        # Shrink the window first, or the shard would redeliver the released messages.
         self._send_window(consumer)
         assert consumer.checkouts is not None
         behind = self._shards[consumer.checkouts.shard].kept_back()
@@ -685,7 +687,10 @@ class Consuming(Part):
 
 
 def _parts(count: int, ends: list[bytes]) -> Iterator[slice]:
-    """Divide so many settlements into operations. ends: the record of each, or none at all."""
+    """Yield slices that split `count` settlements into operations within the size limits.
+
+    `ends` has one `TaskEnd` record per settlement, or is empty.
+    """
     start = size = 0
     for at, end in enumerate(ends, start=1):
         size += len(end)
@@ -697,6 +702,6 @@ def _parts(count: int, ends: list[bytes]) -> Iterator[slice]:
 
 
 def _named(delivery: Delivery) -> tuple[int, int, int, int]:
-    """Return (shard, queue, message id, token) of a delivery."""
+    """Return the (shard, queue, message id, token) that identify a delivery."""
     checkouts = delivery.checkouts
     return checkouts.shard, checkouts.queue, delivery.message.id, delivery.token

@@ -1,9 +1,9 @@
-"""The data of a consuming session: its shards, queues, consumers and deliveries.
+"""Data structures of a consuming session: shards, queues, consumers and deliveries.
 
-    ShardView  --1:n-->  QueueCheckouts  --1:n-->  Delivery (held by the application)
+    ShardView  --1:n-->  QueueCheckouts  --1:n-->  Delivery (unacknowledged)
     Channel    --1:n-->  Consumer   --n:1-->  QueueCheckouts (known once the broker has replied)
 
-The queues of a shard and the messages in them are kept by their ids.
+Queues and messages are indexed by id.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ from broker.wire.commands import Outcome
 from broker.wire.queues import Ending
 
 SETTLED_MS = 5
-"""How long an acknowledgement of a fast consumer may wait for the next one."""
+"""Maximum time for which a fast consumer's acknowledgement is delayed for batching."""
 ENDED_MS = 10
-"""How long the end of a task that had begun may wait for other settlements."""
+"""Maximum time for which the completion of a `BEGUN` task is delayed for batching."""
 AHEAD_BYTES_MAX = 16 << 10
-"""Larger messages are not read ahead."""
+"""Maximum size of a message that can be read ahead."""
 
 NO_ACK_WINDOW = 1_000
-"""Most messages that a queue sends in advance to a consumer without acknowledgements."""
+"""Prefetch window of a `no_ack` consumer."""
 
 FETCHER = 0
-"""The consumer id for fetching single messages; the ids of real consumers begin with 1."""
+"""The consumer id used for `Channel.get`. Real consumer ids start at 1."""
 
 
 @dataclass(slots=True, eq=False)
 class QueueCheckouts:
-    """The messages of one queue that this session holds or is settling."""
+    """The session's in-flight messages from one queue, including those being settled."""
 
     shard: int
     queue: int
     held: dict[int, Delivery] = field(default_factory=dict)  #: by message id
     settling: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Messages whose settlement is not confirmed yet, by id: (outcome, delivery count)."""
+    """Unconfirmed settlements, as message id -> (outcome, delivery count)."""
     doubtful: set[int] = field(default_factory=set)
-    """Messages that came again before their release was confirmed: perhaps new deliveries."""
-    lost: bool = False  #: the queue's messages were lost with its node
+    """Messages delivered again before their release was confirmed, which may be duplicates."""
+    lost: bool = False  #: the queue's messages were lost when its node failed
 
 
 class Queues(dict[int, QueueCheckouts]):
-    """The queues of one shard by id. An unknown queue is added when it is looked up."""
+    """A shard's queues by id. Looking up an unknown queue creates its entry."""
 
     __slots__ = ("_shard",)
 
@@ -61,23 +61,23 @@ class Queues(dict[int, QueueCheckouts]):
 
 @dataclass(slots=True, eq=False)
 class ShardView:
-    """A shard as this session knows it. Deliveries with a term below `term` are not valid."""
+    """The session's state for one shard. Deliveries from a term below `term` are stale."""
 
     number: int
     queues: Queues
     term: int = 0
-    held_seq: int = 0  #: the number of the unanswered `AttachSession`; 0: none
-    gap: bool = False  #: deliveries may be lost; the answer to `AttachSession` closes the gap
+    held_seq: int = 0  #: seq of the pending `AttachSession`, or 0
+    gap: bool = False  #: deliveries may have been lost; cleared by the `AttachSession` response
     behind: dict[tuple[int, int], MessageDelivery] = field(default_factory=dict)
-    """Deliveries that came after the gap, by queue and message id, also those in doubt."""
+    """Deliveries received during the gap, including ambiguous ones, by queue and message id."""
 
     @property
     def doubtful(self) -> bool:
-        """Whether a delivery is in doubt: it may be new, or a duplicate."""
+        """Whether any delivery is ambiguous, meaning either new or a duplicate."""
         return any(checkouts.doubtful for checkouts in self.queues.values())
 
     def kept_back(self) -> list[Delivery]:
-        """The deliveries that wait for the gap to close, in the order in which they were sent."""
+        """Return the deliveries held back by the gap, in the order in which they were sent."""
         found = []
         for message in sorted(self.behind.values(), key=lambda message: message.token):
             checkouts = self.queues.get(message.queue)
@@ -88,7 +88,7 @@ class ShardView:
 
 
 class ShardViews(dict[int, ShardView]):
-    """The shards by number. An unknown shard is added when it is looked up."""
+    """Shard states by shard number. Looking up an unknown shard creates its entry."""
 
     def __missing__(self, shard: int) -> ShardView:
         view = self[shard] = ShardView(shard, Queues(shard))
@@ -97,15 +97,15 @@ class ShardViews(dict[int, ShardView]):
 
 @dataclass(slots=True, eq=False)
 class Consumer:
-    """A consumer of one queue. `Channel.consume` starts it, and `Channel.cancel` ends it.
+    """A subscription to a queue, started by `Channel.consume` and stopped by `Channel.cancel`.
 
-    `on_delivery` and `on_cancel` are functions of the application. The client calls them only in
+    The application's `on_delivery` and `on_cancel` callbacks are invoked only from
     `Client.dispatch`.
     """
 
     id: int
     queue: str
-    channel: Any  #: the `Channel` that started it; None in a session without a client
+    channel: Any  #: the owning `Channel`, or None if the session core runs without a client
     tag: str
     window: ChannelWindow
     no_ack: bool = False
@@ -115,21 +115,19 @@ class Consumer:
     on_delivery: Callable[[Delivery], object] | None = None
     on_cancel: Callable[[Consumer], object] | None = None
 
-    # Only the session uses the fields below.
+    # The remaining fields are internal to the session.
     checkouts: QueueCheckouts | None = None
     credit: ConsumerCredit | None = None
-    window_seq: int = 0  #: the number of the unanswered `CreditConsumer`; 0: none
-    deaf: bool = False  #: the session releases deliveries that still come
-    cancel: Call | None = (
-        None  #: the application's `cancel`; sent once the consumer's shard is known
-    )
+    window_seq: int = 0  #: seq of the pending `CreditConsumer`, or 0
+    deaf: bool = False  #: release any further deliveries instead of passing them on
+    cancel: Call | None = None  #: pending cancellation, sent once the consumer's shard is known
 
 
 class Delivery:
-    """A message that the application has received and must settle.
+    """A message delivered to the application.
 
-    Settle it once, with `ack`, `reject` or `requeue`, from any thread. Further settlements are
-    ignored. Messages of a `no_ack` consumer are settled already.
+    Settle it with `ack`, `reject` or `requeue`, from any thread. Only the first settlement has an
+    effect. Deliveries to a `no_ack` consumer are acknowledged automatically.
     """
 
     __slots__ = ("_content", "checkouts", "consumer", "end", "message")
@@ -140,17 +138,17 @@ class Delivery:
         self.consumer = consumer
         self.checkouts = checkouts
         self.message = message
-        self.end = b""  #: an encoded `TaskEnd`, which goes to the broker with the settlement
+        self.end = b""  #: encoded `TaskEnd` to send along with the settlement
         self._content: Content | None = None
 
     @property
     def hand(self) -> QueueCheckouts:
-        """The earlier name of `checkouts`."""
+        """Alias of `checkouts`, kept for backward compatibility."""
         return self.checkouts
 
     @property
     def queue(self) -> str:
-        """The queue from which the message came."""
+        """Name of the queue that the message was consumed from."""
         return self.consumer.queue
 
     @property
@@ -167,7 +165,7 @@ class Delivery:
 
     @property
     def count(self) -> int:
-        """How often the message has been delivered, including this time."""
+        """Number of times the message has been delivered, including this delivery."""
         return self.message.count
 
     @property
@@ -177,59 +175,59 @@ class Delivery:
 
     @property
     def revoked(self) -> bool:
-        """Whether the message's task is not to run, but somebody has to report its end.
+        """Whether the task must not run, and is delivered only so that it can be finalized.
 
-        It was revoked while the message waited, or `is_lost`.
+        Either it was revoked while queued, or `is_lost` is true.
         """
         return self.message.revoked
 
     @property
     def is_lost(self) -> bool:
-        """Whether a worker went away while it ran the message's task."""
+        """Whether a worker was lost while running this message's task."""
         return self.message.ending == Ending.LOST
 
     @property
     def early(self) -> bool:
-        """Whether somebody made the message ready before the time for which it was scheduled."""
+        """Whether the message was explicitly made ready ahead of its scheduled time."""
         return self.message.early
 
     @property
     def ready(self) -> int | None:
-        """How many ready messages the queue still had, if `get` fetched this one; else None."""
+        """Number of ready messages left in the queue, or None unless fetched with `get`."""
         return self.message.ready if isinstance(self.message, Fetched) else None
 
     @property
     def payload(self) -> bytes:
-        """The payload's bytes, as they were published."""
+        """The raw payload, exactly as published."""
         return self.message.payload
 
     @property
     def content(self) -> Content:
-        """The decoded payload. Raise `ProtocolError` if the payload is no `Content`."""
+        """The decoded payload. Raises `ProtocolError` if it is not an encoded `Content`."""
         if self._content is None:
             self._content = decode_content(self.message.payload)
         return self._content
 
     @property
     def token(self) -> int:
-        """A fencing token: greater than the tokens of all earlier deliveries of the message.
+        """A fencing token that is greater than those of the message's earlier deliveries.
 
-        A resource that checks the token refuses a smaller one than it has seen for the message. So
-        an earlier holder of the message can change nothing there. The token stays the same for as
-        long as this session holds the message.
+        An external resource can lock out a previous consumer of the message by rejecting any token
+        lower than the highest it has seen for that message. The token does not change while the
+        message is in flight to this session.
         """
         return self.message.token
 
     def ack(self) -> None:
-        """Acknowledge the message: the broker removes it."""
+        """Acknowledge the message, which removes it from the queue."""
         self._settle(Outcome.ACK)
 
     def reject(self) -> None:
-        """Reject the message: the broker does not deliver it again."""
+        """Reject the message without requeuing it."""
         self._settle(Outcome.DROP)
 
     def requeue(self) -> None:
-        """Return the message to its place in the queue: the broker delivers it again."""
+        """Return the message to its original position in the queue for redelivery."""
         self._settle(Outcome.REQUEUE)
 
     def _settle(self, outcome: Outcome) -> None:
@@ -243,6 +241,6 @@ class Delivery:
 
 @dataclass(slots=True, frozen=True)
 class ConsumerCancelled:
-    """An event: the broker has ended a consumer, because its queue no longer exists."""
+    """Event reporting that the broker canceled a consumer because its queue no longer exists."""
 
     consumer: Consumer

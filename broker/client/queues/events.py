@@ -1,4 +1,4 @@
-"""The event queue between a session and the application: deliveries, and consumers that ended."""
+"""The queue that carries deliveries and consumer cancellations to the application."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ Event: TypeAlias = Delivery | ConsumerCancelled
 
 
 SETTLED_TOGETHER = 256
-"""How many messages of consumers without acknowledgements the session settles together."""
+"""Batch size for the automatic acknowledgements of `no_ack` consumers."""
 
-_inherited: list[object] = []  # objects of a parent process; never used, never freed
+_inherited: list[object] = []  # objects inherited across a fork; never used or freed
 
 
 class Events(Mailbox[Event]):
-    """The events of one session, in order."""
+    """A session's FIFO queue of events."""
 
     def __init__(self) -> None:
         super().__init__()
         self.queue: deque[Event] = deque()
-        self.news = False  #: `queue` has grown since `announce`
+        self.news = False  #: events were added since the last `announce`
         self.taken: deque[Delivery] = deque()
-        """Messages that the application has taken, of consumers without acknowledgements."""
+        """Received `no_ack` deliveries that have not been acknowledged yet."""
         self._ready: WakeSignal | None = None
         self._signalled = False
 
-    # --- for the thread of the session ----------------------------------------------------
+    # --- I/O thread interface -------------------------------------------------------------
 
     def add(self, *events: Event) -> None:
-        """Add events for the application."""
+        """Append events to the queue. `announce` wakes the waiting callers later."""
         self.queue.extend(events)
         self.news = True
 
     def settled(self) -> list[Delivery]:
-        """Empty `taken`, and return what was in it."""
+        """Remove and return all deliveries in `taken`."""
         return [self.taken.popleft() for _ in range(len(self.taken))]
 
     def announce(self) -> None:
-        """Wake the callers that wait, because there are events or the session has ended."""
+        """Wake waiting callers because there are new events or the session has ended."""
         self.news = False
         ready = self._ready
         if ready is not None and not self._signalled:
@@ -51,13 +51,13 @@ class Events(Mailbox[Event]):
         self.wake()
 
     def forked(self) -> None:
-        """This process is a forked child: keep the parent's descriptor open."""
+        """Keep the inherited descriptor from being closed in a forked child."""
         _inherited.append(self._ready)
 
-    # --- for the application --------------------------------------------------------------
+    # --- application interface ------------------------------------------------------------
 
     def fileno(self, io: IoThread) -> int:
-        """A file descriptor that is readable while `next` would return or raise at once."""
+        """Return a file descriptor that is readable whenever `next` would not block."""
         ready = self._ready
         if ready is None:
             ready = self._ready = WakeSignal()
@@ -88,11 +88,11 @@ class Events(Mailbox[Event]):
             return event
 
     def _quiet(self, io: IoThread) -> None:
-        """No event is left: clear the descriptor, unless a new event has come in the meantime."""
+        """Clear the descriptor's readable state, unless a new event has arrived meanwhile."""
         ready = self._ready
         if ready is None:
             return
-        # In this order. If the session's thread signals in between, the descriptor stays readable.
+        # The order matters: a signal from the I/O thread in between must not be lost.
         ready.clear()
         self._signalled = False
         if self.queue or io.error is not None:

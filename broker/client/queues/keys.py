@@ -1,4 +1,4 @@
-"""Shows the keys of a queue, and gives single keys a weight, limits or a hold."""
+"""`Client` methods for inspecting fairness keys and setting their weights, limits and holds."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from broker.wire.plain_values import plain
 
 
 class KeyCalls(Session):
-    """The part of a `Client` for the keys of messages: see their header `x-key`.
+    """`Client` mixin for fairness keys, which are set by a message's `x-key` header.
 
-    The key "" is that of the messages without one. Each call raises `NotFound` if there is no such
-    queue, and `InvalidArgument` names a wrong argument.
+    Messages without that header belong to the key "". Every method raises `NotFound` if the queue
+    does not exist, and `InvalidArgument` if an argument is invalid.
     """
 
     def queue_keys(
@@ -28,7 +28,13 @@ class KeyCalls(Session):
         key: str | int | None = None,
         timeout: float | None = None,
     ) -> KeysView:
-        """The keys with the most ready messages, 1 to 1,000 of them. key: only this one."""
+        """Return the fairness keys of a queue that have the most ready messages.
+
+        Args:
+            queue: The queue name.
+            limit: Maximum number of keys, from 1 to 1,000.
+            key: Return only this key.
+        """
         name = None if key is None else _checked(key)
         asked = p.ListKeys(0, queue, limit, name)
         return msgspec.convert(self._about_keys(asked, timeout), KeysView)
@@ -43,10 +49,15 @@ class KeyCalls(Session):
         rate: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Replace all settings of a key. They apply at once, also to messages that wait.
+        """Replace all settings of a fairness key, effective immediately for queued messages too.
 
-        weight: 1 to 1,000; the key gets so many times the workers of others. running: most tasks at
-        a time. rate: most starts, as in "60/m". None: the queue's limit for each key applies.
+        Args:
+            queue: The queue name.
+            key: The fairness key.
+            weight: The key's share of the workers relative to other keys, from 1 to 1,000.
+            running: Concurrency limit, or None for the queue's per-key default.
+            rate: Rate limit on task starts, such as "60/m", or None for the queue's per-key
+                default.
         """
         if running == 0:
             raise InvalidArgument("running is 0; it must be 1 or more. To stop a key, hold it")
@@ -56,7 +67,10 @@ class KeyCalls(Session):
     def hold_key(
         self, queue: str, key: str | int, seconds: float, *, timeout: float | None = None
     ) -> None:
-        """Deliver nothing of a key for so long from now. This replaces a hold; 0 ends it."""
+        """Pause deliveries for a fairness key for `seconds`, replacing any current hold.
+
+        Pass 0 to lift the hold.
+        """
         self._about_keys(p.HoldKey(0, queue, _checked(key), hold_ms_of(seconds)), timeout)
 
     def _about_keys(
@@ -65,14 +79,15 @@ class KeyCalls(Session):
         check_name("queue", operation.queue)
         check_sendable(operation)
         core = self.io_thread(timeout).core
-        if core.feature is not None and core.feature < Feature.KEYS:  # it would end the session
+        # an unknown operation would end the session
+        if core.feature is not None and core.feature < Feature.KEYS:
             why = f"node {core.node} runs an earlier version of RaftMQ: upgrade it first"
             raise PreconditionFailed(f"the cluster knows no keys yet: {why}")
         return self.call(lambda seq: msgspec.structs.replace(operation, seq=seq), timeout)
 
 
 def hold_ms_of(seconds: object) -> int:
-    """Return the length of a hold in ms. Raise `InvalidArgument` if no hold can be so long."""
+    """Convert a hold duration to milliseconds. Raise `InvalidArgument` if it is out of range."""
     if not isinstance(seconds, int | float) or not 0 <= seconds * 1000 <= HOLD_MS_MAX:
         raise InvalidArgument(f"a hold lasts from 0 seconds to 31 days, not {seconds!r}")
     return round(seconds * 1000)

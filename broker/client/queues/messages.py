@@ -1,6 +1,6 @@
-"""Views, removes, wakes, moves and revokes messages in queues, without consuming them.
+"""`Client` methods that browse, remove, wake, move and revoke messages without consuming them.
 
-`Messages` has the calls for messages that are named; `Selection` and `act` find them by filters.
+`Messages` operates on messages by id. To select messages with filters, use `Selection` and `act`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from broker.wire.queues import CHOSEN_MAX, REVOKED_MAX, TASKS_MAX, MessageView, 
 
 
 class Page(NamedTuple):
-    """Some messages of a queue. Pass `next` as `after` to get the next page; None: no more pages.
+    """One page of a queue's messages.
 
-    A page may be empty although there is a next one. Then none of the `looked` messages that the
-    broker examined for this page matches the filter.
+    Pass `next` as `after` to get the following page; it is None on the last page. A page can be
+    empty without being the last, if none of the `looked` messages that the broker examined matched
+    the filter.
     """
 
     messages: list[MessageView]
@@ -32,7 +33,7 @@ class Page(NamedTuple):
 
 
 class Found(NamedTuple):
-    """The place of one message of a task."""
+    """The location and state of one of a task's messages."""
 
     queue: str
     id: int
@@ -40,27 +41,27 @@ class Found(NamedTuple):
 
 
 class Removed(NamedTuple):
-    """A message that has left its queue, and whose task has no end yet."""
+    """A message that was removed from its queue and whose task is pending finalization."""
 
     queue: str
     id: int
     state: str  #: always `ENDING`
-    ending: int  #: an `Ending`
+    ending: int  #: an `Ending` value
     detail: str  #: see `why_ended`
 
 
 class Revoked(NamedTuple):
-    """How many messages of revoked tasks were removed or marked."""
+    """Numbers of messages affected by revoking tasks."""
 
-    removed: int  #: messages that waited in queues
-    marked: int  #: messages that a session holds; the broker drops them if they come back
+    removed: int  #: queued messages that were removed
+    marked: int  #: in-flight messages, which the broker drops if they are requeued
 
 
 class Messages(Session):
-    """The part of a `Client` that views and manages messages in queues. It consumes none.
+    """`Client` mixin for inspecting and managing queued messages without consuming them.
 
-    The states of a message are "ready", "scheduled", "checked_out", "parked" (a dead message that
-    stays in its queue) and "departing" (on its way to another queue).
+    A message's state is "ready", "scheduled", "checked_out" (in flight), "parked" (a dead letter
+    kept in its own queue) or "departing" (being moved to another queue).
     """
 
     def browse(
@@ -77,17 +78,25 @@ class Messages(Session):
         preview: int = 200,
         timeout: float | None = None,
     ) -> Page:
-        """A page of the messages in a queue.
+        """Return a page of the messages in a queue.
 
-        Ready messages are in the order of delivery, scheduled ones in the order of their due times,
-        and others by age.
+        Ready messages are listed in delivery order, scheduled messages by due time, and all others
+        by age.
 
-        limit: most messages on the page, 1 to 1,000.
-        task, task_id: only Celery's messages of that task.
-        older_than: only messages that were published at least so many seconds ago.
-        ids: only these messages, in any state.
-        preview: how many characters of the body to return, at most 65,536.
-        Raise `NotFound` if there is no such queue; `InvalidArgument` names a wrong argument.
+        Args:
+            queue: The queue name.
+            state: The state of the messages to list.
+            after: The `next` cursor of the previous page.
+            limit: Maximum number of messages, from 1 to 1,000.
+            task: Match only Celery messages with this task name.
+            task_id: Match only Celery messages with this task id.
+            older_than: Match only messages published at least this many seconds ago.
+            ids: Match only these message ids, regardless of `state`.
+            preview: Number of characters of each body to include, at most 65,536.
+
+        Raises:
+            NotFound: The queue does not exist.
+            InvalidArgument: An argument is invalid.
         """
         check_name("queue", queue)
         older_ms = _milliseconds("older_than", older_than)
@@ -113,17 +122,17 @@ class Messages(Session):
     def message(
         self, queue: str, id: int, *, preview: int = 200, timeout: float | None = None
     ) -> MessageView | None:
-        """One message, in any state; None: the message is not in the queue, or no longer."""
+        """Return a message by id, whatever its state, or None if it is not in the queue."""
         page = self.browse(queue, ids=(id,), preview=preview, timeout=timeout)
         return page.messages[0] if page.messages else None
 
     def find_tasks(
         self, task_ids: Iterable[str], *, timeout: float | None = None
     ) -> dict[str, list[Found]]:
-        """The places of these tasks' messages; the list is empty for a task without messages.
+        """Return the locations of each task's messages, with an empty list if it has none.
 
-        The search covers the replicated queues of the client's virtual host. It finds only messages
-        that were published with the key of their task, as Celery's transport does.
+        The search covers the replicated queues in the client's virtual host. It finds only messages
+        published with a task key, as the Celery transport does.
         """
         found: dict[str, list[Found]] = {id: [] for id in _checked_ids(task_ids)}
         for part in parts(found, TASKS_MAX):
@@ -132,13 +141,13 @@ class Messages(Session):
         return found
 
     def trace_task(self, task_id: str, *, timeout: float | None = None) -> list[Found | Removed]:
-        """What `find_tasks` finds of a task, and its removed messages that still need an end."""
+        """Return a task's message locations, including removed messages pending finalization."""
         return next(iter(self.trace_tasks([task_id], timeout=timeout).values()))
 
     def trace_tasks(
         self, task_ids: Iterable[str], *, timeout: float | None = None
     ) -> dict[str, list[Found | Removed]]:
-        """The result of `trace_task` for each of these tasks."""
+        """Return the `trace_task` result for each task id."""
         found: dict[str, list[Found | Removed]] = {id: [] for id in _checked_ids(task_ids)}
         for part in parts(found, TASKS_MAX):
             request = partial(p.FindTasks, task_ids=part, removed=True)
@@ -149,11 +158,11 @@ class Messages(Session):
     def remove_messages(
         self, queue: str, ids: Iterable[int], *, timeout: float | None = None
     ) -> int:
-        """Remove those of these messages that are ready, scheduled or parked; return how many."""
+        """Remove ready, scheduled or parked messages by id, and return the number removed."""
         return self._change(queue, ids, p.RemoveMessages, timeout)
 
     def wake_messages(self, queue: str, ids: Iterable[int], *, timeout: float | None = None) -> int:
-        """Make scheduled and parked messages ready, each at its place; return how many."""
+        """Make scheduled or parked messages ready in place, and return the number changed."""
         return self._change(queue, ids, p.WakeMessages, timeout)
 
     def move_messages(
@@ -165,14 +174,23 @@ class Messages(Session):
         *,
         timeout: float | None = None,
     ) -> int:
-        """Move waiting messages: publish them to an exchange, then remove them from this queue.
+        """Move queued messages by publishing them to an exchange and then removing them.
 
-        routing_key: None: each message keeps its own key. The method returns how many messages are
-        on their way. If no queue accepts a message, it returns to its place.
+        A message that no queue accepts is restored to its original position. With no `ids`, the
+        call only validates the destination.
 
-        Raise `NotFound` if there is no such exchange, or if it routes this key to no queue; the
-        latter is not checked for a headers exchange. Without ids, the method only makes these
-        checks.
+        Args:
+            queue: The source queue.
+            ids: The ids of the messages to move.
+            exchange: The destination exchange.
+            routing_key: The new routing key, or None to keep each message's own.
+
+        Returns:
+            The number of messages being moved.
+
+        Raises:
+            NotFound: The exchange does not exist, or it routes `routing_key` to no queue. Routing
+                is not checked for headers exchanges.
         """
         check_name("exchange", exchange)
         check_name("routing_key", routing_key or "")
@@ -184,9 +202,9 @@ class Messages(Session):
         )
 
     def revoke_tasks(self, task_ids: Iterable[str], *, timeout: float | None = None) -> Revoked:
-        """Remove the waiting messages of these tasks from all queues, also scheduled messages.
+        """Remove these tasks' queued and scheduled messages from all queues.
 
-        Messages that a worker holds are marked: if such a message comes back, the broker drops it.
+        In-flight messages are marked instead, so that the broker drops them if they are requeued.
         """
         removed = marked = 0
         for part in parts(map(task_key, _checked_ids(task_ids)), REVOKED_MAX):

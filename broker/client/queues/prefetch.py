@@ -1,45 +1,39 @@
-"""Enforces the prefetch limit of a channel by adjusting the window of each of its consumers.
+"""Enforces a channel's prefetch limit by adjusting the window of each of its consumers.
 
-AMQP's prefetch limits how many messages the consumers of a channel hold together. But each
-consumer's queue is in a shard, and a shard knows only the window of that one consumer. So the
-client enforces the limit in two ways:
+In AMQP, prefetch limits the total number of unacknowledged messages across a channel's consumers.
+Here each queue lives on a shard, which sees only the window of that queue's consumer, so the client
+enforces the shared limit in two ways:
 
-* Hard limit: if a delivery comes while `unsettled` has reached `limit`, the application does not
-  get it. The client releases the message at once. This is a *bounce*: the message returns to its
-  place in the queue, and its delivery count does not grow.
-* Windows: the client adjusts the consumers' windows so that bounces are rare. It also ensures
-  that no place stays free while the queue of some consumer could fill it.
+* Hard limit. A delivery that arrives while `unsettled` is at `limit` is released immediately
+  instead of reaching the application. This is a *bounce*: the message returns to its position in
+  the queue, and its delivery count does not increase.
+* Windows. The client tunes the consumers' windows so that bounces are rare, and so that no slot
+  stays free while some consumer's queue could fill it.
 
-A single consumer on a channel always has the whole limit as its window, without any adjustment.
-If there are several consumers, the client does not know which queues have messages. So the sum of
-the windows may exceed the limit:
+A channel's only consumer always has the whole limit as its window. With several consumers, the
+client cannot tell which queues have messages, so the windows may add up to more than the limit:
 
-    join    A new consumer gets all free places as its window, but at least 1.
-    full    When the channel becomes full, the client cuts the windows of the other consumers to
-            their fair share (limit / consumers, at least 1). It does not cut them to the number
-            of messages that they hold. Otherwise a queue with a long backlog would refill its
-            places for ever, and the client would never learn that the other queues have messages.
-            With the fair share, a bounce tells the client.
-    bounce  If a delivery bounces, the client first shuts its consumer (window = messages held),
-            and then returns the message. Otherwise the shard would deliver the message again at
-            once. The consumer is now *waiting* for a place. While a consumer waits, the client
-            cuts the others to limit / active consumers. If that is 0, there are more busy
-            consumers than places, for example with prefetch 1 on two queues. Then the others are
-            shut too, and wait behind the first one, so the consumers take turns.
-    raise   A truly free place goes to the waiting consumers, first come, first served. After them
-            come the consumers that have filled their windows, those with the fewest messages
-            first.
+    join    A new consumer's window is the number of free slots, but at least 1.
+    full    When the channel fills up, windows shrink to the fair share (limit / consumers, at
+            least 1), not to the number of messages held. Otherwise a queue with a long backlog
+            would refill its slots indefinitely, and the client would never discover that other
+            queues have messages. With a fair share, a bounce reveals this.
+    bounce  The client closes the consumer's window (window = messages held) before releasing the
+            message, or the shard would redeliver it immediately. The consumer is now *waiting*
+            for a slot. While any consumer waits, the other windows shrink to limit / active
+            consumers. If that is 0, as with prefetch 1 on two busy queues, the others are closed
+            too and queue up behind it, which gives round-robin scheduling.
+    raise   Unreserved free slots go first to waiting consumers in FIFO order, and then to
+            consumers with full windows, starting with those that hold the fewest messages.
 
-A free place is not *truly free* while it is reserved. After a consumer has settled a message, the
-place is reserved for this consumer until the broker has confirmed the settlement. The reason: the
-consumer's own queue usually refills the place in the same frame. After the client has raised a
-window, the new places are reserved until the broker has confirmed the window. This hysteresis has
-two effects. Two queues with backlogs settle at limit/2 each, without any adjustment per message.
-If one queue becomes empty, the other gets its places after one round trip. When nothing is under
-way, every free place is truly free, and `steer` leaves no consumer shut. So no consumer starves.
+A free slot is *reserved* in two cases. After a settlement, it is reserved for that consumer until
+the broker confirms the settlement, because the same queue usually refills it in the same frame.
+After a window is raised, the new slots are reserved until the broker confirms the window. This
+hysteresis lets two backlogged queues stabilize at limit/2 each without per-message adjustments, and
+if one queue drains, the other gets its slots within one round trip. With no operations pending, no
+slot is reserved and `steer` reopens closed windows, so no consumer starves.
 
-The application never holds more than `limit` messages, whatever the shards do. They may use an
-old window for a while.
+The application never has more than `limit` messages, even while a shard uses a stale window.
 """
 
 from __future__ import annotations
@@ -51,57 +45,57 @@ from typing import Any
 from broker.client.queues.read_ahead import AHEAD, ReadAhead
 
 UNLIMITED = 10_000
-"""The limit for prefetch 0. In AMQP, 0 means no limit, but the inbox of a client needs one."""
+"""Effective limit for prefetch 0. AMQP treats 0 as unlimited, but client memory must be bounded."""
 
 
 @dataclass(slots=True, eq=False)
 class ConsumerCredit:
-    """One consumer's part of its channel's prefetch window."""
+    """One consumer's share of its channel's prefetch window."""
 
-    window: int  #: the window that the client has sent, or is sending, to the shard
-    held: int = 0  #: messages that the application has and has not settled
-    settling: int = 0  #: messages whose settlement the broker has not confirmed
-    raising: bool = True  #: the broker has not confirmed a raised window yet
-    waiting: bool = False  #: the consumer is shut, and waits for a place
+    window: int  #: the latest window sent to the shard
+    held: int = 0  #: messages delivered to the application and not yet settled
+    settling: int = 0  #: settlements that the broker has not confirmed
+    raising: bool = True  #: a window increase is not yet confirmed
+    waiting: bool = False  #: the window is closed and the consumer is waiting for a slot
     left: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class ChannelWindow:
-    """The prefetch window of one channel, without any I/O.
+    """Sans-I/O state of a channel's prefetch window.
 
-    Callers report each event, and then send the new windows that `steer` returns.
+    The caller reports each event and then sends the window updates that `steer` returns.
     """
 
     limit: int = UNLIMITED
     unsettled: int = 0
-    settled: int = 0  #: messages so far
+    settled: int = 0  #: total number of messages settled
     ahead: ReadAhead[Any, Any] = field(default_factory=ReadAhead)
-    """Any: a `Consumer` and its deliveries, which know this window."""
+    """Read-ahead state. `Any` avoids a circular import of `Consumer` and `Delivery`."""
     credits: list[ConsumerCredit] = field(default_factory=list)
-    dirty: bool = False  #: `steer` may have windows to change
-    bounces: int = 0  #: bounces so far: for tests and diagnosis
+    dirty: bool = False  #: `steer` may need to adjust windows
+    bounces: int = 0  #: total number of bounces, for tests and diagnostics
     _waiting: deque[ConsumerCredit] = field(default_factory=deque)
 
     @property
     def is_full(self) -> bool:
-        """Whether the application holds as many messages as it may."""
+        """Whether the prefetch limit has been reached."""
         return self.unsettled >= self.limit
 
     @property
     def may_read_ahead(self) -> bool:
-        """Whether the channel has one consumer, and a limit that reading ahead would help."""
+        """Whether the channel has a single consumer and a limit small enough for read-ahead."""
         return len(self.credits) == 1 and self.limit < AHEAD
 
     def join(self) -> ConsumerCredit:
-        """Add a consumer. The caller must subscribe it with the window of what this returns."""
+        """Add a consumer and return its credit, which has the window to subscribe with."""
         self.ahead.ending = False
         credit = ConsumerCredit(window=max(1, self.limit - self.unsettled))
         self.credits.append(credit)
         return credit
 
     def leave(self, credit: ConsumerCredit) -> None:
-        """Remove a consumer. Its messages count towards the limit until they are settled."""
+        """Remove a consumer. Its messages count toward the limit until they are settled."""
         if not credit.left:
             credit.left = True
             self.credits.remove(credit)
@@ -109,7 +103,7 @@ class ChannelWindow:
             self.dirty = True
 
     def arrive(self, credit: ConsumerCredit) -> bool:
-        """A delivery has come. True: give it to the application; False: it bounces."""
+        """Account for a new delivery. Return False if it exceeds the limit and must bounce."""
         if self.unsettled >= self.limit:
             self._bounce(credit)
             return False
@@ -120,7 +114,7 @@ class ChannelWindow:
         return True
 
     def settle(self, credit: ConsumerCredit) -> None:
-        """The application has settled a message of this consumer."""
+        """Record that the application has settled one of this consumer's messages."""
         assert credit.held > 0 and self.unsettled > 0
         self.unsettled -= 1
         self.settled += 1
@@ -134,13 +128,13 @@ class ChannelWindow:
         self.dirty = True
 
     def window_confirmed(self, credit: ConsumerCredit) -> None:
-        """The broker has confirmed the consumer's latest window."""
+        """Record that the broker has confirmed the consumer's latest window."""
         credit.raising = False
         self.ahead.ending = False
         self.dirty = True
 
     def resize(self, prefetch: int) -> list[ConsumerCredit]:
-        """Set the limit (0: no limit), and return those whose windows have changed."""
+        """Set the limit (0 for none) and return the credits whose windows changed."""
         self.limit = prefetch if 0 < prefetch < UNLIMITED else UNLIMITED
         self.dirty = True
         changed = []
@@ -156,7 +150,7 @@ class ChannelWindow:
         return changed
 
     def steer(self) -> list[ConsumerCredit]:
-        """Adjust the windows. Return those whose new windows must be sent, in this order."""
+        """Rebalance the windows and return the changed credits, in the order to send them."""
         self.dirty = False
         if (
             len(self.credits) == 1
@@ -188,7 +182,7 @@ class ChannelWindow:
                 self._cut(credit, min(credit.window, credit.held))
 
     def _make_room(self) -> None:
-        """A consumer waits for a place: cut the windows of the others to their fair share."""
+        """Shrink other windows to their fair share, to free a slot for a waiting consumer."""
         active = sum(
             1
             for credit in self.credits
@@ -196,8 +190,8 @@ class ChannelWindow:
         )
         share = self.limit // active
         for credit in self.credits:
-            # A consumer with an empty queue takes no place from others. If it were shut as well,
-            # the consumers of empty queues would take turns for ever.
+            # Skip consumers of empty queues. They use no slots, and closing their windows would
+            # make them rotate through the waiting list indefinitely.
             busy = credit.held or credit.settling
             if busy and not credit.waiting and not credit.raising and credit.window > share:
                 self._cut(credit, share)
@@ -249,7 +243,7 @@ class ChannelWindow:
 
 
 def _reserved(credit: ConsumerCredit) -> int:
-    """How many free places this consumer keeps, because it will probably fill them soon."""
+    """Return the number of free slots reserved for a consumer that will likely fill them soon."""
     room = credit.window - credit.held
     if room <= 0:
         return 0

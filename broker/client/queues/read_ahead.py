@@ -1,10 +1,10 @@
-"""Reads ahead: a fast consumer gets more messages than its limit, so that it need not wait.
+"""Read-ahead, which buffers extra messages so that a fast consumer never waits for the broker.
 
-    slow --`FAST_MESSAGES` settled, `FAST_MS` spent on them--> fast: the shard sends `AHEAD` more,
-         <--none settled for `KEPT_MS`, or more time spent--      and the client keeps them
+    slow --`FAST_MESSAGES` settled within `FAST_MS`------> fast: the shard sends `AHEAD` extra
+         <--none settled for `KEPT_MS`, or slower pace--         messages, which are buffered
 
-The application still holds no more than the limit. When the consumer is slow again, the client
-returns the messages that it has kept to their places in the queue, and other consumers get them.
+The application still sees no more than its prefetch limit. When the consumer slows down, the client
+releases the buffered messages to their queue positions so that other consumers can receive them.
 """
 
 from __future__ import annotations
@@ -20,48 +20,46 @@ DeliveryT = TypeVar("DeliveryT")
 AHEAD = 32
 FAST_MESSAGES = 16
 FAST_MS = 40
-"""A consumer is fast if it has messages for at most so long until it has settled `FAST_MESSAGES`.
-
-The time during which it waits for messages does not count.
-"""
+"""A consumer is fast if it processes `FAST_MESSAGES` within this time, not counting idle time."""
 KEPT_MS = 20
-"""How long the client keeps messages while a task takes longer than those before it."""
+"""Maximum time for which messages stay buffered behind an unexpectedly slow task."""
 
 
 @dataclass(slots=True, eq=False)
 class ReadAhead(Generic[ConsumerT, DeliveryT]):
-    """The messages that one channel keeps beyond its limit, and whether it may keep any."""
+    """A channel's read-ahead buffer and the speed measurement that controls it."""
 
-    allowed: bool = False  #: the application allows it
-    ending: bool = False  #: the shard may still send more than the limit
-    consumer: ConsumerT | None = None  #: the fast consumer; None: there is none
+    allowed: bool = False  #: enabled by the application
+    ending: bool = False  #: stopping, but the shard may still send beyond the limit
+    consumer: ConsumerT | None = None  #: the consumer being read ahead for, if any
     kept: deque[DeliveryT] = field(default_factory=deque)
     _settled: int = 0
-    _settled_ms: int = 0  #: when the last message was settled
-    _since: int = 0  #: number of the message since which the pace is measured
-    _spent_ms: int = 0  #: time that the application has had messages since then
-    _begun_ms: int | None = None  #: since when the application has messages; None: it has none
+    _settled_ms: int = 0  #: time of the last settlement
+    _since: int = 0  #: settlement count at the start of the current measurement
+    _spent_ms: int = 0  #: busy time in the current measurement
+    _begun_ms: int | None = None  #: start of the current busy period, or None if idle
 
     @property
     def room(self) -> int:
-        """How many messages the shard may send beyond the limit."""
+        """Number of messages that the shard may send beyond the limit."""
         return 0 if self.consumer is None else AHEAD
 
     def begin(self, now_ms: int) -> None:
-        """The application has messages from now on."""
+        """Start a busy period, unless one is already in progress."""
         if self._begun_ms is None:
             self._begun_ms = self._settled_ms = now_ms
 
     def put_off(self, number: int) -> None:
-        """Measure the pace again from this message on, because a message came that must not be
-        kept."""
+        """Restart the measurement at message `number`, after a message that cannot be buffered."""
         self._since, self._spent_ms = number, 0
 
     def is_fast(self, settled: int, now_ms: int, *, has_more: bool) -> bool:
-        """Whether to read ahead.
+        """Update the speed measurement and return whether to read ahead.
 
-        settled: how many messages the application has settled so far. has_more: it has further
-        messages.
+        Args:
+            settled: Total number of messages that the application has settled.
+            now_ms: The current time.
+            has_more: Whether the application still has unsettled messages.
         """
         if self._begun_ms is not None:
             self._spent_ms += now_ms - self._begun_ms

@@ -1,10 +1,10 @@
-"""Selects messages by filters, and applies one action to all of them, page by page.
+"""Bulk actions on the messages that match a filter, applied one page at a time.
 
-    Selection --pages--> messages --action, some at a time--> ActionResult
+    Selection --pages--> messages --action, in batches--> ActionResult
 
-An action on one page does not disturb the next page, because each page begins at a place in the
-queue's order. Messages that enter the queue behind that place in the meantime are selected too. The
-selection ends when it has examined as many messages as `standing` counted.
+Pages use a cursor into the queue's order, so acting on one page does not shift the next. Messages
+that enter the queue after the cursor in the meantime are selected too. To guarantee termination,
+the action stops after examining the number of messages that `standing` counted.
 """
 
 from __future__ import annotations
@@ -23,57 +23,55 @@ from broker.wire.queues import LIMIT_MAX, MessageView
 
 Cursor: TypeAlias = "tuple[int, ...] | None"
 Target: TypeAlias = "tuple[str, str | None]"
-"""(exchange, routing key); None: each message's own key."""
+"""A destination as (exchange, routing key). A key of None keeps each message's own."""
 Action: TypeAlias = "Callable[[list[MessageView]], ActionResult]"
 
 STEP_S = 0.1
-"""Seconds between two steps if the rate is limited."""
+"""Target interval between batches when a rate limit is set, in seconds."""
 
 
 class Selection(NamedTuple):
-    """The filters for messages of a queue. A message must match all filters that are given."""
+    """Filters for the messages of a queue. A message must match all of them."""
 
     queue: str
     state: str = "ready"
     task: str | None = None
     task_id: str | None = None
-    older_than: float | None = None  #: least seconds since the message was published
-    ids: tuple[int, ...] = ()  #: only these messages, in any state
-    ids_in_state: bool = False  #: `state` also restricts the messages with these ids
+    older_than: float | None = None  #: minimum age in seconds
+    ids: tuple[int, ...] = ()  #: only these message ids, regardless of state
+    ids_in_state: bool = False  #: apply `state` to `ids` as well
 
     @property
     def is_all(self) -> bool:
-        """Whether there is no filter except the state."""
+        """Whether the state is the only filter."""
         return not (self.task or self.task_id or self.older_than or self.ids)
 
 
 @dataclass(slots=True)
 class ActionResult:
-    """The result of an action on the selected messages."""
+    """Summary of a bulk action."""
 
-    matched: int = 0  #: messages that were selected
-    done: int = 0  #: selected messages to which the action was applied
-    skipped: dict[str, int] = field(
-        default_factory=dict
-    )  #: reason -> how many messages were left out
-    next: Cursor = None  #: where to continue, if a limit ended the action
+    matched: int = 0  #: messages that matched the filters
+    done: int = 0  #: matching messages that the action was applied to
+    skipped: dict[str, int] = field(default_factory=dict)  #: reason -> number of messages skipped
+    next: Cursor = None  #: cursor to resume from, if a limit stopped the action
 
     def add(self, other: ActionResult) -> None:
-        """Add the result for further messages."""
+        """Add the counts from another batch."""
         self.matched += other.matched
         self.done += other.done
         for why, count in other.skipped.items():
             self.skipped[why] = self.skipped.get(why, 0) + count
 
     def skip(self, why: str) -> None:
-        """Count a message to which the action could not be applied."""
+        """Count one message as skipped for the reason `why`."""
         self.skipped[why] = self.skipped.get(why, 0) + 1
 
 
 def pages(
     client: Messages, chosen: Selection, *, after: Cursor = None, size: int = LIMIT_MAX
 ) -> Iterator[Page]:
-    """All pages of selected messages, in order, without bodies. size: most messages on a page."""
+    """Yield the matching messages in order, without bodies, in pages of up to `size`."""
     for ids in list(parts(chosen.ids, LIMIT_MAX)) or [()]:
         while True:
             page = client.browse(
@@ -94,7 +92,7 @@ def pages(
 
 
 def in_state(page: Page, state: str) -> Page:
-    """Drop the messages in other states from a page. A lookup by ids ignores the state."""
+    """Filter a page by state, which a lookup by id does not do."""
     return page._replace(messages=[each for each in page.messages if each.state == state])
 
 
@@ -109,11 +107,17 @@ def act(
     most: int | None = None,
     rate: float | None = None,
 ) -> ActionResult:
-    """Apply an action to the selected messages.
+    """Apply an action to the matching messages and return a summary.
 
-    To go through the messages in parts, pass `ActionResult.next` as `after` of the next call.
-    limit: most messages. looks: most pages. most: most messages to examine, see `standing`.
-    rate: most messages per second.
+    Args:
+        client: The client to use.
+        chosen: The filters.
+        action: Called with each batch of messages.
+        after: `ActionResult.next` from a previous call, to resume where it stopped.
+        limit: Maximum number of matching messages.
+        looks: Maximum number of pages.
+        most: Maximum number of messages to examine; see `standing`.
+        rate: Maximum number of messages per second.
     """
     seen = 0
     size = LIMIT_MAX if rate is None else max(1, min(LIMIT_MAX, int(rate * STEP_S)))
@@ -136,10 +140,10 @@ def act(
 
 
 def standing(client: Messages, chosen: Selection) -> int | None:
-    """How many messages there are to examine now; None: the selection lists the messages' ids.
+    """Return the queue's current message count in the selected state, to bound an action.
 
-    Without this limit, an action would also find messages that have come since. If messages are
-    sent back to a queue and die there again, such an action would never end.
+    Without this bound, an action would also process later arrivals, and would never finish if
+    redriven messages were dead-lettered again. Return None for a selection by id.
     """
     if chosen.ids:
         return None
@@ -150,7 +154,7 @@ def standing(client: Messages, chosen: Selection) -> int | None:
 
 
 def cursor_behind(message: MessageView) -> tuple[int, ...]:
-    """The `after` for a page that begins behind this message."""
+    """Return the cursor for a page that starts after `message`."""
     match message.state:
         case "ready":
             return message.priority, message.id
@@ -160,31 +164,31 @@ def cursor_behind(message: MessageView) -> tuple[int, ...]:
             return (message.id,)
 
 
-# With dry_run, an action only reports what it would do. It sends the same request, but without
-# messages.
+# With `dry_run`, an action only reports what it would do. It still sends its request, but with no
+# message ids.
 def action_of(
     client: Messages, queue: str, verb: str, target: Target | None = None, *, dry_run: bool = False
 ) -> Action:
-    """The action of a command or an HTTP path. target: where the messages go, if that is given."""
+    """Return the action for a CLI or HTTP verb. If `target` is given, the action is a move."""
     if target is not None:
         return move(client, queue, *target, dry_run=dry_run)
     return {"requeue": wake, "redrive": redrive}.get(verb, remove)(client, queue, dry_run=dry_run)
 
 
 def remove(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
-    """Remove the messages."""
+    """Return an action that removes messages."""
     return _about(partial(client.remove_messages, queue), _held, dry_run=dry_run)
 
 
 def wake(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
-    """Make the messages ready."""
+    """Return an action that makes scheduled or parked messages ready."""
     return _about(partial(client.wake_messages, queue), _awake, dry_run=dry_run)
 
 
 def move(
     client: Messages, queue: str, exchange: str, routing_key: str | None, *, dry_run: bool = False
 ) -> Action:
-    """Move the messages to an exchange. A message whose own key leads to no queue there stays."""
+    """Return an action that moves messages to an exchange, skipping unroutable ones."""
     leads: dict[str, bool] = {}
 
     def stays(message: MessageView) -> str:
@@ -206,7 +210,10 @@ def move(
 
 
 def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
-    """Return each message to the queue in which it died; a parked one becomes ready in place."""
+    """Return an action that sends dead letters back to their original queues.
+
+    Parked messages become ready in place.
+    """
 
     def action(messages: list[MessageView]) -> ActionResult:
         outcome = ActionResult()
@@ -234,8 +241,7 @@ def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
 
 
 def would_revoke(client: Messages, task_ids: Iterable[str]) -> Revoked:
-    """What `revoke_tasks` would remove and mark now. It does not touch messages that are on their
-    way to another queue."""
+    """Return the counts that `revoke_tasks` would report now, ignoring messages being moved."""
     places = [place for found in client.find_tasks(task_ids).values() for place in found]
     states = Counter(place.state for place in places)
     removed = states["ready"] + states["scheduled"] + states["parked"]
@@ -243,7 +249,7 @@ def would_revoke(client: Messages, task_ids: Iterable[str]) -> Revoked:
 
 
 def origin_of(message: MessageView) -> str:
-    """The queue in which a dead letter died last, other than its present queue; "": none."""
+    """Return the last other queue that a message was dead-lettered from, or "" if none."""
     for death in message.deaths:
         origin = death.get("queue")
         if isinstance(origin, str) and origin != message.queue:
@@ -254,9 +260,9 @@ def origin_of(message: MessageView) -> str:
 def _about(
     do: Callable[[list[int]], int], stays: Callable[[MessageView], str], *, dry_run: bool
 ) -> Action:
-    """An action that applies `do` to all messages except those that must stay.
+    """Return an action that calls `do` with the ids of all messages that are not skipped.
 
-    stays: the reason why a message must stay; "": it need not.
+    `stays` returns the reason for skipping a message, or "" to include it.
     """
 
     def action(messages: list[MessageView]) -> ActionResult:
@@ -266,7 +272,7 @@ def _about(
                 outcome.skip(why)
             else:
                 ids.append(message.id)
-        # Call `do` even without messages, because it raises an error if the action is impossible.
+        # Call `do` even with no ids, so that it raises an error if the action is invalid.
         outcome.done = do([] if dry_run else ids)
         late = 0 if dry_run else len(ids) - outcome.done
         if late:

@@ -1,4 +1,4 @@
-"""Declares the queues, exchanges and bindings that route messages, and policies with settings."""
+"""`Client` methods for managing queues, exchanges, bindings and policies."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from broker.wire.settings import without_unlimited
 
 
 class QueueInfo(NamedTuple):
-    """The answer of `declare_queue`: the queue's name and sizes."""
+    """A queue's name, message count and consumer count, as returned by `declare_queue`."""
 
     name: str
-    messages: int  #: ready messages
+    messages: int  #: number of ready messages
     consumers: int
 
 
@@ -30,12 +30,12 @@ class Policy(NamedTuple):
     name: str
     pattern: str
     apply_to: str  #: "queues", "exchanges" or "all"
-    priority: int  #: if several policies match a name, the highest priority applies
-    settings: dict[str, Any]  #: keys are the names of arguments without `x-`
+    priority: int  #: the highest priority wins if several policies match
+    settings: dict[str, Any]  #: keyed by argument name, without the `x-` prefix
 
 
 class TopologyCalls(Session):
-    """The part of a `Client` that declares queues, exchanges, bindings and policies."""
+    """`Client` mixin for managing queues, exchanges, bindings and policies."""
 
     def declare_exchange(
         self,
@@ -49,10 +49,11 @@ class TopologyCalls(Session):
         arguments: dict[str, Any] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Declare an exchange. kind: direct, fanout, topic or headers.
+        """Declare an exchange of the given `kind`: direct, fanout, topic or headers.
 
-        Raise `PreconditionFailed` if a different exchange of this name exists. Raise `NotFound` if
-        `passive` is set and there is no such exchange.
+        Raises:
+            PreconditionFailed: The exchange already exists with different settings.
+            NotFound: `passive` is set and the exchange does not exist.
         """
         check_name("exchange", name)
         self.call(
@@ -65,9 +66,10 @@ class TopologyCalls(Session):
     def delete_exchange(
         self, name: str, *, if_unused: bool = False, timeout: float | None = None
     ) -> None:
-        """Delete an exchange and its bindings. Does nothing if there is no such exchange.
+        """Delete an exchange and its bindings. Do nothing if it does not exist.
 
-        if_unused: raise `PreconditionFailed` if the exchange has bindings.
+        Raises:
+            PreconditionFailed: `if_unused` is set and the exchange has bindings.
         """
         check_name("exchange", name)
         self.call(lambda seq: p.DeleteExchange(seq, name, if_unused), timeout)
@@ -83,16 +85,17 @@ class TopologyCalls(Session):
         arguments: dict[str, Any] | None = None,
         timeout: float | None = None,
     ) -> QueueInfo:
-        """Declare a queue. Without a name, the client generates one.
+        """Declare a queue and return its name and counts. An empty name generates a unique one.
 
-        Raise `PreconditionFailed` if a different queue of this name exists, and `ResourceLocked` if
-        the queue belongs to another session. Raise `NotFound` if `passive` is set and there is no
-        such queue.
+        Raises:
+            PreconditionFailed: The queue already exists with different settings.
+            ResourceLocked: The queue is exclusive to another session.
+            NotFound: `passive` is set and the queue does not exist.
         """
         check_name("queue", name)
         name = name or f"raftmq.gen-{uuid.uuid4().hex}"
         if isinstance(arguments, dict):
-            arguments = without_unlimited(arguments)  # for nodes of earlier versions
+            arguments = without_unlimited(arguments)  # for compatibility with older nodes
         value = self.call(
             lambda seq: p.DeclareQueue(
                 seq, name, passive, durable, exclusive, auto_delete, arguments
@@ -109,16 +112,17 @@ class TopologyCalls(Session):
         if_empty: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Delete a queue, and return how many ready messages it had; 0: there was no such queue.
+        """Delete a queue and return its number of ready messages, or 0 if it did not exist.
 
-        if_unused: raise `PreconditionFailed` if the queue has consumers. if_empty: raise it if the
-        queue has messages that wait.
+        Raises:
+            PreconditionFailed: `if_unused` is set and the queue has consumers, or `if_empty` is set
+                and it has waiting messages.
         """
         check_name("queue", name)
         return int(self.call(lambda seq: p.DeleteQueue(seq, name, if_unused, if_empty), timeout))
 
     def purge_queue(self, name: str, *, timeout: float | None = None) -> int:
-        """Remove all ready and scheduled messages of a queue, and return how many there were."""
+        """Remove all ready and scheduled messages from a queue, and return their number."""
         check_name("queue", name)
         return int(self.call(lambda seq: p.PurgeQueue(seq, name), timeout))
 
@@ -131,9 +135,10 @@ class TopologyCalls(Session):
         arguments: dict[str, Any] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Bind a queue to an exchange. The queue then gets the exchange's messages that match.
+        """Bind a queue to an exchange, so that it receives the exchange's matching messages.
 
-        Raise `NotFound` if the queue or the exchange does not exist.
+        Raises:
+            NotFound: The queue or the exchange does not exist.
         """
         check_names(queue=queue, exchange=exchange, routing_key=routing_key)
         self.call(lambda seq: p.BindQueue(seq, queue, exchange, routing_key, arguments), timeout)
@@ -160,9 +165,10 @@ class TopologyCalls(Session):
         *,
         timeout: float | None = None,
     ) -> None:
-        """Bind two exchanges: `destination` also gets the messages of `source` that match.
+        """Bind two exchanges, so that matching messages from `source` also go to `destination`.
 
-        Raise `NotFound` if one of the exchanges does not exist.
+        Raises:
+            NotFound: Either exchange does not exist.
         """
         check_names(destination=destination, source=source, routing_key=routing_key)
         self.call(
@@ -194,13 +200,20 @@ class TopologyCalls(Session):
         *,
         timeout: float | None = None,
     ) -> None:
-        """Set a policy of this virtual host. It replaces a policy of the same name.
+        """Create or replace a policy in the client's virtual host.
 
-        pattern: a regular expression that must match a part of a queue's or exchange's name; see
-        docs/queues.md for the notation. settings: for queues message-ttl, expires,
-        max-length, max-length-bytes, overflow, dead-letter-exchange, dead-letter-routing-key,
-        delivery-limit, deduplication-window, paused; for exchanges alternate-exchange. apply_to:
-        "queues", "exchanges" or "all". `InvalidArgument` names the wrong argument.
+        Args:
+            name: The policy name.
+            pattern: A regular expression that is searched for in queue or exchange names. See
+                docs/queues.md for the syntax.
+            settings: For queues: message-ttl, expires, max-length, max-length-bytes, overflow,
+                dead-letter-exchange, dead-letter-routing-key, delivery-limit, deduplication-window
+                and paused. For exchanges: alternate-exchange.
+            apply_to: "queues", "exchanges" or "all".
+            priority: If several policies match, the one with the highest priority applies.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
         """
         check_name("name", name)
         self.call(
@@ -208,23 +221,26 @@ class TopologyCalls(Session):
         )
 
     def pause_queue(self, name: str, *, timeout: float | None = None) -> None:
-        """Pause a queue until `resume_queue`: it accepts messages, but delivers none.
+        """Stop deliveries from a queue until `resume_queue` is called.
 
-        Consumers keep the messages that they have. Raise `NotFound` if there is no such queue.
+        The queue still accepts publishes, and in-flight messages are unaffected.
+
+        Raises:
+            NotFound: The queue does not exist.
         """
         check_name("name", name)
         self.call(lambda seq: p.PauseQueue(seq, name), timeout)
 
     def resume_queue(self, name: str, *, timeout: float | None = None) -> None:
-        """End the pause of a queue. If a policy also pauses the queue, it stays paused."""
+        """Resume deliveries from a paused queue, unless a policy also pauses it."""
         check_name("name", name)
         self.call(lambda seq: p.PauseQueue(seq, name, paused=False), timeout)
 
     def delete_policy(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a policy. Raise `NotFound` if there is no policy of this name."""
+        """Delete a policy. Raise `NotFound` if it does not exist."""
         check_name("name", name)
         self.call(lambda seq: p.DeletePolicy(seq, name), timeout)
 
     def policies(self, *, timeout: float | None = None) -> list[Policy]:
-        """The policies of all virtual hosts, ordered by virtual host and name."""
+        """Return the policies of all virtual hosts, sorted by virtual host and name."""
         return [Policy(**row) for row in self.inspect("policies", timeout=timeout)]
