@@ -1,4 +1,4 @@
-"""`Acquires`: what a lock object has acquired. `RequestGuard`: undoes an interrupted request."""
+"""Tracks a lock object's acquisitions, and rolls back requests whose caller was interrupted."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from broker.client.locks.requests import LockRequests
 
 
 class Acquires:
-    """The acquires made through one lock object and not released yet, the oldest first.
+    """The unreleased acquisitions made through one lock object, oldest first.
 
-    The object, its copies and all threads share it; each step is atomic in Python. When the last
-    reference is gone, the acquires of `with` blocks are released: such a block has ended, even if
-    an interrupt prevented the release. Other acquires last as long as the session.
+    It is shared by the lock object, its copies and all threads, and relies on atomic dict
+    operations. When it is garbage-collected, it releases the acquisitions made by `with` blocks,
+    since those blocks must have exited even if an interrupt prevented the release. Other
+    acquisitions last until the session ends.
     """
 
     __slots__ = ("__weakref__", "_all")
@@ -23,11 +24,11 @@ class Acquires:
         return len(self._all)
 
     def add(self, acquire: Acquire) -> None:
-        """An owner has acquired the lock."""
+        """Record a successful acquisition."""
         self._all[acquire] = None
 
     def remove(self, acquire: Acquire) -> bool:
-        """An acquire was released. False: another thread has removed it already."""
+        """Remove a released acquisition. Return False if another thread already removed it."""
         try:
             del self._all[acquire]
         except KeyError:
@@ -35,23 +36,23 @@ class Acquires:
         return True
 
     def forget(self, request: LockRequest) -> None:
-        """The caller has gone: undo its request."""
+        """Roll back an abandoned request and stop tracking it."""
         abandon(request)
         if isinstance(request, Acquire):
             self.remove(request)
 
     def last(self, agent: int, hold: Hold | None = None) -> Acquire | None:
-        """The newest acquire of an owner: `of(...)[0]`, but faster, because `check` calls it."""
+        """Return an owner's latest acquisition, or None. Faster than `of`, for use by `check`."""
         try:
             for acquire in reversed(self._all):
                 if acquire.key[2] == agent and (hold is None or acquire.hold is hold):
                     return acquire
-        except RuntimeError:  # another thread has added one meanwhile
+        except RuntimeError:  # another thread modified the dict during iteration
             return next(iter(self.of(agent, hold)), None)
         return None
 
     def of(self, agent: int, hold: Hold | None = None) -> list[Acquire]:
-        """The acquires of an owner, the newest first. hold: only those of this hold."""
+        """Return an owner's acquisitions, newest first, optionally only those of `hold`."""
         return [
             acquire
             for acquire in reversed(list(self._all))
@@ -65,18 +66,19 @@ class Acquires:
 
 
 def abandon(request: LockRequest) -> None:
-    """Undo a request whose caller has gone. Any thread may call this, also several times."""
+    """Roll back a request whose caller has given up. Thread-safe and idempotent."""
     io = request.io
     if io is not None and io.error is None:
         io.submit(io.part(LockRequests).drop, request)
 
 
 class RequestGuard:
-    """Undoes a request to the cluster, unless `kept` is set.
+    """Rolls back a lock request when garbage-collected, unless `kept` is set.
 
-    An interrupt may come between any two steps. Then the guard is dropped together with its frame,
-    and undoes the request. `kept` is an attribute, because Python 3.10 may raise an interrupt right
-    after a method call: after the guard has let go, but before the caller's `with` block begins.
+    An interrupt can occur between any two statements. The guard is then destroyed with its stack
+    frame and rolls back the request. `kept` is an attribute rather than a method because Python
+    3.10 can raise an interrupt right after a method call, which would be after the guard is
+    disarmed but before the caller's `with` block starts.
     """
 
     __slots__ = ("_acquires", "kept", "request")
@@ -86,12 +88,12 @@ class RequestGuard:
 
     @property
     def hold(self) -> Hold:
-        """The hold that the cluster has granted."""
+        """The hold that was granted for the request."""
         assert isinstance(self.request, Acquire) and self.request.hold is not None
         return self.request.hold
 
     def undo(self) -> None:
-        """Undo the request now."""
+        """Roll back the request immediately."""
         self._acquires.forget(self.request)
         self.kept = True
 

@@ -1,4 +1,4 @@
-"""`client.locks`: shows locks to operators, and lets them break one."""
+"""Administrative interface for inspecting and breaking locks, available as `client.locks`."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ Build: TypeAlias = Callable[[int], AnyOperation]
 
 
 class Locks:
-    """Shows and breaks the locks of the client's virtual host. `Client.locks` creates it.
+    """Inspects and breaks the locks in a virtual host. Available as `Client.locks`.
 
-    All methods may raise the errors that `Client` names. `timeout` is in seconds; None: the
-    client's.
+    Every method may raise the errors documented on `Client`. `timeout` is in seconds, and None
+    selects the client's default.
 
-    A lock is shown while somebody holds it or waits for it, and while a delay blocks it after its
-    lease expired. The answer is no older than the call.
+    A lock is listed while it has holders or waiters, and while its `delay` blocks it after a lease
+    expired. Results are at least as recent as the start of the call.
     """
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
-        """call: sends an operation that has one answer, and returns the answer."""
+        """Use `call` to send a request and return its response."""
         self._call = call
 
     def list(
@@ -38,11 +38,18 @@ class Locks:
         limit: int = 100,
         timeout: float | None = None,
     ) -> LockPage:
-        """A page of locks, ordered by domain and name, each with its first holders and waiters.
+        """Return a page of locks sorted by domain and name, with their first holders and waiters.
 
-        domain: None: all domains. prefix: of the names. waiting: only locks that somebody waits
-        for. after: `next` of the previous page; a page may be empty although there is a next one.
-        limit: most locks on the page, 1 to 1,000. `InvalidArgument` names a wrong argument.
+        Args:
+            domain: Match only this domain, or all domains if None.
+            prefix: Match only names with this prefix.
+            waiting: Match only locks that have waiters.
+            after: The `next` cursor of the previous page. A page can be empty without being the
+                last.
+            limit: Maximum number of locks, from 1 to 1,000.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
         """
         check_text("prefix", prefix)
         if domain is not None:
@@ -55,9 +62,10 @@ class Locks:
     def all(
         self, domain: str | None = None, prefix: str = "", *, waiting: bool = False
     ) -> Iterator[LockView]:
-        """The locks of all pages. A lock that exists all the time comes exactly once.
+        """Iterate over all matching locks, fetching pages as needed.
 
-        Others come once or never.
+        A lock that exists throughout the iteration appears exactly once, and any other lock at most
+        once.
         """
         after = None
         while True:
@@ -68,17 +76,18 @@ class Locks:
                 return
 
     def show(self, name: str, domain: str = "", *, timeout: float | None = None) -> LockView | None:
-        """One lock, with up to 500 holders and 500 waiters; None: the lock is not in use."""
+        """Return a lock with up to 500 holders and 500 waiters, or None if it is not in use."""
         check_text("name", name)
         check_text("domain", domain)
         value = self._call(lambda seq: ShowLock(seq, domain, name), timeout)
         return None if value is None else msgspec.convert(value, LockView)
 
     def waits(self, domain: str | None = None, *, timeout: float | None = None) -> Waits:
-        """The waits-for graph, and the latest deadlocks, the newest first.
+        """Return the wait-for graph and recent deadlocks, newest first.
 
-        domain: None: all domains. Each waiter has an edge to every holder that blocks it, and one
-        to the last earlier waiter that blocks it. `cut`: the graph has more edges than are shown.
+        A `domain` of None covers all domains. Each waiter has an edge to every holder that blocks
+        it, and to the nearest earlier waiter that blocks it. `cut` is set in the result if the
+        graph was truncated.
         """
         if domain is not None:
             check_text("domain", domain)
@@ -88,22 +97,27 @@ class Locks:
     def break_(
         self, name: str, domain: str = "", *, token: int = 0, timeout: float | None = None
     ) -> int:
-        """Take a lock from its holders, and return how many there were.
+        """Forcibly release a lock and return the number of holders removed.
 
-        The cluster tells the holders, and the next waiter gets the lock. token: take it only from
-        the holder with this token; 0: take it from all, and also end a delay after an expired
-        lease. A resource that checks tokens refuses the former holders. Without such a check, two
-        holders may work at the same time for a moment.
+        The holders are notified and the next waiter is granted the lock. A resource that checks
+        fencing tokens rejects the former holders. Without such a check, the old and new holders may
+        briefly run concurrently.
+
+        Args:
+            name: The lock name.
+            domain: The lock's domain.
+            token: Remove only the holder with this fencing token. 0 removes all holders and also
+                cancels any delay that follows an expired lease.
         """
         check_text("name", name)
         check_text("domain", domain)
         return int(self._call(lambda seq: BreakLock(seq, domain, name, token), timeout))
 
     def break_seen(self, seen: LockView, token: int = 0, *, timeout: float | None = None) -> Broken:
-        """Take a lock from the holders that `seen` shows, but not from later ones.
+        """Forcibly release a lock from the holders listed in `seen`, sparing later holders.
 
-        token: take it only from the holder with this token. If the lock has more holders than are
-        shown, it is taken from all that hold it now.
+        A nonzero `token` removes only the holder with that fencing token. Otherwise, if `seen`
+        lists only some of the holders, all current holders are removed.
         """
         if not token and seen.held > len(seen.holders):
             freed = self.break_(seen.name, seen.domain, timeout=timeout)

@@ -1,12 +1,12 @@
-"""An owner's calls about a lock (`Acquire`, `Convert`, `Release`), and the `Hold` that it gets.
+"""Lock requests (`Acquire`, `Convert`, `Release`) and the `Hold` that represents a grant.
 
-    Acquire --granted--> Hold --Release, once per acquire--> over
+    Acquire --granted--> Hold --one Release per acquisition--> released
                           |  \\--Convert: shared <-> exclusive
-                          +--lease gone, broken, session over--> lost, with the reason
+                          +--lease expired, lock broken or session ended--> lost, with a reason
 
-The session's thread writes a `Hold`, and any thread reads it. So a holder can check its lock
-without waiting. A call is settled once. A caller that gives up can drop it at any time, also after
-it was settled.
+Only the I/O thread writes a `Hold`, but any thread may read it, so a holder can check its lock
+without blocking. Each request completes once. A caller can abandon a request at any time, even
+after it has completed.
 """
 
 from __future__ import annotations
@@ -22,99 +22,103 @@ from broker.client.session.io_thread import IoThread
 from broker.wire.locks import Mode
 
 Key: TypeAlias = tuple[str, str, int]
-"""(domain, name, agent): one owner and one lock."""
+"""Identifies one owner's use of one lock, as (domain, name, agent)."""
 
 Owner: TypeAlias = tuple[str, int]
-"""(domain, agent): one owner and all locks of a domain."""
+"""Identifies an owner within a domain, as (domain, agent)."""
 
 MARGIN_MS = 10
-"""A lease is not trusted for the last 1 % of its ttl and this time."""
+"""Safety margin subtracted from a lease's lifetime, in addition to 1% of its TTL."""
 WAIT_SLACK_MS = 2_000
 
 
 class LockState(Enum):
-    """The state of a lock, as its owner knows it."""
+    """The state of a lock from its owner's point of view."""
 
     FREE = "free"  #: not acquired
-    VALID = "valid"  #: the owner certainly holds it
-    JEOPARDY = "jeopardy"  #: no renewal was answered in time: stop; it may become valid again
-    EXPIRED = "expired"  #: it is lost for ever
+    VALID = "valid"  #: guaranteed to be held
+    JEOPARDY = "jeopardy"  #: renewal is overdue, so stop work; may become valid again
+    EXPIRED = "expired"  #: permanently lost
 
 
 class LockSpec(NamedTuple):
-    """Which lock to acquire, and how."""
+    """The identity of a lock and the options for acquiring it."""
 
     domain: str
     name: str
     mode: Mode
-    limit: int  #: permits, for `PERMIT`; else 0
+    limit: int  #: number of permits in `PERMIT` mode, otherwise 0
     ttl_ms: int
     delay_ms: int = 0
     note: str = ""
 
 
 OnLoss: TypeAlias = "Callable[[Hold, str], None]"
-"""Called with a lost hold and the reason. The session's thread calls it, so it must not block."""
+"""Callback for a lost hold and the reason. It runs on the I/O thread and must not block."""
 
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """A lease, which keeps locks alive. The session's thread writes it; any thread reads
-    `deadline_ms`."""
+    """A lease that keeps locks alive.
+
+    Only the I/O thread modifies it, but any thread may read `deadline_ms`.
+    """
 
     domain: str
-    number: int  #: never used again in a session
+    number: int  #: never reused within a session
     ttl_ms: int
     asked_ms: int  #: when the last renewal was sent
-    deadline_ms: int = 0  #: until then it certainly exists; 0: not yet
-    shard: int = -1  #: its shard, known once it is open
+    deadline_ms: int = 0  #: guaranteed to exist until this time; 0 until opened
+    shard: int = -1  #: known once the lease is open
     open: bool = False
     gone: bool = False
-    late: bool = False  #: the deadline has passed, and the listener was told
-    idle_ms: int = 0  #: since when it is not in use
+    late: bool = False  #: the deadline has passed and the listener was notified
+    idle_ms: int = 0  #: when the lease became unused
     holds: dict[Hold, None] = field(default_factory=dict)
     requests: dict[Acquire, None] = field(default_factory=dict)
 
     @property
     def needed(self) -> bool:
-        """Whether there is a hold or a request under this lease."""
+        """Whether any hold or request depends on this lease."""
         return bool(self.holds or self.requests)
 
     def is_live(self, now_ms: int) -> bool:
-        """Whether the lease certainly exists now."""
+        """Return whether the lease is guaranteed to exist at `now_ms`."""
         return not self.gone and now_ms < self.deadline_ms
 
     def lasts_ms(self, sent_ms: int) -> int:
-        """Until when the lease certainly exists if a renewal sent at `sent_ms` has succeeded."""
+        """Return the deadline guaranteed by a successful renewal that was sent at `sent_ms`."""
         return sent_ms + self.ttl_ms * 99 // 100 - MARGIN_MS
 
     def renewed(self, sent_ms: int) -> None:
-        """An operation that renews the lease has succeeded. sent_ms: when it was first sent."""
+        """Extend the deadline after a successful renewal that was first sent at `sent_ms`."""
         self.asked_ms = max(self.asked_ms, sent_ms)
         self.deadline_ms = max(self.deadline_ms, self.lasts_ms(sent_ms))
 
 
 @dataclass(slots=True, eq=False)
 class Hold:
-    """A lock that an owner holds."""
+    """A lock granted to one owner."""
 
     key: Key
     lease: Lease
     mode: Mode
     token: int
-    seq: int  #: of the granted request, by which the cluster names the hold
-    lost: str = ""  #: the reason, once the lock is lost
-    inherited: bool = False  #: the parent process holds it
-    over: bool = False  #: released
-    acquires: int = 0  #: acquires that are not released yet
+    seq: int  #: seq of the granted request, which identifies the hold in the cluster
+    lost: str = ""  #: reason that the lock was lost, or ""
+    inherited: bool = False  #: held by the parent of this forked process
+    over: bool = False  #: fully released
+    acquires: int = 0  #: number of unreleased acquisitions
     listeners: list[OnLoss] = field(default_factory=list)
-    """One for each acquire with `on_lost`. Each is removed when it is called."""
+    """One callback per acquisition that has `on_lost`. Each is removed when it is called."""
     is_changing: bool = False
-    """The owner's last `Convert` has not succeeded: it may still be done, or taken back. So `mode`
-    may change without another call. Only callers write and read this."""
+    """Whether the owner's last `Convert` is unresolved and may still be applied or rolled back.
+
+    If so, `mode` can change without another call. The I/O thread does not use this field.
+    """
 
     def state(self, now_ms: int) -> LockState:
-        """now_ms: by the lease clock."""
+        """Return the state of the hold at the lease-clock time `now_ms`."""
         if self.lost:
             return LockState.EXPIRED
         if self.over:
@@ -122,41 +126,46 @@ class Hold:
         return LockState.VALID if self.lease.is_live(now_ms) else LockState.JEOPARDY
 
     def notify(self, reason: str) -> None:
-        """Call each listener once."""
+        """Call and remove all loss listeners, calling each distinct one once."""
         listeners, self.listeners = self.listeners, []
         for listener in dict.fromkeys(listeners):
             listener(self, reason)
 
 
 class Stage(Enum):
-    """The progress of a request."""
+    """The stages of a lock request."""
 
-    QUEUED = "queued"  #: waits for an earlier request of its owner for its lock
-    LEASE = "lease"  #: waits until its lease is open
-    SENT = "sent"  #: sent, without an answer yet
-    WAITING = "waiting"  #: waits in the lock's queue
+    QUEUED = "queued"  #: behind an earlier request from the same owner for the same lock
+    LEASE = "lease"  #: waiting for its lease to open
+    SENT = "sent"  #: waiting for a response
+    WAITING = "waiting"  #: in the lock's wait queue
     LATE = "late"  #: granted, but the lease is past its deadline
     SETTLED = "settled"
 
 
 class LockCall(Call):
-    """A request of an owner: to acquire, convert or release a lock."""
+    """Base class for requests to acquire, convert or release a lock."""
 
     __slots__ = ("dropped", "ends_ms", "io", "key", "lease", "sent_ms", "seq", "stage", "tries")
 
     def __init__(self, key: Key, ends_ms: int | None = None, *, tries: bool = False) -> None:
-        """ends_ms: when the caller gives up, by the lease clock; None: never. tries: do not wait
-        for the lock, whatever `ends_ms` is."""
+        """Create a request in the `QUEUED` stage.
+
+        Args:
+            key: The lock and its owner.
+            ends_ms: The caller's deadline on the lease clock, or None for no deadline.
+            tries: Fail instead of waiting if the lock is busy, regardless of `ends_ms`.
+        """
         super().__init__()
         self.key = key
         self.ends_ms = ends_ms
         self.tries = tries
         self.stage = Stage.QUEUED
-        self.seq = 0  #: of its operation, once that was sent
+        self.seq = 0  #: seq of the operation, once sent
         self.sent_ms = 0
-        self.dropped = False  #: the caller has gone
-        self.lease: Lease | None = None  #: which keeps the hold or the wait alive
-        self.io: IoThread | None = None  #: the session's thread, for the caller
+        self.dropped = False  #: the caller has abandoned the request
+        self.lease: Lease | None = None  #: keeps the hold or the wait alive
+        self.io: IoThread | None = None  #: the I/O thread that the request was submitted to
 
     @property
     def owner(self) -> Owner:
@@ -164,9 +173,10 @@ class LockCall(Call):
         return domain, agent
 
     def wait_ms(self) -> int:
-        """How long the cluster lets this request wait; 0: not at all; -1: without a limit.
+        """Return the wait time to request from the cluster: 0 for no wait, -1 for unlimited.
 
-        That is longer than the caller waits, so that only the caller's clock decides.
+        It exceeds the caller's own timeout, so that only the caller's clock decides when to give
+        up.
         """
         if self.tries:
             return 0
@@ -176,7 +186,7 @@ class LockCall(Call):
 
 
 class Acquire(LockCall):
-    """Acquire a lock. The value is a `Hold`."""
+    """Request to acquire a lock. It resolves with a `Hold`."""
 
     __slots__ = ("for_block", "hold", "listener", "released", "spec")
 
@@ -193,11 +203,11 @@ class Acquire(LockCall):
         self.spec = spec
         self.listener = listener
         self.hold: Hold | None = None
-        self.released = False  #: its release has begun
-        self.for_block = False  #: acquired for a `with` block, and released with it
+        self.released = False  #: the release has been sent
+        self.for_block = False  #: made by a `with` block, and released when it exits
 
     def operation(self, seq: int) -> p.AcquireLock:
-        """The operation to send. The lease must be known."""
+        """Build the `AcquireLock` operation. The lease must already be assigned."""
         assert self.lease is not None
         spec = self.spec
         return p.AcquireLock(
@@ -215,7 +225,7 @@ class Acquire(LockCall):
 
 
 class Convert(LockCall):
-    """Change the mode of a hold. The value is the hold."""
+    """Request to upgrade or downgrade a hold. It resolves with that hold."""
 
     __slots__ = ("hold", "mode")
 
@@ -228,13 +238,15 @@ class Convert(LockCall):
         self.mode = mode
 
     def operation(self, seq: int) -> p.ConvertLock:
-        """The operation to send."""
+        """Build the `ConvertLock` operation."""
         return p.ConvertLock(seq, *self.key, self.mode, self.wait_ms())
 
 
 class Release(LockCall):
-    """Release one acquire. The value is the cluster's answer: how many acquires of the lock the
-    owner still has, and the mode."""
+    """Request to release one acquisition.
+
+    It resolves with the owner's number of remaining acquisitions and the lock's mode.
+    """
 
     __slots__ = ("acquire", "hold")
 
@@ -244,9 +256,9 @@ class Release(LockCall):
         self.hold = hold
 
     def operation(self, seq: int) -> p.ReleaseLock:
-        """The operation to send."""
+        """Build the `ReleaseLock` operation."""
         return p.ReleaseLock(seq, *self.key, self.hold.token)
 
 
 LockRequest: TypeAlias = Acquire | Convert
-"""A request that may have to wait."""
+"""A request that may have to wait for the lock."""

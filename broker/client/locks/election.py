@@ -1,10 +1,11 @@
-"""`Election`: one of many processes leads, namely the one that holds the lock of that name.
+"""Leader election: among several processes, the one that holds a named lock is the leader.
 
-    candidate --campaign--> leads; the client renews the lease --resign, or lost--> candidate
+    candidate --campaign--> leader; the client renews the lease --resign, or lost--> candidate
 
-Each leadership has a higher token than all earlier ones. If a leader is cut off from the cluster,
-`check` and `on_lost` report that before anybody else can lead. A process that stops for a while
-after `check` may still act too late. Resources that must prevent this compare tokens.
+Each term of leadership has a higher fencing token than all earlier ones. If the leader is
+partitioned from the cluster, `check` and `on_lost` report this before another candidate can be
+elected. A process that is paused after `check` can still act too late, so resources that must
+prevent this have to compare tokens.
 """
 
 from __future__ import annotations
@@ -26,28 +27,31 @@ SomeLock = TypeVar("SomeLock", bound=BaseLock)
 
 
 class BaseLeadership(Generic[SomeLock]):
-    """One period in which a candidate leads: the part that does not wait."""
+    """The non-blocking methods shared by `Leadership` and `AsyncLeadership`."""
 
     def __init__(self, lock: SomeLock) -> None:
-        """lock: a lock object for this grant alone."""
+        """Wrap `lock`, which must be bound to a single grant."""
         self.token = lock.token
         self._lock = lock
 
     @property
     def state(self) -> LockState:
-        """VALID: the candidate leads. FREE (it has resigned) and EXPIRED are final."""
+        """The lock state: `VALID` while leading. `FREE` (resigned) and `EXPIRED` are final."""
         return self._lock.state
 
     @property
     def leads(self) -> bool:
-        """Whether the candidate certainly leads now."""
+        """Whether the candidate is guaranteed to be the leader right now."""
         return self.state is LockState.VALID
 
     def check(self) -> int:
-        """The fencing token, if the candidate certainly leads now; else raise an error.
+        """Verify that the candidate is still the leader, and return its fencing token.
 
-        The error is `LockLost`, or `NotHolder` after `resign`. The method sends nothing. Call it
-        before every external effect.
+        The check is local. Call it before every external side effect.
+
+        Raises:
+            LockLost: Leadership was lost or may have been lost.
+            NotHolder: The candidate has resigned.
         """
         return self._lock.check()
 
@@ -66,19 +70,19 @@ class BaseLeadership(Generic[SomeLock]):
 
 
 class Leadership(BaseLeadership[Lock]):
-    """One period in which this candidate leads. It ends with the `with` block, or with `resign`."""
+    """One term of leadership, which lasts until `resign` or the end of the `with` block."""
 
     def resign(self) -> None:
-        """Stop leading. Raise `LockLost` if the leadership was lost before."""
+        """Give up leadership. Raise `LockLost` if it had already been lost."""
         run(self._resigns())
 
     def __enter__(self) -> Leadership:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Resign. Raise `LockLost` if the candidate did not lead until the end of the block.
+        """Resign. Raise `LockLost` if leadership was lost during the block.
 
-        If the block itself raised an exception, that one goes on.
+        An exception raised by the block takes precedence.
         """
         run(self._ends_block(error))
 
@@ -87,7 +91,7 @@ SomeLeadership = TypeVar("SomeLeadership", bound=BaseLeadership[Any])
 
 
 class Candidate(Generic[SomeLock, SomeLeadership]):
-    """A process that may lead. All its threads or tasks are one candidate."""
+    """Base class of election candidates. All threads or tasks that share one act as one owner."""
 
     _new_lock: type[SomeLock]
     _new_leadership: type[SomeLeadership]
@@ -99,19 +103,20 @@ class Candidate(Generic[SomeLock, SomeLeadership]):
         *,
         on_lost: Callable[[SomeLeadership, str], object] | None = None,
     ) -> None:
-        """If the spec has no note, the note becomes the host and the process id."""
+        """Create a candidate. Its note defaults to the host name and process id."""
         self.name, self.domain = spec.name, spec.domain
         self._session, self._on_lost = client, on_lost
         spec = spec._replace(note=spec.note or f"{socket.gethostname()}:{os.getpid()}")
-        lost = None if on_lost is None else self._lost  # keeps the lock object for `on_lost`
+        # keeps the lock object alive for `on_lost`
+        lost = None if on_lost is None else self._lost
         self._lock = self._new_lock(client, spec, owner=new_agent(), on_lost=lost, confirm=True)
 
     def _leads(self) -> SomeLock | None:
-        """The lock object of the present leadership; None: this candidate does not lead."""
+        """Return the lock object for the current term, or None if this is not the leader."""
         while (latest := self._lock.latest()) is not None:
             if latest.held:
                 return latest
-            latest.abandon()  # it was lost, and the application has not released it
+            latest.abandon()  # lost, but not yet released by the application
         return None
 
     def _leader(self) -> str | None:
@@ -124,23 +129,30 @@ class Candidate(Generic[SomeLock, SomeLeadership]):
 
 
 class Election(Candidate[Lock, Leadership]):
-    """One candidate in an election, for all threads that use it. `Client.election` creates it."""
+    """A candidate in a leader election, created by `Client.election`.
+
+    All threads that use this object act as the same candidate.
+    """
 
     _new_lock, _new_leadership = Lock, Leadership
 
     def campaign(self, wait: Wait = Own) -> Leadership:
-        """Wait until this candidate leads, and return its `Leadership`. If it leads already, do not
-        wait.
+        """Block until this candidate is elected, and return its `Leadership`.
 
-        wait: seconds; by default there is no limit. Raise `LockTimeout` if another candidate still
-        leads then.
+        Return immediately if it is already the leader.
+
+        Args:
+            wait: Seconds to wait. By default, there is no limit.
+
+        Raises:
+            LockTimeout: Another candidate was still the leader after `wait` seconds.
         """
         return Leadership(self._leads() or self._lock.acquired(wait))
 
     def leader(self) -> str | None:
-        """The note of the leader; None: nobody leads now."""
+        """Return the current leader's note, or None if there is no leader."""
         return self._leader()
 
     def resign(self) -> None:
-        """Stop leading. Does nothing if this candidate does not lead."""
+        """Give up leadership. Do nothing if this candidate is not the leader."""
         run(self._lock._releases_all())

@@ -1,4 +1,4 @@
-"""The texts of errors about locks. Each says what is held now, and what to do next."""
+"""Builds lock errors whose messages state what is still held and what to do next."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from broker.wire.locks import LockView
 
 Participant: TypeAlias = tuple[int, int, str, str, int, int]
-"""(session, agent, domain, name, mode, token): see `Deadlock`."""
+"""A member of a deadlock cycle, as (session, agent, domain, name, mode, token). See `Deadlock`."""
 
 CYCLE_SAID_MAX = 12
-"""Most members of a cycle in a text; `Deadlock.cycle` has all that the cluster has sent."""
+"""Maximum number of cycle members in a message. `Deadlock.cycle` has all that the cluster sent."""
 
 LEASE_RAN_OUT = (
     "its lease expired before a renewal reached the cluster, so another client may hold it by now"
@@ -31,27 +31,27 @@ _REASONS = {LockOutcome.LOST: LEASE_RAN_OUT, LockOutcome.BROKEN: BROKEN}
 
 
 def reason_of(outcome: int) -> str:
-    """Why a hold ended that its owner did not release."""
+    """Return the explanation for a `LockOutcome` that ended a hold involuntarily."""
     return _REASONS.get(LockOutcome(outcome), FORGOTTEN)
 
 
 def session_over(error: RaftMQError) -> str:
-    """Why all holds of a client ended."""
+    """Return the explanation for locks that were lost because the session ended."""
     return f"the session of its client has ended ({error}); create a new client"
 
 
 def lock_of(domain: str, name: str) -> str:
-    """The name of a lock in a text."""
+    """Format a lock's name and domain for an error message."""
     return f"lock {name!r} of domain {domain!r}" if domain else f"lock {name!r}"
 
 
 def late_text(ttl_ms: int) -> str:
-    """Why a hold is in jeopardy."""
+    """Return the explanation for a hold whose lease renewal is overdue."""
     return f"{_LATE} (ttl {ttl_ms / 1000:g} s)"
 
 
 def lost(hold: Hold, reason: str | None = None) -> LockError:
-    """The error for a hold that is lost or in jeopardy. reason: None: the one in the hold."""
+    """Return the error for a lost or jeopardized hold. `reason` overrides the recorded one."""
     domain, name, _ = hold.key
     if hold.inherited:
         text = (
@@ -71,7 +71,7 @@ def lost(hold: Hold, reason: str | None = None) -> LockError:
 
 
 def not_holder(key: Key) -> NotHolder:
-    """The error for a caller that is not the owner."""
+    """Return the error for a caller that does not hold the lock."""
     domain, name, agent = key
     return NotHolder(
         f"{lock_of(domain, name)} is not held by this thread or task (owner {agent}) through this "
@@ -83,7 +83,7 @@ def not_holder(key: Key) -> NotHolder:
 
 
 def who_holds(error: NotHolder, view: LockView | None) -> NotHolder:
-    """The same error, with the present holders. view: the lock as the cluster showed it."""
+    """Return a copy of `error` that also names the current holders, taken from `view`."""
     return NotHolder(f"{error}. Now {_holders(view)}", name=error.name, domain=error.domain)
 
 
@@ -99,7 +99,7 @@ def _holders(view: LockView | None) -> str:
 
 
 def busy(request: LockCall) -> LockTimeout:
-    """The error for a request that does not wait, if the lock is not free."""
+    """Return the error for a non-blocking request that found the lock busy."""
     domain, name, _ = request.key
     text = (
         f"{lock_of(domain, name)} is not free: other clients hold it or wait for it. "
@@ -109,10 +109,14 @@ def busy(request: LockCall) -> LockTimeout:
 
 
 def timed_out(request: LockCall, wait: float | None, *, unanswered: bool) -> LockTimeout:
-    """The error for a request that was not granted in time.
+    """Return the error for a request that was not granted in time.
 
-    If the cluster grants it later, the client undoes that. wait: how many seconds it waited; None:
-    unknown. unanswered: the cluster has not answered at all.
+    If the cluster grants it later, the client rolls the grant back.
+
+    Args:
+        request: The request that timed out.
+        wait: Seconds waited, or None if unknown.
+        unanswered: True if the cluster never responded.
     """
     domain, name, _ = request.key
     within = "in time" if wait is None else f"within {wait:g} s"
@@ -137,14 +141,14 @@ def _wanted(request: LockCall) -> str:
 
 
 def _left(request: LockCall) -> str:
-    """What the owner holds after the error."""
+    """Describe what the owner still holds after the request failed."""
     if not isinstance(request, Convert):
         return "The lock is not held"
     return f"The lock is still held in mode {request.hold.mode.name.lower()}"
 
 
 def _late(request: LockCall) -> str:
-    """What happens if the cluster grants the request later."""
+    """Describe what happens if the cluster grants the request after the timeout."""
     if not isinstance(request, Convert):
         return "; if the cluster still grants it, the client releases it at once"
     if request.mode is Mode.EXCLUSIVE:
@@ -153,7 +157,7 @@ def _late(request: LockCall) -> str:
 
 
 def deadlock(key: Key, cycle: Iterable[Participant] | None, session: int) -> Deadlock:
-    """The error for a request that would wait for ever. session: the client's own."""
+    """Return the error for a request that would deadlock. `session` is this client's id."""
     domain, name, _ = key
     around: list[Participant] = list(cycle or ())
     lines = []
@@ -190,5 +194,5 @@ def _looking(domain: str, name: str) -> str:
 
 
 def without_hint(error: LockTimeout) -> str:
-    """The text of an error, without the Python call that shows the holders."""
+    """Return the error message without the Python-specific hint for listing the holders."""
     return str(error).partition(_HINT)[0]

@@ -1,17 +1,17 @@
-"""`Leases`: the leases that keep a session's locks alive. The client renews those in use.
+"""Opens, renews and closes the leases that keep a session's locks alive.
 
-    OpenLease --Replied--> open --in use: RenewLeases, every third of its ttl--> open
-        |                   |  \\--not used for a while: CloseLease--> gone
-        |                   +--renewed False, or unknown to the cluster--> gone
-        +--refused: all requests that wait for the lease fail with the reason
+    OpenLease --Replied--> open --in use: RenewLeases, three times per TTL--> open
+        |                   |  \\--idle for a while: CloseLease--> gone
+        |                   +--renewal returns False, or unknown to the cluster--> gone
+        +--rejected: all requests waiting for the lease fail with that error
 
-    deadline = when the operation that renewed it last was first sent, plus 99 % of the ttl
+    deadline = time at which the last successful renewal was first sent + 99% of the TTL
 
-Until its deadline a lease certainly exists, however late the answer came. After the deadline, only
-the answer True to a renewal proves that it still exists. One operation renews all leases of a
-domain.
+A lease is guaranteed to exist until its deadline, however late the response arrived. After the
+deadline, only a renewal that returns True proves that it still exists. The leases of a domain are
+renewed together in one operation.
 
-Times are in ms of the lease clock (see `lease_clock`). The session's thread calls these methods.
+Times are in milliseconds on `lease_clock`. All methods run on the I/O thread.
 """
 
 from __future__ import annotations
@@ -27,33 +27,33 @@ from broker.errors import RaftMQError, ResourceExhausted
 from broker.protocol import REQUESTS_MAX
 
 BEATS = 3
-"""How many times a lease is renewed within its ttl."""
+"""Number of renewals per TTL."""
 IDLE_MS_MAX = 10_000
-"""A lease that is not used for so long, or for half its ttl, is closed."""
+"""A lease is closed after being idle for this long or for half its TTL, whichever is shorter."""
 UNSURE_MS = 200
-"""When to ask again about a lease if the cluster could not say whether it exists."""
+"""Retry delay after a renewal for which the cluster could not confirm or deny the lease."""
 
 
 class LeaseListener(Protocol):
-    """Receives the events of leases."""
+    """Receiver of lease lifecycle events."""
 
     def lease_opened(self, lease: Lease) -> None: ...
 
     def lease_refused(self, lease: Lease, error: RaftMQError) -> None: ...
 
     def lease_gone(self, lease: Lease) -> None:
-        """The lease has ended, and with it all its holds and waits."""
+        """Handle the end of a lease, which also ends all of its holds and waits."""
 
     def lease_late(self, lease: Lease) -> None:
-        """The deadline has passed, and no renewal was answered."""
+        """Handle a lease whose deadline passed without a confirmed renewal."""
 
     def lease_back(self, lease: Lease) -> None:
-        """A late lease was renewed after all."""
+        """Handle the successful renewal of a lease that was past its deadline."""
 
 
 @dataclass(slots=True, eq=False)
 class _Renewal:
-    """A `RenewLeases` that is not answered yet."""
+    """A pending `RenewLeases` operation."""
 
     leases: tuple[Lease, ...]
     sent_ms: int
@@ -61,15 +61,15 @@ class _Renewal:
 
 
 class Leases:
-    """The leases of one session, by domain and ttl."""
+    """A session's lock leases, one per combination of domain and TTL."""
 
     def __init__(self, sender: Sender, listener: LeaseListener) -> None:
         self._sender, self._listener = sender, listener
         self._leases: dict[tuple[str, int], Lease] = {}
-        self._renewals: dict[str, list[_Renewal]] = {}  #: unanswered ones, by domain
+        self._renewals: dict[str, list[_Renewal]] = {}  #: pending renewals by domain
         self._numbers = 0
-        self._closes = 0  #: how many leases were closed
-        self._due_ms: int | None = None  #: when `beat` has something to do next; None: nothing
+        self._closes = 0  #: number of leases closed so far
+        self._due_ms: int | None = None  #: when `beat` must next run, if at all
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -77,44 +77,45 @@ class Leases:
     # --- holds and requests ---------------------------------------------------------------
 
     def lease(self, domain: str, ttl_ms: int) -> Lease:
-        """The lease for this domain and ttl. If there is none, open one."""
+        """Return the lease for this domain and TTL, opening one if necessary."""
         lease = self._leases.get((domain, ttl_ms))
         if lease is not None and lease.open and not lease.needed:
             if self._sender.lease_clock() >= lease.deadline_ms:
-                self._end(lease)  # it was not renewed, so it has expired or soon will
+                self._end(lease)  # idle leases are not renewed, so it has expired or soon will
                 lease = None
             else:
                 self._look_at(min(lease.deadline_ms, self._beat_ms(lease)))
         return lease or self._opened(domain, ttl_ms)
 
     def left(self, lease: Lease) -> None:
-        """The lease has one hold or request less."""
+        """Start the lease's idle timer if its last hold or request has been removed."""
         if not lease.needed:
             lease.idle_ms = self._sender.lease_clock()
             self._look_at(lease.idle_ms + _idle_ms(lease))
 
     def missing(self, lease: Lease) -> None:
-        """The cluster no longer knows the lease."""
+        """Handle a lease that no longer exists in the cluster."""
         if not lease.gone:
             self._end(lease)
             self._listener.lease_gone(lease)
 
     def await_back(self, lease: Lease) -> None:
-        """The lease is past its deadline: renew it, and tell the listener when it is back.
+        """Renew a lease that is past its deadline, and notify the listener on success.
 
-        It counts as late from now on, because an earlier renewal may be answered before `beat`.
+        The lease is marked late right away, because an earlier renewal may be confirmed before the
+        next `beat`.
         """
         self._notice(lease, self._sender.lease_clock())
         self.renew_soon(lease)
 
     def renew_soon(self, lease: Lease) -> None:
-        """Renew the lease in the next turn."""
+        """Schedule the lease for renewal in the next loop iteration."""
         now = self._sender.lease_clock()
         lease.asked_ms = now - lease.ttl_ms
         self._look_at(now)
 
     def renew_all_soon(self, shard: int | None = None) -> list[Lease]:
-        """Renew all leases in use in the next turn. shard: only those of this shard."""
+        """Schedule renewal of all leases in use, optionally only on `shard`, and return them."""
         leases = [
             lease
             for lease in self._leases.values()
@@ -125,26 +126,26 @@ class Leases:
         return leases
 
     def close_all(self) -> None:
-        """Close all leases. The cluster then releases all locks and cancels all waits."""
+        """Close all leases, which releases their locks and cancels their waits."""
         for renewal in [each for under_way in self._renewals.values() for each in under_way]:
             self._sender.forget(renewal.seq)
         self._renewals.clear()
         for lease in list(self._leases.values()):
             self._close(lease)
 
-    # --- time -----------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------
 
     def due_ms(self) -> int | None:
-        """When `beat` has something to do."""
+        """Return the time at which `beat` must next run, or None."""
         return self._due_ms
 
     def beat(self, in_service: bool) -> None:
-        """Renew the leases in use, close those that were idle for a while, and report late ones."""
+        """Renew leases that are in use, close idle ones and report overdue ones."""
         if self._due_ms is None or (now := self._sender.lease_clock()) < self._due_ms:
             return
         self._due_ms = None
         due: dict[str, None] = {}
-        along: dict[str, list[Lease]] = {}  # by domain: renewed with one that is due
+        along: dict[str, list[Lease]] = {}  # by domain: candidates to batch with a due renewal
         for lease in list(self._leases.values()):
             if lease.needed:
                 self._notice(lease, now)
@@ -166,7 +167,7 @@ class Leases:
 
     def _next_ms(self, lease: Lease, in_service: bool, now: int) -> int | None:
         if not lease.open:
-            return None  # its answer is awaited
+            return None  # `OpenLease` is still pending
         if not lease.needed:
             return lease.idle_ms + _idle_ms(lease) if in_service else None
         dues = [] if lease.late else [lease.deadline_ms]
@@ -216,7 +217,7 @@ class Leases:
         self._sender.send(lambda seq: p.OpenLease(seq, domain, number, ttl_ms), opened, refused)
 
     def _close_idle(self) -> bool:
-        """Close the leases that are not in use. False: there are none."""
+        """Close all unused leases and return whether there were any."""
         idle = [lease for lease in self._leases.values() if lease.open and not lease.needed]
         for lease in idle:
             self._close(lease)
@@ -233,13 +234,13 @@ class Leases:
         self._leases.pop((lease.domain, lease.ttl_ms), None)
 
     def _renew(self, domain: str, leases: list[Lease], now: int) -> None:
-        """Renew all leases of a domain that are halfway to their next renewal, in one operation."""
+        """Send batched renewals for a domain's leases, dropping obsolete pending renewals."""
         under_way = self._renewals.setdefault(domain, [])
         for renewal in list(under_way):
             if all(
                 lease.gone or lease.lasts_ms(renewal.sent_ms) <= now for lease in renewal.leases
             ):
-                under_way.remove(renewal)  # its answer would prove nothing any more
+                under_way.remove(renewal)  # too old to extend the deadline
                 self._sender.forget(renewal.seq)
         for some in parts(leases, REQUESTS_MAX):
             for lease in some:

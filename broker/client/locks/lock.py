@@ -1,15 +1,15 @@
-"""`Lock`: a distributed lock with fencing tokens. `RWLock`: the same for readers and writers.
+"""Distributed locks and reader-writer locks with fencing tokens.
 
-    FREE --acquire--> VALID --no renewal confirmed until the deadline--> JEOPARDY --one is--> VALID
+    FREE --acquire--> VALID --deadline passes without a renewal--------> JEOPARDY --renewed--> VALID
                         |  \\--release--> FREE                              |
-                        +--lease expired, lock broken, session over---------+--> EXPIRED
+                        +--lease expired, lock broken, session ended--------+--> EXPIRED
 
-The fencing token protects against a holder that is too slow: each grant has a higher token than all
-earlier grants. The protected resource must refuse a token that is lower than one it has seen.
+Fencing tokens protect against a holder that stalls: each grant has a higher token than all earlier
+ones, and the protected resource must reject any token lower than the highest it has seen.
 
     lock = client.lock("stock/17", ttl=10.0)
     with lock:
-        ...                            # as long as it takes: the client renews the lease
+        ...                            # may run for any time; the client renews the lease
         store.write(value, token=lock.check())
 """
 
@@ -27,27 +27,31 @@ from broker.wire.locks import Mode
 
 
 class Lock(BaseLock):
-    """A distributed lock. `Client.lock` creates it.
+    """A reentrant distributed lock, created by `Client.lock`.
 
-    Threads and greenlets may share the object; each of them is an owner of its own.
+    Threads and greenlets may share the object, and each is a separate owner.
 
-    An owner that holds the lock may acquire it again, through any object of the same client for
-    this lock, and gets the same token. The lock is free once every acquire has been released. The
-    lease and its ttl are those of the first acquire.
+    An owner that holds the lock can acquire it again, through any of the client's objects for this
+    lock, and receives the same token. The lock is freed when every acquisition has been released.
+    The lease and TTL of the first acquisition apply throughout.
     """
 
     def acquire(self, wait: Wait = Own) -> int:
-        """Acquire the lock, and return its fencing token.
+        """Acquire the lock and return its fencing token.
 
-        wait: seconds to wait for the lock; None: no limit; 0: do not wait for the lock, but only
-        for the cluster's answer (at most the client's `timeout`). Default: the `wait` of this
-        object.
+        If the call fails or is interrupted, it leaves no acquisition or pending request behind.
 
-        Raise `LockTimeout` if the lock was not granted in time, and `Deadlock` if waiting for it
-        would be a deadlock. Raise `PreconditionFailed` if this owner holds the lock in shared mode
-        and asks for it in exclusive mode (call `upgrade`), or if others use it differently, for
-        example as a semaphore with another limit. After an error or an interrupt, the call holds
-        nothing and waits for nothing.
+        Args:
+            wait: Seconds to wait for the lock, or None for no limit. 0 fails if the lock is busy,
+                waiting only for the cluster's response (up to the client's `timeout`). Defaults to
+                the `wait` that this object was created with.
+
+        Raises:
+            LockTimeout: The lock was not granted in time.
+            Deadlock: Waiting for the lock would deadlock.
+            PreconditionFailed: This owner holds the lock in shared mode and requested exclusive
+                mode (use `upgrade` instead), or the lock is in use with incompatible settings, for
+                example as a semaphore with a different limit.
         """
         guard = run(self._guarded_acquire(self._agent(), wait))
         token = guard.hold.token
@@ -55,10 +59,10 @@ class Lock(BaseLock):
         return token
 
     def acquired(self, wait: Wait = Own) -> Lock:
-        """Acquire the lock as `acquire` does, and return a `Lock` object for this grant alone.
+        """Acquire the lock as `acquire` does, and return a `Lock` bound to this grant.
 
-        The new object neither reports nor releases a later grant to the same owner. Do not use it
-        in a `with` statement, which would acquire the lock once more.
+        The returned object ignores later grants to the same owner. Do not use it in a `with`
+        statement, which would acquire the lock a second time.
         """
         guard = run(self._guarded_acquire(self._agent(), wait))
         one = self._of(guard.hold)
@@ -66,45 +70,48 @@ class Lock(BaseLock):
         return one
 
     def release(self) -> None:
-        """Release one acquire of this owner.
+        """Release this owner's most recent acquisition.
 
-        If the lock is certainly still held, the method returns at once, and the lock is free a
-        moment later. With `confirm`, the method waits until the cluster has released the lock.
+        If the lock is guaranteed to be held, this returns immediately and the release completes in
+        the background. With `confirm`, it waits until the cluster has released the lock.
 
-        Raise `LockLost` if the lock was lost, or may have been lost, before the release. Raise
-        `NotHolder` if this owner has not acquired the lock through this object. Raise
-        `DeadlineExceeded` if the method had to wait and the cluster did not answer within the
-        client's `timeout`; the client then releases the lock as soon as it can.
+        Raises:
+            LockLost: The lock was lost, or may have been lost, before the release.
+            NotHolder: This owner has not acquired the lock through this object.
+            DeadlineExceeded: The call had to wait and the cluster did not respond within the
+                client's `timeout`. The client releases the lock as soon as it can.
         """
         run(self._releases(self._agent()))
 
     def upgrade(self, wait: Wait = Own) -> int:
-        """Change the mode from shared to exclusive, and return the new token.
+        """Upgrade from shared to exclusive mode and return the new fencing token.
 
-        The upgrade goes before all requests that wait for the lock. wait: as in `acquire`. Raise
-        `Deadlock` if another holder waits for an upgrade too: one of them must release the lock
-        first. Raise `LockTimeout` if the upgrade was not granted in time. After these errors, the
-        lock is still held in shared mode.
+        An upgrade takes priority over all waiting requests. `wait` works as in `acquire`. After
+        either error below, the lock is still held in shared mode.
+
+        Raises:
+            Deadlock: Another holder is also waiting to upgrade, so one must release first.
+            LockTimeout: The upgrade was not granted in time.
         """
         return run(self._change_mode(self._agent(), Mode.EXCLUSIVE, wait))
 
     def downgrade(self) -> int:
-        """Change the mode from exclusive to shared, and return the token, which stays the same.
+        """Downgrade from exclusive to shared mode and return the unchanged fencing token.
 
-        Others can then share the lock.
+        Other owners can then acquire the lock in shared mode.
         """
         return run(self._change_mode(self._agent(), Mode.SHARED, self._session.timeout))
 
     def __enter__(self) -> Lock:
         guard = run(self._guarded_acquire(self._agent(), Own, for_block=True))
-        guard.kept = True  # an assignment, so that no interrupt comes before the block
+        guard.kept = True  # not a method call, so no interrupt can occur before the block
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Release the lock. Raise `LockLost` if it was not held until the end of the block.
+        """Release the lock. Raise `LockLost` if it was lost during the block.
 
-        Without this error, the caller would take the block's work for protected. If the block
-        itself raised an exception, that one goes on, with a note about the failed release.
+        The error keeps the caller from assuming that the block was protected. If the block itself
+        raised an exception, that exception propagates with a note about the failed release.
         """
         run(self._ends_block(error))
 
@@ -121,9 +128,10 @@ AnyLock = TypeVar("AnyLock")
 
 
 class RWLock(Generic[AnyLock]):
-    """A lock for many readers or one writer. `Client.rwlock` creates it.
+    """A reader-writer lock, created by `Client.rwlock`.
 
-    A waiting writer goes before readers that arrive later.
+    It is held by any number of readers or by one writer. A waiting writer takes priority over
+    readers that arrive later.
     """
 
     def __init__(self, name: str, make: Callable[[Mode], AnyLock]) -> None:
@@ -131,9 +139,9 @@ class RWLock(Generic[AnyLock]):
         self._make = make
 
     def read(self) -> AnyLock:
-        """A lock object that acquires in shared mode. Its holder may call `upgrade`."""
+        """Return a lock object that acquires in shared mode. Its holder can call `upgrade`."""
         return self._make(Mode.SHARED)
 
     def write(self) -> AnyLock:
-        """A lock object that acquires in exclusive mode. Its holder may call `downgrade`."""
+        """Return a lock object that acquires in exclusive mode. Its holder can call `downgrade`."""
         return self._make(Mode.EXCLUSIVE)

@@ -1,4 +1,4 @@
-"""Creates lock objects, semaphores and elections for a client, and checks the arguments."""
+"""Factory methods and argument validation for locks, semaphores and elections."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ PERMITS_MAX: Final = 1_000_000
 
 
 def checked_ttl(ttl: float) -> float:
-    """Return the ttl. Raise `InvalidArgument` if no cluster accepts it.
+    """Return `ttl`, or raise `InvalidArgument` if it is outside the widest possible range.
 
-    Each cluster has narrower limits of its own.
+    The cluster enforces its own, narrower limits.
     """
     try:
         return checked_seconds("ttl", ttl, 0.001)
@@ -31,7 +31,7 @@ def checked_ttl(ttl: float) -> float:
 
 
 def checked_owner(owner: int | None) -> int | None:
-    """Raise `InvalidArgument` if an application cannot use this number as an owner."""
+    """Return `owner`, or raise `InvalidArgument` if it is outside the application range."""
     if owner is None:
         return None
     check_number("owner", owner, 0, FIRST_GENERATED - 1)
@@ -39,14 +39,14 @@ def checked_owner(owner: int | None) -> int | None:
 
 
 def checked_on_lost(on_lost: object) -> None:
-    """Raise `InvalidArgument` for what cannot be called, long before a lock is lost."""
+    """Raise `InvalidArgument` for a non-callable `on_lost` now, rather than when a lock is lost."""
     if on_lost is not None and not callable(on_lost):
         kind = type(on_lost).__name__
         raise InvalidArgument(f"on_lost is of type {kind}; it must be callable with (lock, reason)")
 
 
 def checked_mode(mode: object) -> Mode:
-    """Raise `InvalidArgument` for an unknown mode."""
+    """Return the `Mode` for a mode name, or raise `InvalidArgument` if it is unknown."""
     found = MODES.get(mode) if isinstance(mode, str) else None
     if found is None:
         raise InvalidArgument(f"mode is {mode!r}; it must be one of {', '.join(MODES)}")
@@ -54,7 +54,7 @@ def checked_mode(mode: object) -> Mode:
 
 
 def checked_limit(limit: int) -> int:
-    """Raise `InvalidArgument` if a semaphore cannot have this limit."""
+    """Return a semaphore's `limit`, or raise `InvalidArgument` if it is out of range."""
     check_number("limit", limit, 1, PERMITS_MAX)
     return limit
 
@@ -66,33 +66,37 @@ OnLost = Callable[[SomeLock, str], object]
 
 
 class Locking(Generic[SomeLock, SomeElection]):
-    """Creates locks, semaphores and elections. The client sends nothing until one is acquired.
+    """Creates locks, semaphores and elections. Nothing is sent until one is acquired.
 
-    name, domain  the lock, in this client's virtual host. All locks of a domain live on one shard,
-                  so that the cluster finds deadlocks among them. Domains are spread over shards
-    ttl           seconds that the lease lasts without a renewal. If the holder dies, the lock is
-                  free after this time; if the cluster is silent, the holder keeps the lock for this
-                  time. The client renews the lease in the background, three times per ttl
-    wait          seconds that `acquire` waits for the lock; None: no limit; 0: it does not wait
-    owner         the owner of the lock; None: the calling thread, greenlet or asyncio task. All
-                  that pass the same number (0 to 2**31 - 1) are one owner
-    delay         seconds for which nobody gets the lock after its lease has expired: for resources
-                  that cannot compare tokens
-    note          a text for operators who look at locks
-    on_lost       a function that is called once, with the lock and the reason, if the lock is lost
-                  or in jeopardy. It runs in a thread of its own. Closing the client does not call
-                  it
-    confirm       wait in `release`, and at the end of a `with` block, until the cluster has
-                  released the lock. Without it, `release` returns at once, and the lock is free a
-                  moment later. Use it if you then tell others to try the lock, or if you must know
-                  whether an operator broke the lock just before the release
+    The factory methods share these arguments.
+
+    Args:
+        name: The name of the lock within its domain and the client's virtual host.
+        domain: A group of locks that are stored on one shard, so that the cluster can detect
+            deadlocks among them. Different domains are spread across shards.
+        ttl: Seconds that the lease lasts without renewal. If the holder crashes, the lock is
+            freed after this time; if the cluster is unreachable, the holder keeps the lock for
+            this time. The client renews the lease in the background three times per TTL.
+        wait: Seconds that `acquire` waits for the lock. None waits indefinitely, and 0 does not
+            wait.
+        owner: A number from 0 to 2**31 - 1. Callers that pass the same number act as one owner.
+            With None, the owner is the calling thread, greenlet or asyncio task.
+        delay: Seconds for which the lock stays unavailable after its lease expires, to protect
+            resources that cannot check fencing tokens.
+        note: A label that operators see when they inspect the lock.
+        on_lost: Called once with the lock and the reason if the lock is lost or in jeopardy. It
+            runs in its own thread, and is not called when the client is closed.
+        confirm: Make `release`, and the end of a `with` block, wait until the cluster has
+            released the lock. By default the release completes in the background. Use this if
+            you then signal others to try the lock, or need to detect that an operator broke the
+            lock just before the release.
     """
 
     _new_lock: type[SomeLock]
     _new_election: type[SomeElection]
 
     def _locks_session(self) -> Session:
-        """The session that holds the locks."""
+        """Return the session that owns the locks."""
         raise NotImplementedError
 
     def _make_lock(
@@ -121,7 +125,10 @@ class Locking(Generic[SomeLock, SomeElection]):
         on_lost: OnLost[SomeLock] | None = None,
         confirm: bool = False,
     ) -> SomeLock:
-        """A lock for one owner (mode "exclusive") or for several (mode "shared")."""
+        """Create a distributed lock in "exclusive" or "shared" mode.
+
+        See `Locking` for the other arguments.
+        """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, checked_mode(mode), 0, ttl, delay, note)
         return self._make_lock(spec, wait, checked_owner(owner), on_lost, confirm)
@@ -139,8 +146,10 @@ class Locking(Generic[SomeLock, SomeElection]):
         on_lost: OnLost[SomeLock] | None = None,
         confirm: bool = False,
     ) -> RWLock[SomeLock]:
-        """A lock for readers and writers. Its methods `read` and `write` return the lock in either
-        mode."""
+        """Create a reader-writer lock, whose `read` and `write` methods return lock objects.
+
+        See `Locking` for the arguments.
+        """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, Mode.SHARED, 0, ttl, delay, note)
         checked_owner(owner)
@@ -163,8 +172,10 @@ class Locking(Generic[SomeLock, SomeElection]):
         on_lost: OnLost[SomeLock] | None = None,
         confirm: bool = False,
     ) -> SomeLock:
-        """A lock that up to `limit` owners can hold at once. All its users must pass the same
-        limit."""
+        """Create a semaphore that up to `limit` owners can hold at once.
+
+        All users of the semaphore must pass the same limit. See `Locking` for the other arguments.
+        """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, Mode.PERMIT, checked_limit(limit), ttl, delay, note)
         return self._make_lock(spec, wait, checked_owner(owner), on_lost, confirm)
@@ -178,9 +189,10 @@ class Locking(Generic[SomeLock, SomeElection]):
         note: str = "",
         on_lost: Callable[[Any, str], object] | None = None,
     ) -> SomeElection:
-        """An election: of all its candidates, the one that holds the lock of this name leads.
+        """Create a candidate in a leader election, in which the holder of lock `name` leads.
 
-        note: identifies this candidate to others; by default, its host and process id.
+        `note` identifies this candidate to others, and defaults to its host name and process id.
+        See `Locking` for the other arguments.
         """
         checked_on_lost(on_lost)
         spec = _spec(domain, name, Mode.EXCLUSIVE, 0, ttl, 0.0, note)
@@ -188,7 +200,7 @@ class Locking(Generic[SomeLock, SomeElection]):
 
 
 class BlockingLocks(Locking[Lock, Election], Session):
-    """The part of a `Client` that creates locks."""
+    """`Client` mixin that creates blocking locks and elections."""
 
     _new_lock, _new_election = Lock, Election
 

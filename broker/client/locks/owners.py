@@ -1,4 +1,4 @@
-"""Numbers the owners of locks: asyncio tasks, greenlets and threads."""
+"""Assigns lock owner ids (agents) to asyncio tasks, greenlets and threads."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ _thread = _Thread()
 
 
 def new_agent() -> int:
-    """A number that no other agent has."""
+    """Return a new agent id that is unique within the process."""
     return next(_numbers)
 
 
 def current_agent() -> int:
-    """The number of the calling task, greenlet or thread; it never changes."""
+    """Return the stable agent id of the calling task, greenlet or thread."""
     who = _task() or _greenlet()
     if who is not None:
         agent = _known.get(who)
@@ -42,14 +42,14 @@ def current_agent() -> int:
 
 
 def _task() -> Any:
-    """The asyncio task that runs in this thread; None: there is none."""
+    """Return the asyncio task running in this thread, or None."""
     asyncio = sys.modules.get("asyncio")
-    running = getattr(asyncio, "_get_running_loop", None)  # another thread may be importing it now
+    running = getattr(asyncio, "_get_running_loop", None)  # the module may be only partly imported
     if asyncio is None or running is None or running() is None:
         return None
     return asyncio.current_task()
 
 
 def _greenlet() -> Any:
-    """The current greenlet, if greenlets replace threads; else None."""
+    """Return the current greenlet if threading is monkey-patched, otherwise None."""
     return sys.modules["greenlet"].getcurrent() if is_patched() else None

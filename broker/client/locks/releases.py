@@ -1,10 +1,10 @@
-"""`Releases`: the releases that nobody waits for, and the requests that must not overtake them.
+"""Tracks pending lock releases and holds back requests that must not overtake them.
 
-A caller that releases a lock goes on before the cluster has answered. So its next request may reach
-the cluster first. To acquire the same lock in the same way has the same result in any order. Such a
-request follows at once, and shares the frame and the log entry. All others wait here until the
-releases are done. Otherwise the cluster would see an owner that waits while it holds a lock, and
-might find a deadlock that does not exist.
+A caller that releases a lock continues before the cluster responds, so its next request could be
+applied first. Reacquiring the same lock with the same options gives the same result in either
+order, so such a request is sent immediately and shares the release's frame and log entry. All other
+requests wait until the releases complete. Otherwise the cluster could see an owner waiting while it
+still holds a lock, and report a false deadlock.
 """
 
 from __future__ import annotations
@@ -15,22 +15,21 @@ from broker.client.locks.calls import Acquire, Key, LockRequest, Owner, Release
 
 
 class Releases:
-    """The unanswered releases of one session."""
+    """A session's pending lock releases."""
 
     def __init__(self) -> None:
         self._by_owner: dict[Owner, dict[Release, None]] = {}
-        self._held_up: dict[Owner, dict[Key, None]] = {}  #: places whose requests wait for them
+        self._held_up: dict[Owner, dict[Key, None]] = {}  #: keys with requests blocked by a release
 
     def add(self, release: Release) -> None:
-        """Add a release. The owner assumes that the lock is free now, so it is not told of a
-        loss."""
+        """Track a release and remove its loss listener, since the owner has given up the lock."""
         self._by_owner.setdefault(release.owner, {})[release] = None
         listeners = release.hold.listeners
         if release.acquire.listener in listeners:
             listeners.remove(release.acquire.listener)
 
     def hold_up(self, request: LockRequest) -> bool:
-        """Whether this request must wait. If so, `done` returns its place."""
+        """Return whether a request must wait for a release. If so, `done` later returns its key."""
         for release in self._by_owner.get(request.owner, ()):
             if not (isinstance(request, Acquire) and _is_undone_by(release, request)):
                 self._held_up.setdefault(request.owner, {})[request.key] = None
@@ -38,7 +37,7 @@ class Releases:
         return False
 
     def done(self, release: Release) -> Iterable[Key]:
-        """A release was answered or has failed. Return the places whose requests may begin now."""
+        """Remove a completed or failed release, and return the keys that it was blocking."""
         owner = release.owner
         releases = self._by_owner.get(owner, {})
         releases.pop(release, None)
@@ -52,7 +51,7 @@ class Releases:
 
 
 def _is_undone_by(release: Release, acquire: Acquire) -> bool:
-    """Whether the owner acquires the released lock again, with the same mode and ttl."""
+    """Return whether `acquire` reacquires the released lock with the same mode and TTL."""
     spec, hold = acquire.spec, release.hold
     return (
         spec == release.acquire.spec and spec.mode is hold.mode and spec.ttl_ms == hold.lease.ttl_ms

@@ -1,7 +1,8 @@
-"""`RequestChecks`: asks the cluster about requests for locks, because news of them may be lost.
+"""Polls the cluster for the status of lock requests, in case a notification was lost.
 
-It asks every 10 s, or every 2 s if a request of the domain waits, and at once after a new link or
-leader. Times are in ms of the lease clock. The session's thread calls these methods.
+A domain is polled every 10 s, or every 2 s while it has a waiting request, and immediately after a
+reconnect or leader change. Times are in milliseconds on the lease clock. All methods run on the I/O
+thread.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ HELD_MS = 10_000
 
 
 class RequestChecks:
-    """Decides when to ask the cluster about requests, domain by domain."""
+    """Schedules and sends the status polls for each lock domain."""
 
     def __init__(
         self,
@@ -28,27 +29,33 @@ class RequestChecks:
         requests: Callable[[Collection[str]], tuple[dict[str, list[int]], set[str]]],
         told: Callable[[int, int, int, Any], None],
     ) -> None:
-        """requests: returns, for these domains, the requests to ask about, and the domains in which
-        a request waits. told: called with (request, outcome, token, cycle) for each answer."""
+        """Create a poller with nothing scheduled.
+
+        Args:
+            sender: The session's outgoing queue.
+            requests: Given some domains, returns the requests to poll in each and the set of
+                domains that have a waiting request.
+            told: Called with (request, outcome, token, cycle) for each polled request.
+        """
         self._sender, self._requests, self._told = sender, requests, told
         self._dues: dict[str, int] = {}
-        self._under_way: dict[str, int] = {}  #: unanswered operations, by domain
+        self._under_way: dict[str, int] = {}  #: number of pending polls by domain
 
     def waits(self, domain: str) -> None:
-        """A request waits in this domain."""
+        """Schedule a poll of a domain that has a waiting request."""
         self.at(domain, self._sender.lease_clock() + WAITING_MS)
 
     def holds(self, domain: str) -> None:
-        """A lock is held in this domain."""
+        """Schedule a poll of a domain that has a held lock, unless one is scheduled already."""
         if domain not in self._dues:
             self._dues[domain] = self._sender.lease_clock() + HELD_MS
 
     def at(self, domain: str, due_ms: int) -> None:
-        """Ask about this domain at `due_ms` at the latest."""
+        """Schedule a poll of a domain for no later than `due_ms`."""
         self._dues[domain] = min(due_ms, self._dues.get(domain, due_ms))
 
     def due_ms(self) -> int | None:
-        """When `beat` has something to ask."""
+        """Return the time at which the next poll is due, or None."""
         if not self._dues:
             return None
         return min(
@@ -57,7 +64,7 @@ class RequestChecks:
         )
 
     def beat(self) -> None:
-        """Send the questions that are due, one at a time for each domain."""
+        """Send the polls that are due, skipping domains that already have one pending."""
         if not self._dues:
             return
         now = self._sender.lease_clock()

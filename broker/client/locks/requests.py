@@ -1,23 +1,24 @@
-"""`LockRequests`: what a session's owners hold and request, and the operations for that.
+"""The state machine for a session's lock requests and holds.
 
-    the requests of one owner for one lock, one after the other:
+The requests of one owner for one lock are processed in sequence:
 
     QUEUED --> LEASE --lease open--> SENT --WAITING--> WAITING --GRANTED--> settled: a hold
        ^                              |\\                 |  \\                  ^
-       |                              | \\---GRANTED---------+--lease late--> LATE (it is back)
+       |                              | \\---GRANTED---------+--lease late--> LATE (until renewed)
        |                              |                   |                  |
        +----- the lease is gone ------+-------------------+------------------+
-              BUSY, TIMEOUT, DEADLOCK, a refusal --> settled: an error
+              BUSY, TIMEOUT, DEADLOCK, a rejection --> settled: an error
 
-A caller may give up at any time, and nothing stays behind. The client repeats a dropped request
-until the cluster answers. Then it cancels the wait, or gives the grant back, before it sends the
-owner's next request for that lock. News of a request may come before its answer, twice, or never;
-in the last case `RequestChecks` asks for it. News that does not fit the stage is ignored.
+A caller may abandon a request at any time without leaking a lock. The client keeps resending it
+until the cluster responds, and then cancels the wait or releases the grant before it sends the
+owner's next request for that lock. A notification about a request may arrive before the response,
+twice, or never; `RequestChecks` polls to cover the last case. Notifications that do not match the
+request's stage are ignored.
 
-A release never waits for the lock, and its caller need not wait for the answer. `Releases` decides
-which requests may follow at once.
+A release never waits for the lock, and its caller need not wait for the response. `Releases`
+decides which requests may follow it immediately.
 
-A grant counts only while its lease certainly exists. The session's thread calls these methods.
+A grant counts only while its lease is guaranteed to exist. All methods run on the I/O thread.
 """
 
 from __future__ import annotations
@@ -49,24 +50,26 @@ from broker.wire.locks import LockOutcome, Mode
 
 @dataclass(slots=True, eq=False)
 class _Place:
-    """One owner at one lock."""
+    """The hold and pending requests of one owner for one lock."""
 
     key: Key
     hold: Hold | None = None
     requests: list[LockRequest | Release] = field(default_factory=list)
-    """Requests, one after the other: the first one is under way, or waits for `Releases`. A
-    `Release` leaves the list when it is sent."""
+    """Pending requests in order. The first is in progress or blocked by `Releases`.
+
+    A `Release` is removed from the list as soon as it is sent.
+    """
 
     def put_next(self, request: LockRequest | Release) -> None:
-        """Let this request be the next one, after that under way."""
+        """Insert a request at the front of the queue, behind any that is in progress."""
         is_busy = bool(self.requests) and self.requests[0].stage is not Stage.QUEUED
         self.requests.insert(1 if is_busy else 0, request)
 
     def next_to_begin(self) -> LockRequest | Release | None:
-        """The request that may begin now; None: there is none, or one is under way.
+        """Return the next request to start, or None if there is none or one is in progress.
 
-        Releases go first: the other requests may wait for them (`Releases`), so a release behind
-        such a request would never be sent.
+        Releases go first, because other requests may be blocked on them (see `Releases`), and a
+        release queued behind such a request would never be sent.
         """
         if not self.requests or self.requests[0].stage is not Stage.QUEUED:
             return None
@@ -77,28 +80,28 @@ class _Place:
 
 
 class LockRequests(Part):
-    """The part of a session that acquires, keeps and releases locks."""
+    """Session component that acquires, maintains and releases locks."""
 
     def __init__(self, sender: Sender) -> None:
         self.session = 0
         self.now_ms = sender.lease_clock
-        self.error: RaftMQError | None = None  #: the session is over
+        self.error: RaftMQError | None = None  #: set once the session has ended
         self._sender = sender
         self.leases = Leases(sender, self)
         self._places: dict[Key, _Place] = {}
-        #: by the seq of the operation, by which the cluster names them
+        #: keyed by operation seq, which is how the cluster identifies requests and holds
         self._by_seq: dict[int, LockRequest | Hold] = {}
         self._releases = Releases()
         self._checks = RequestChecks(sender, self._open_requests, self._checked)
 
     def __len__(self) -> int:
-        """The number of places: pairs of an owner and a lock."""
+        """Return the number of (owner, lock) pairs being tracked."""
         return len(self._places)
 
-    # --- calls of the application ---------------------------------------------------------
+    # --- application calls ----------------------------------------------------------------
 
     def add(self, request: LockRequest | Release) -> None:
-        """Send a request, after the earlier ones of the same owner for the same lock."""
+        """Queue a request behind the same owner's earlier requests for the same lock."""
         if self.error is not None:
             request.fail(self.error)
             return
@@ -113,7 +116,7 @@ class LockRequests(Part):
         self._begin_next(place)
 
     def drop(self, request: LockRequest) -> None:
-        """The caller no longer wants this. May be called at any stage, also several times."""
+        """Abandon a request at any stage and roll back its effects. Idempotent."""
         if request.dropped or self.error is not None:
             return
         request.dropped = True
@@ -128,25 +131,25 @@ class LockRequests(Part):
             case Stage.SETTLED:
                 self._give_back(request)
             case Stage.SENT:
-                pass  # its answer shows what must be undone
+                pass  # the response determines what to roll back
 
     def calls(self) -> list[LockRequest | Release]:
-        """All requests that are not settled, without the releases that were sent."""
+        """Return all pending requests, except releases that have already been sent."""
         return [each for place in list(self._places.values()) for each in list(place.requests)]
 
     def close(self) -> None:
-        """Release all locks. Releases that were sent before still get their answers."""
+        """Release all locks. Releases that were already sent still receive their responses."""
         if self.error is not None:
             return
         self.error = ClientClosed(f"the client is closed: {errors.CLOSED}")
         for entry in self._by_seq.values():
             if not isinstance(entry, Hold) and entry.stage is Stage.SENT:
-                self._sender.forget(entry.seq)  # it ends with its lease, even if it is done later
+                self._sender.forget(entry.seq)  # even if applied later, it ends with its lease
         self.leases.close_all()
         self._end(errors.CLOSED, [each for each in self.calls() if not isinstance(each, Release)])
 
     def fail(self, error: RaftMQError) -> None:
-        """The session is over. Nothing renews its leases any more, so all locks are lost."""
+        """Mark all locks as lost, because the ended session can no longer renew their leases."""
         requests = self.calls()
         if self.error is None:
             self.error = error
@@ -157,7 +160,7 @@ class LockRequests(Part):
         self._end(str(error), requests)
 
     def forked(self, error: RaftMQError) -> None:
-        """This process is a forked child: all locks belong to the parent."""
+        """Mark all locks as belonging to the parent, in a forked child."""
         self.error = error
         for hold in self._holds():
             hold.inherited, hold.lost = True, errors.INHERITED
@@ -177,7 +180,7 @@ class LockRequests(Part):
     def _holds(self) -> list[Hold]:
         return [place.hold for place in list(self._places.values()) if place.hold is not None]
 
-    # --- turns ----------------------------------------------------------------------------
+    # --- session hooks --------------------------------------------------------------------
 
     def takers(self) -> Takers:
         return {LockNews: self.news}
@@ -186,7 +189,7 @@ class LockRequests(Part):
         self.session = welcome.session
 
     def due_ms(self, in_service: bool) -> int | None:
-        """When `finish_turn` has something to do, even if no message comes."""
+        """Return the time at which the next renewal or poll is due, or None."""
         renewal = self.leases.due_ms()
         check = self._checks.due_ms() if in_service else None
         if renewal is None or check is None:
@@ -194,18 +197,18 @@ class LockRequests(Part):
         return min(renewal, check)
 
     def finish_turn(self, in_service: bool) -> None:
-        """Renew leases, ask about requests, and report late leases."""
+        """Renew leases, report overdue ones and poll the status of requests."""
         if self.error is None:
             self.leases.beat(in_service)
             if in_service:
                 self._checks.beat()
 
     def resumed(self, *, moved: bool = False) -> None:
-        """The session has a new link: news may have been lost with the old one."""
+        """Renew and poll immediately after a reconnect, since notifications may have been lost."""
         self._ask_anew(None)
 
     def resynced(self, shard: int, term: int) -> None:
-        """The same for one shard, which may have a new leader."""
+        """Renew and poll a shard's leases after a leader change or possible message loss."""
         self._ask_anew(shard)
 
     def _ask_anew(self, shard: int | None) -> None:
@@ -214,17 +217,17 @@ class LockRequests(Part):
             self._checks.at(lease.domain, now)
 
     def news(self, answer: LockNews) -> None:
-        """The cluster says that a request was granted or has ended."""
+        """Handle a notification that a request was granted or has ended."""
         entry = self._by_seq.get(answer.request)
         if isinstance(entry, LockRequest) and entry.stage is Stage.SENT:
-            self._sender.forget(entry.seq)  # the news says more than its own answer
+            self._sender.forget(entry.seq)  # the notification supersedes the response
         self._update(entry, answer.outcome, answer.token, answer.cycle)
 
     def _checked(self, seq: int, outcome: int, token: int, cycle: Any) -> None:
-        """The answer of the cluster to a question about a request."""
+        """Handle the polled status of a request or hold."""
         entry = self._by_seq.get(seq)
         if isinstance(entry, Hold) and (not entry.acquires or self._places[entry.key].requests):
-            return  # the owner is releasing or changing it
+            return  # the owner is releasing or converting the hold
         self._update(entry, outcome, token, cycle)
 
     def _update(
@@ -237,7 +240,7 @@ class LockRequests(Part):
             self._handle_outcome(entry, outcome, token, cycle)
 
     def _open_requests(self, domains: Collection[str]) -> tuple[dict[str, list[int]], set[str]]:
-        """The holds and waits by domain, and the domains that have waits."""
+        """Return the seqs of holds and waits by domain, and the set of domains with waits."""
         seqs: dict[str, list[int]] = {}
         waiting: set[str] = set()
         for seq, entry in self._by_seq.items():
@@ -251,7 +254,7 @@ class LockRequests(Part):
             seqs.setdefault(domain, []).append(seq)
         return seqs, waiting
 
-    # --- events of leases -----------------------------------------------------------------
+    # --- lease events ---------------------------------------------------------------------
 
     def lease_opened(self, lease: Lease) -> None:
         for request in list(lease.requests):
@@ -286,7 +289,7 @@ class LockRequests(Part):
     # --- sending requests -----------------------------------------------------------------
 
     def _begin_next(self, place: _Place) -> None:
-        """Begin the owner's next requests for a lock, as far as they need not wait."""
+        """Start an owner's queued requests for a lock, until one has to wait."""
         requests = place.requests
         while (request := place.next_to_begin()) is not None:
             if isinstance(request, Release):
@@ -306,7 +309,7 @@ class LockRequests(Part):
             self._places.pop(place.key, None)
 
     def _start_acquire(self, place: _Place, request: Acquire) -> None:
-        """Find or open a lease. If the owner holds the lock already, its lease stays."""
+        """Assign a lease and send the request once it is open. Reentry reuses the hold's lease."""
         if place.hold is not None:
             lease = place.hold.lease
         else:
@@ -329,7 +332,7 @@ class LockRequests(Part):
     # --- releases -------------------------------------------------------------------------
 
     def _release(self, release: Release) -> None:
-        """Send a release, unless its acquire was released before or the hold has ended."""
+        """Send a release, unless the acquisition is already released or the hold has ended."""
         acquire, hold = release.acquire, release.hold
         error = _end_of(hold)
         if acquire.released:
@@ -368,12 +371,12 @@ class LockRequests(Part):
                 self._begin_next(place)
 
     def _free(self, hold: Hold) -> None:
-        """The owner has released the lock for the last time."""
+        """Remove a hold after its last acquisition has been released."""
         if not (hold.lost or hold.over):
             hold.over = True
             self._remove_hold(hold)
 
-    # --- answers and news -----------------------------------------------------------------
+    # --- responses and notifications ------------------------------------------------------
 
     def _answered(self, request: LockRequest, value: Any) -> None:
         outcome, token, _, cycle = value
@@ -389,7 +392,7 @@ class LockRequests(Part):
             self._lease_ended(request)
             return
         if isinstance(request, Convert):
-            self._checks.at(request.key[0], self.now_ms())  # perhaps the hold has ended
+            self._checks.at(request.key[0], self.now_ms())  # the hold may have ended
         self._settle(request, error)
 
     def _handle_outcome(self, request: LockRequest, outcome: int, token: int, cycle: Any) -> None:
@@ -399,7 +402,7 @@ class LockRequests(Part):
             self._lease_ended(request)
             return
         if isinstance(request, Convert) and request.hold.lost:
-            self._settle(request, errors.lost(request.hold))  # the loss is newer than this outcome
+            self._settle(request, errors.lost(request.hold))  # the loss supersedes this outcome
             return
         match outcome:
             case LockOutcome.WAITING:
@@ -417,7 +420,7 @@ class LockRequests(Part):
             case LockOutcome.DEADLOCK:
                 self._settle(request, errors.deadlock(request.key, cycle, self.session))
             case LockOutcome.UNKNOWN if isinstance(request, Convert):
-                self._retry(request)  # not done: else it would know the hold by this request
+                self._retry(request)  # not applied, or the cluster would recognize this request
             case _:
                 self._lease_ended(request)
 
@@ -443,14 +446,15 @@ class LockRequests(Part):
             self.leases.await_back(hold.lease)
 
     def _hold_for(self, request: Acquire, token: int) -> Hold:
-        """The hold for a grant: a new one, or the one that the owner has already."""
+        """Return the hold for a grant, reusing the owner's existing one if the token matches."""
         place = self._places[request.key]
         hold = place.hold
         if hold is not None and hold.token != token:
             if hold.acquires:
-                self._lose(hold, errors.LEASE_RAN_OUT)  # else there would be no new grant
+                # a new token implies that the old hold ended
+                self._lose(hold, errors.LEASE_RAN_OUT)
             else:
-                self._free(hold)  # its release was done, and the answer comes after this one
+                self._free(hold)  # its release was applied, but that response is still to come
             hold = None
         if hold is None:
             assert request.lease is not None
@@ -462,8 +466,7 @@ class LockRequests(Part):
         return hold
 
     def _settle(self, request: LockRequest, error: RaftMQError | None = None) -> None:
-        """End a request with its hold, if it was granted, or with an error. Begin the owner's next
-        one."""
+        """Complete a request with its hold or with `error`, then start the owner's next one."""
         if self._by_seq.get(request.seq) is request:
             del self._by_seq[request.seq]
         self._leave_lease(request)
@@ -489,7 +492,7 @@ class LockRequests(Part):
             self.leases.left(request.lease)
 
     def _lease_ended(self, request: LockRequest) -> None:
-        """The lease has ended, and with it this wait or grant. Try again if there is time left."""
+        """Handle a request whose lease ended: retry an acquisition, or fail a conversion."""
         if isinstance(request, Convert):
             self._lose(request.hold, errors.LEASE_RAN_OUT)
             if request.stage is not Stage.SETTLED:
@@ -514,7 +517,7 @@ class LockRequests(Part):
 
         def ended(value: Any) -> None:
             if request.stage is not Stage.WAITING or request.seq != sent:
-                return  # news of it has come in the meantime
+                return  # a notification has resolved it in the meantime
             outcome, token, _, cycle = value
             if outcome == LockOutcome.GRANTED:
                 self._handle_outcome(request, outcome, token, cycle)
@@ -526,7 +529,7 @@ class LockRequests(Part):
         self._sender.send(lambda seq: CancelLock(seq, domain, sent), ended, lambda _: ended(gone))
 
     def _give_back(self, request: LockRequest) -> None:
-        """Undo a grant that nobody wants any more, before the owner's next request."""
+        """Roll back the grant of an abandoned request, ahead of the owner's next request."""
         hold = request.hold
         if isinstance(request, Acquire):
             if hold is not None:
@@ -538,7 +541,7 @@ class LockRequests(Part):
                 self._begin_next(place)
 
     def _lose(self, hold: Hold, reason: str) -> None:
-        """The owner has lost a hold without releasing it."""
+        """Mark a hold as lost, notify its listeners and fail any waiting conversion."""
         if hold.lost or hold.over:
             return
         hold.lost = reason
@@ -562,7 +565,7 @@ class LockRequests(Part):
 
 
 def _end_of(hold: Hold) -> RaftMQError | None:
-    """The error for a request about a hold that has ended; None: it has not."""
+    """Return the error for using a lost or released hold, or None if it is still active."""
     if hold.lost:
         return errors.lost(hold)
     return errors.not_holder(hold.key) if hold.over else None

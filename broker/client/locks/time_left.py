@@ -1,4 +1,4 @@
-"""`TimeLeft`: the time that a caller still waits for a lock."""
+"""`TimeLeft`, the deadline of a caller that is waiting for a lock."""
 
 from __future__ import annotations
 
@@ -11,23 +11,27 @@ from broker.errors import LockTimeout
 
 
 class TimeLeft:
-    """The time that a caller still waits."""
+    """The deadline for a lock request, on both the monotonic clock and the lease clock."""
 
     __slots__ = ("_ends", "ends_ms", "seconds", "tries")
 
     def __init__(self, seconds: float | None, answer_s: float) -> None:
-        """seconds: the caller's `wait`; None: no limit; 0: do not wait for the lock. answer_s:
-        seconds to wait for the cluster's answer in the last case."""
+        """Start the countdown.
+
+        Args:
+            seconds: The caller's `wait`. None means no limit, and 0 a non-blocking attempt.
+            answer_s: Seconds to wait for the cluster's response to a non-blocking attempt.
+        """
         self.tries = seconds == 0
         self.seconds = answer_s if self.tries else seconds
         self._ends = None if self.seconds is None else time.monotonic() + self.seconds
         self.ends_ms = None if self.seconds is None else lease_clock() + int(self.seconds * 1000)
 
     def left(self) -> float | None:
-        """The seconds that are left; None: no limit."""
+        """Return the remaining seconds, or None if there is no limit."""
         return None if self._ends is None else max(0.0, self._ends - time.monotonic())
 
     def timed_out(self, request: LockCall) -> LockTimeout:
-        """The error for a request that was not granted in time."""
+        """Return the error for a request that was not granted in time."""
         unanswered = request.stage is not Stage.WAITING
         return timed_out(request, self.seconds or 0.0, unanswered=unanswered)
