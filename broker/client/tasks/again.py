@@ -1,11 +1,12 @@
-"""Runs failed tasks again from the history, each failed run at most once.
+"""Retries failed tasks from the task history, at most once per failed run.
 
-    choose   the history, the queues and the results say which runs still need it
-    send     claim the run for one queue --> publish --> note that it is sent --> drop dead letters
+    choose   check the history, queues and results for the runs that still need a retry
+    send     claim a target queue --> publish --> record a `Note` --> remove dead letters
 
-The new id follows from the failed run, and is also the message's deduplication id. So two callers
-at the same time make one message, and so does a caller that died before its note and tries again.
-Claims and notes are in the result store. Whoever writes the note first counts the run as sent.
+The new task id is derived from the failed run and doubles as the message's deduplication id.
+Concurrent callers therefore produce a single message, as does a caller that crashes before
+recording the note and then tries again. Claims and notes are kept in the result store. The caller
+that writes the note first counts the run as sent.
 """
 
 from __future__ import annotations
@@ -36,35 +37,35 @@ if TYPE_CHECKING:
     from broker.client.client import Client
 
 RUNS_MAX: Final = 200_000
-"""Most failed runs in one selection."""
+"""Maximum number of failed runs in one selection."""
 BATCH: Final = 200
 SEARCH_US: Final = 4000
 PASS_US: Final = 0.007
 READ_US: Final = 15
-"""About what a search costs: to begin it, to pass over a run, and to read one."""
+"""Approximate costs of a history search: starting it, skipping a run and reading a run."""
 CLAIM_KEY: Final = "raftmq-again-queue-"
 SENT_KEY: Final = "raftmq-again-sent-"
-"""Before `FailedRun.new_id`: the keys of the claimed queue, and of a `Note`."""
+"""Result store key prefixes, followed by `FailedRun.new_id`, for the queue claim and the `Note`."""
 
 _ENDS: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
-"""The states after which a task does not go on."""
+"""The final states of a task."""
 
 T = TypeVar("T")
 Say = Callable[[str], object]
 
 
 class Verdict(Enum):
-    """What becomes of a failed run."""
+    """The outcome of trying to retry a failed run."""
 
     SENT = "sent"
-    ALREADY = "already"  #: it was sent again before, or its id has ended again or is in a queue
-    SUCCEEDED = "succeeded"  #: a task with its id has succeeded
+    ALREADY = "already"  #: already retried, or the same id has a later run or is queued
+    SUCCEEDED = "succeeded"  #: a task with the same id has succeeded
     WITHOUT_MESSAGE = "without_message"
     WITHOUT_QUEUE = "without_queue"
 
 
 class FailedRun(NamedTuple):
-    """What counts of a failed run, without its large parts."""
+    """The fields of a failed run that are needed to decide on a retry."""
 
     task_id: str
     task: str
@@ -73,11 +74,11 @@ class FailedRun(NamedTuple):
     new_id: str
     is_lost: bool
     has_message: bool
-    long_id: str = ""  #: the id in its message, if the history has shortened it to `task_id`
+    long_id: str = ""  #: the full task id, if the history truncated it to `task_id`
 
     @classmethod
     def of(cls, run: TaskRun, *, has_message: bool, content: Content | None = None) -> FailedRun:
-        """content: the run's message, if it is known."""
+        """Build a `FailedRun` from a history entry and, if available, its message `content`."""
         id = None if content is None else content.headers["id"]
         long_id = id if isinstance(id, str) and id != run.task_id else ""
         new_id, is_lost = id_after(run), run.state == "lost"
@@ -87,16 +88,16 @@ class FailedRun(NamedTuple):
 
     @property
     def full_id(self) -> str:
-        """The id by which queues and the result store know the task."""
+        """The untruncated task id, as used by queues and the result store."""
         return self.long_id or self.task_id
 
 
 @dataclass(slots=True)
 class Selection:
-    """Failed runs, and what becomes of each."""
+    """A set of failed runs with the verdict for each."""
 
-    wanted: TaskFilter  #: it selects none that failed later
-    verdicts: dict[FailedRun, Verdict] = field(default_factory=dict)  #: the newest first
+    wanted: TaskFilter  #: bounded so that it excludes later failures
+    verdicts: dict[FailedRun, Verdict] = field(default_factory=dict)  #: newest first
     letters: dict[str, list[Found]] = field(default_factory=dict)  #: dead letters, by task id
 
     def runs(self, verdict: Verdict) -> list[FailedRun]:
@@ -108,7 +109,7 @@ class Selection:
 
 
 class NewMessage(NamedTuple):
-    """A failed run with the message for its new task."""
+    """A failed run and the message that will retry it."""
 
     run: FailedRun
     content: Content
@@ -116,9 +117,9 @@ class NewMessage(NamedTuple):
 
 
 class Note(msgspec.Struct, frozen=True):
-    """Says that a failed run was sent again."""
+    """Record in the result store that a failed run has been retried."""
 
-    task_id: str  #: of the new task
+    task_id: str  #: id of the new task
     queue: str
 
 
@@ -127,10 +128,18 @@ def _quiet(text: str) -> None:
 
 
 def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> dict[str, int]:
-    """Run the failed tasks again that meet a filter, each failed run at most once.
+    """Retry the failed tasks that match a filter, at most once per failed run.
 
-    Return how many runs are `sent`, `already`, `succeeded`, `without_message` and `without_queue`.
-    dry_run: only count. After an error, the same call sends the rest.
+    This is idempotent: after an error, repeat the call to send the remaining tasks.
+
+    Args:
+        client: The client to use.
+        wanted: Selects the failed runs.
+        dry_run: Count the runs without sending anything.
+
+    Returns:
+        The number of runs for each outcome: `sent`, `already`, `succeeded`, `without_message`
+        and `without_queue`.
     """
     chosen = choose(client, wanted)
     if not dry_run:
@@ -138,13 +147,13 @@ def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> d
     return chosen.counts()
 
 
-# --- which runs ---------------------------------------------------------------------------
+# --- selecting runs -----------------------------------------------------------------------
 
 
 def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
-    """Return what `send` would do with the failed runs that meet a filter. Nothing changes.
+    """Return the failed runs that match a filter and their verdicts, without sending anything.
 
-    say: gets a text after each step.
+    `say` is called with a progress message after each step.
     """
     wanted = replace(wanted, states=wanted.states or FAILED)
     if not set(wanted.states) <= set(FAILED):
@@ -167,9 +176,12 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
 def judged(
     client: Client, chosen: Selection, runs: Sequence[FailedRun], say: Say = _quiet, queue: str = ""
 ) -> Selection:
-    """Return the selection with these runs in it. queue: for all of them; "": each has its own."""
+    """Assign a verdict to each run, store the verdicts in `chosen` and return it.
+
+    `queue` is the target for all runs, or "" to use each run's original queue.
+    """
     verdicts = chosen.verdicts = dict.fromkeys(runs, Verdict.SENT)
-    # The queues come before the history: a task that leaves its queue meanwhile is in the history.
+    # Check the queues before the history, so that a task that finishes in between is not missed.
     for at, some in enumerate(_batches(verdicts)):
         say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
         notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
@@ -204,7 +216,7 @@ class _StoredState(msgspec.Struct):
 
 
 def _successful(client: Client, task_ids: Iterable[str]) -> set[str]:
-    """Return the tasks whose stored result is a success. An id too long for a key has none."""
+    """Return the ids whose stored result is a success, skipping ids too long to be a key."""
     ids = [id for id in task_ids if len((RESULT_KEY + id).encode()) <= KEY_BYTES_MAX]
     results = client.results.get_many(RESULT_KEY + id for id in ids)
     return {id for id, result in zip(ids, results, strict=True) if _is_success(result)}
@@ -220,8 +232,11 @@ def _is_success(result: bytes | None) -> bool:
 def _dead_letters(
     client: Client, runs: Iterable[FailedRun], places: Mapping[str, list[Found]]
 ) -> set[Found]:
-    """Return those messages of failed tasks that no worker gets by itself: parked ones, and those
-    that died into another queue without consumers and stay there. places: by task id."""
+    """Return the dead letters of failed runs that will not reach a worker on their own.
+
+    These are parked messages, and messages that were dead-lettered to a queue that has no consumers
+    and will not forward them. `places` maps task ids to message locations.
+    """
     letters: set[Found] = set()
     elsewhere: dict[str, dict[int, Found]] = {}
     for run in runs:
@@ -242,7 +257,7 @@ def _dead_letters(
 
 
 def _passes_on(client: Client, queue: str) -> bool:
-    """Whether a queue sends expired messages on, as one does in which tasks wait for a retry."""
+    """Return whether a queue dead-letters its expired messages, as a retry delay queue does."""
     return any(
         (each["vhost"], each["name"]) == (client.address.vhost, queue)
         and "dead-letter-exchange" in each["settings"]
@@ -255,7 +270,7 @@ def has_queue(client: Client, queue: str) -> bool:
         client.declare_queue(queue, passive=True)
     except NotFound:
         return False
-    except ResourceLocked:  # it belongs to another session
+    except ResourceLocked:  # it exists, but is exclusive to another session
         pass
     return True
 
@@ -263,7 +278,7 @@ def has_queue(client: Client, queue: str) -> bool:
 def _later_ends(
     client: Client, runs: Sequence[FailedRun], say: Say
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Return when the old and new ids of these runs have ended last, and succeeded last."""
+    """Return the latest finish time and latest success time of these runs' old and new ids."""
     last: dict[str, int] = {}
     succeeded: dict[str, int] = {}
     ids = {id for run in runs for id in (run.task_id, run.new_id)}
@@ -277,8 +292,11 @@ def _later_ends(
 
 
 def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[TaskFilter]:
-    """Yield filters that find all later ends of these runs, whichever is cheaper: one for each id,
-    which passes over nearly all blocks, or one for each task name, which reads all its runs."""
+    """Yield history filters that find all later final runs of these tasks.
+
+    For each task name, choose the cheaper strategy: one search per id, which skips nearly all
+    blocks, or a single search that reads every run with that name.
+    """
     by_name: dict[str, list[FailedRun]] = {}
     for run in runs:
         by_name.setdefault(run.task, []).append(run)
@@ -293,7 +311,7 @@ def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[T
             continue
         for run in named:
             say(f"looking for later runs: {done:,} of {len(runs):,}")
-            # As a text, an id also finds the task's children, and so the new task.
+            # A text search for the id also matches the task's children, including its retry.
             yield replace(whole, since_ms=run.ended_ms, text=run.task_id)
             done += 1
 
@@ -302,8 +320,11 @@ def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[T
 
 
 def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
-    """Send the runs whose verdict is `SENT`, the newest first, and correct the verdicts of those
-    that somebody else has sent meanwhile. After an error, choose and send again for the rest."""
+    """Retry the runs whose verdict is `SENT`, newest first.
+
+    Verdicts are updated for runs that another caller has retried in the meantime. After an error,
+    call `choose` and `send` again to process the rest.
+    """
     left = {run.new_id: run for run in chosen.runs(Verdict.SENT)}
     total = len(left)
     if total:
@@ -323,12 +344,12 @@ def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
             rest = "some tasks may be sent by now, and the same filters send only the rest"
             raise type(error)(f"{error}; {rest}", error.code) from error
         say(f"sent {total - len(left):,} of {total:,} tasks")
-    # The history has dropped them meanwhile.
+    # The remaining runs have been dropped from the history since they were selected.
     chosen.verdicts |= dict.fromkeys(left.values(), Verdict.WITHOUT_MESSAGE)
 
 
 def announce(client: Client, wanted: TaskFilter, count: int) -> None:
-    """Let the audit log say that so many tasks are sent again. Their publishes have no record."""
+    """Record a bulk retry in the audit log, since individual publishes are not logged."""
     given = {name: value for name, value in asdict(wanted).items() if value}
     if wanted.states:
         given["states"] = ",".join(STATE_NAMES[state] for state in wanted.states)
@@ -338,7 +359,7 @@ def announce(client: Client, wanted: TaskFilter, count: int) -> None:
 def send_once(
     client: Client, chosen: Selection, messages: Sequence[NewMessage], queue: str = ""
 ) -> None:
-    """Publish the new tasks of some runs of a selection. queue: "": where each has failed."""
+    """Publish one batch of retries, to `queue` or by default to each run's original queue."""
     results = client.results
     queues = _claimed(client, {each.run.new_id: queue or each.run.queue for each in messages})
     ttl = _note_ttl(client)
@@ -375,7 +396,7 @@ def send_once(
 def _whose_letters_left(
     client: Client, chosen: Selection, runs: Sequence[FailedRun]
 ) -> set[FailedRun]:
-    """Return the runs whose dead letters have left since the choice: they may run by themselves."""
+    """Return the runs whose dead letters have moved since selection, and so may run anyway."""
     before = {
         run: set(chosen.letters[run.task_id]) for run in runs if run.task_id in chosen.letters
     }
@@ -384,8 +405,10 @@ def _whose_letters_left(
 
 
 def _claimed(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
-    """Return the queue for each new id. The first wish counts, because each queue deduplicates by
-    itself."""
+    """Claim a target queue for each new id, and return the winning claims.
+
+    The first claim wins, because deduplication works only within a single queue.
+    """
     results, queues = client.results, dict(wishes)
     claims = {
         id: results.put_nowait(CLAIM_KEY + id, queue.encode(), ttl=DAY_MS / 1000, final=True)
@@ -399,26 +422,26 @@ def _claimed(client: Client, wishes: Mapping[str, str]) -> dict[str, str]:
 
 
 def _drop(client: Client, letters: Collection[Found]) -> None:
-    """Remove the dead letters of tasks that were sent again: a redrive would run them once more."""
+    """Remove the dead letters of retried tasks, so that a redrive cannot run them again."""
     for queue in {place.queue for place in letters}:
         with suppress(NotFound):
             client.remove_messages(queue, [place.id for place in letters if place.queue == queue])
 
 
 def _note_ttl(client: Client) -> float:
-    """Return the seconds for which a note is kept: longer than its run is in the history."""
+    """Return a TTL in seconds that makes a note outlive its run in the history."""
     return (client.tasks.size().keep_ms + DAY_MS) / 1000
 
 
 def note_sent(client: Client, run: FailedRun, queue: str, new_id: str) -> None:
-    """Note that a task with an id of its own was sent in place of a failed run."""
+    """Record that a failed run was retried under a caller-chosen id, and drop its dead letters."""
     note, ttl = msgspec.json.encode(Note(new_id, queue)), _note_ttl(client)
     client.results.put(SENT_KEY + run.new_id, note, ttl=ttl, final=True, unless_final=False)
     _drop(client, _dead_letters(client, [run], client.find_tasks([run.full_id])))
 
 
 def note_of(client: Client, new_id: str) -> Note | None:
-    """Return how a failed run was sent again; None if it was not. new_id: see `id_after`."""
+    """Return the record of a run's retry, or None. `new_id` comes from `id_after`."""
     note = client.results.get(SENT_KEY + new_id)
     try:
         return None if note is None else msgspec.json.decode(note, type=Note)

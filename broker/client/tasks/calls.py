@@ -1,4 +1,4 @@
-"""`client.tasks`: the history and the numbers of tasks, the workers that went, and deploys."""
+"""`client.tasks`: task history, task statistics, lost workers and deploy markers."""
 
 from __future__ import annotations
 
@@ -20,28 +20,29 @@ from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
 ALL: Final = TaskFilter()
 PAGE_S: Final = 0.2
-"""After this time a page is returned as it is."""
+"""Default search time, in seconds, after which a partial page is returned."""
 
 OnProgress: TypeAlias = Callable[[int], object]
-"""Is called after each step of a long search, with the number of tasks still to be looked at."""
+"""Progress callback for a long search. It receives the number of runs still to be scanned."""
 
 
 class Tasks:
-    """What became of the tasks of the client's virtual host. `Client.tasks` creates it.
+    """Task history and statistics for the client's virtual host. Available as `Client.tasks`.
 
-    All methods may raise the errors that `Client` names, and `Refused` while a node runs a version
-    without a history. `timeout` is in seconds for each step; None: the client's.
+    Every method may raise the errors documented on `Client`, and `Refused` if a node's version does
+    not support task history. `timeout` is in seconds and applies to each request; None selects the
+    client's default.
     """
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
-        """call: sends an operation that has one answer, and returns the answer."""
+        """Use `call` to send a request and return its response."""
         self._send = call
 
     def _call(self, build: Build, timeout: float | None) -> Any:
         check_sendable(build(0))
         return self._send(build, timeout)
 
-    # --- the history ----------------------------------------------------------------------
+    # --- task history ---------------------------------------------------------------------
 
     def history(
         self,
@@ -53,10 +54,15 @@ class Tasks:
         within: float | None = PAGE_S,
         timeout: float | None = None,
     ) -> RunPage:
-        """A page of the runs that meet a filter, the newest first.
+        """Return a page of the runs that match a filter, newest first.
 
-        after: `next` of the page before. limit: 1 to 1,000. within: seconds after which the page is
-        returned although it is not full; None: search until it is full, or to the end.
+        Args:
+            wanted: The filter.
+            after: The `next` cursor of the previous page.
+            limit: Maximum number of runs, from 1 to 1,000.
+            tracebacks: Include the tracebacks of failed runs.
+            within: Seconds after which to return a partial page. None searches until the page is
+                full or the history is exhausted.
         """
         ends = None if within is None else time.monotonic() + within
         runs: list[TaskRun] = []
@@ -75,13 +81,14 @@ class Tasks:
         progress: OnProgress | None = None,
         timeout: float | None = None,
     ) -> Iterator[TaskRun]:
-        """All runs that meet a filter, the newest first. Tasks that end meanwhile are left out."""
+        """Iterate over all matching runs, newest first, excluding any that finish meanwhile."""
         return map(run_of, self._rows(wanted, tracebacks, False, progress, timeout))
 
     def record(self, queue: str, end: TaskEnd, *, timeout: float | None = None) -> None:
-        """Add a run that no settlement can report, such as the body of a failed chord.
+        """Record a run that has no message to settle, such as the body of a failed chord.
 
-        Raise `PreconditionFailed` while a node runs a version that cannot record it.
+        Raises:
+            PreconditionFailed: A node's version does not support this operation.
         """
         self._call(_with(wire.RecordRun, queue, encode_end(end)), timeout)
 
@@ -92,7 +99,10 @@ class Tasks:
         progress: OnProgress | None = None,
         timeout: float | None = None,
     ) -> Iterator[tuple[TaskRun, KeptMessage | None]]:
-        """The same, each with its message. Only failed tasks have one, if it is not too large."""
+        """Iterate over all matching runs, newest first, each with its stored message or None.
+
+        Messages are stored only for failed tasks, and only if they are not too large.
+        """
         rows = self._rows(wanted, False, True, progress, timeout)
         return ((run_of(row), row.end.kept) for row in rows)
 
@@ -134,13 +144,14 @@ class Tasks:
         progress: OnProgress | None = None,
         timeout: float | None = None,
     ) -> list[wire.FailureCause]:
-        """The failed runs that meet a filter, by task and cause; the most frequent first.
+        """Return the matching failed runs grouped by task and cause, most frequent first.
 
-        Without `states` in the filter, these are the failed, rejected and lost tasks.
+        If the filter has no `states`, it matches failed, rejected and lost tasks.
 
-        The 200 most frequent causes are listed. The others are summed up by task and exception
-        class, in entries with `folded` set, so the counts always add up to all failures. With more
-        than 2,000 different causes, some runs of a listed cause may be counted there too.
+        The 200 most frequent causes are listed individually. The rest are aggregated by task and
+        exception class into entries with `folded` set, so the counts always add up to the total.
+        With more than 2,000 distinct causes, some runs of a listed cause may be counted in those
+        entries instead.
         """
         causes: dict[tuple[str, str], wire.FailureCause] = {}
         after: tuple[int, ...] | None = ()
@@ -158,7 +169,7 @@ class Tasks:
         return fold_causes(causes.values())
 
     def size(self, *, timeout: float | None = None) -> wire.HistorySize:
-        """The limits of the cluster's history, and how much it has of all virtual hosts."""
+        """Return the history's retention limits and its size across all virtual hosts."""
         return msgspec.convert(self._call(wire.ShowHistory, timeout), wire.HistorySize)
 
     def keep(
@@ -168,14 +179,17 @@ class Tasks:
         bytes_max: int | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Set the limits of the cluster's history. What exceeds them is deleted within seconds.
+        """Set the retention limits of the cluster's task history.
 
-        keep_ms: for how long; 0: keep none. bytes_max: on each node, 1 MiB to 16 GiB. None leaves a
-        limit as it is. The numbers of tasks do not depend on the history.
+        Runs beyond the new limits are deleted within seconds. Task statistics are unaffected.
+
+        Args:
+            keep_ms: Retention period. 0 disables the history, and None leaves it unchanged.
+            bytes_max: Size limit per node, from 1 MiB to 16 GiB. None leaves it unchanged.
         """
         self._call(_with(wire.KeepHistory, keep_ms, bytes_max), timeout)
 
-    # --- numbers --------------------------------------------------------------------------
+    # --- statistics -----------------------------------------------------------------------
 
     def numbers(
         self,
@@ -186,11 +200,15 @@ class Tasks:
         task: str = "",
         timeout: float | None = None,
     ) -> TaskNumbers:
-        """The figures of each task name, and of each step of time.
+        """Return task statistics, broken down by task name and by time interval.
 
-        since_ms: Unix time, a week ago at most; None: an hour ago. It is rounded down to a step.
-        until_ms: no steps from this time on; 0: until now. step_ms: a multiple of 10 s within the
-        last hour, else of 5 minutes; None: the shortest. task: as in `TaskFilter`.
+        Args:
+            since_ms: Start as Unix time in ms, at most a week ago, rounded down to a multiple of
+                `step_ms`. Defaults to one hour ago.
+            until_ms: Exclusive end as Unix time in ms, or 0 for now.
+            step_ms: Interval length: a multiple of 10 s within the last hour, otherwise of 5
+                minutes. Defaults to the shortest possible.
+            task: Task name filter, as in `TaskFilter`.
         """
         now_ms = int(time.time() * 1000)
         since_ms = now_ms - SPANS_MS[FINE_MS] if since_ms is None else since_ms
@@ -201,7 +219,7 @@ class Tasks:
             why = "10 s" if is_recent else "5 minutes, for more than the last hour"
             raise InvalidArgument(f"step_ms is {step_ms}; it must be a multiple of {why}")
         slice_ms = FINE_MS if step_ms % COARSE_MS else COARSE_MS
-        # A step that begins before the oldest slice would lack some of its runs.
+        # Skip intervals that start before the oldest slice, because they would be incomplete.
         oldest_ms = now_ms - SPANS_MS[slice_ms] - slice_ms
         since_ms = max(since_ms - since_ms % step_ms, oldest_ms + -oldest_ms % step_ms)
         pages: list[bytes] = []
@@ -218,19 +236,20 @@ class Tasks:
     # --- workers and deploys --------------------------------------------------------------
 
     def gone_workers(self, *, timeout: float | None = None) -> list[wire.GoneWorker]:
-        """The workers that went in the last day, the newest first."""
+        """Return the workers that stopped or were lost in the last day, newest first."""
         return msgspec.convert(self._call(wire.ListGoneWorkers, timeout), list[wire.GoneWorker])
 
     def deploys(self, *, timeout: float | None = None) -> list[wire.Deploy]:
-        """The deploys that were marked, the newest first."""
+        """Return the deploy markers, newest first."""
         return msgspec.convert(self._call(wire.ListDeploys, timeout), list[wire.Deploy])
 
     def mark_deploy(
         self, name: str, *, note: str = "", at_ms: int = 0, timeout: float | None = None
     ) -> int:
-        """Note that a new version of the application runs, and return since when.
+        """Record a deploy marker and return its timestamp.
 
-        at_ms: Unix time; 0: now. The same name again within ten minutes is the same deploy.
+        `at_ms` is Unix time in ms, or 0 for now. Repeating a name within ten minutes refers to the
+        same deploy.
         """
         return int(self._call(_with(wire.MarkDeploy, name, note, at_ms), timeout))
 

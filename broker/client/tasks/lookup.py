@@ -1,4 +1,4 @@
-"""Collects what the cluster knows about one task, and lets `status` decide."""
+"""Gathers the cluster's evidence about a task, from which `status` derives its status."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from broker.client.client import Client
 
 MESSAGES_MAX: Final = 20
-"""Messages of one task that are read. Of further ones, only the place is known."""
+"""Maximum number of a task's messages to read. For the rest, only the location is used."""
 _PLACE_ORDER: Final = ("checked_out", "ready", "departing", "scheduled", "parked")
 
 Report = Mapping[str, Any]
 
 
 class TaskLookup:
-    """A task's status, with as much of the evidence as the user may see."""
+    """A task's status and the supporting evidence that the user is permitted to see."""
 
     def __init__(
         self,
@@ -35,16 +35,22 @@ class TaskLookup:
         read_result: Callable[[], Mapping[str, Any] | None],
         report_of: Callable[[int], Report] | None = None,
     ) -> None:
-        """Read the messages, and then the result, so that a task that finishes is not missed.
+        """Read the task's messages and then its result.
 
-        read_result: returns the task's entry in the result backend, or None.
-        report_of: returns what a session reports about itself. By default, the cluster is asked.
+        This order ensures that a task that finishes in between is not missed.
+
+        Args:
+            client: The client to use.
+            task_id: The task to look up.
+            read_result: Returns the task's entry in the result backend, or None.
+            report_of: Returns a session's self-description, given its id. By default, it is fetched
+                from the cluster.
         """
         self._client, self.task_id = client, task_id
         self._report_of = report_of or partial(_report_of, client)
         traced = client.trace_task(task_id)
         self.removed = next((each for each in traced if isinstance(each, Removed)), None)
-        """A message that has left its queue, and whose task is not finalized yet."""
+        """The task's removed message, if it is still pending finalization."""
         self.places = [each for each in traced if isinstance(each, Found)]
         self.places.sort(key=lambda place: _PLACE_ORDER.index(place.state))
         self._messages: dict[Evidence, tuple[MessageView, str]] = {}
@@ -64,23 +70,23 @@ class TaskLookup:
 
     @property
     def state(self) -> str:
-        """The status in Celery's style."""
+        """The status as a Celery-style state name."""
         stored_state = None if self.result is None else self.result["status"]
         return status.in_celery_style(self.status, stored_state)
 
     @property
     def message(self) -> MessageView | None:
-        """The message that has the status, or else the first one."""
+        """The message that determines the status, otherwise the first message, or None."""
         return self._shown_message()[0]
 
     @property
     def worker(self) -> str:
-        """The worker that holds `message`; host:pid if it does not report its name."""
+        """Name of the worker that has `message`, or its host:pid if it reports no name."""
         return self._shown_message()[1]
 
     @property
     def needs_history(self) -> bool:
-        """False if the task waits or runs for the first time, so that a search would be futile."""
+        """Whether the history is worth searching. False for a task on its first attempt."""
         message = self.message
         if message is None or len(self._evidence) > 1 + (self.status is Status.RUNNING):
             return True
@@ -89,7 +95,7 @@ class TaskLookup:
         return message.deliveries > (message.holder is not None)
 
     def read_history(self, progress: Callable[[int], object] = lambda left: None) -> TaskLookup:
-        """Complete the evidence, and return this object. progress: see `past_of`."""
+        """Add evidence from the task history and return self. See `past_of` for `progress`."""
         if not self.needs_history:
             return self
         self.past = past = past_of(self._client, self.task_id, progress)
@@ -97,7 +103,8 @@ class TaskLookup:
         places = [(place.queue, place.id) for place in self.places]
         if self.status is Status.LOST or (past.last is not None and past.last.state == "lost"):
             self.lost_with = lost_with(self._client, places, self.task_id)
-        elif places and not self._messages:  # a user who may not read them can see lost workers
+        # the user cannot read messages but can list lost workers
+        elif places and not self._messages:
             self.lost_with = lost_with(self._client, places)
             if self.lost_with is not None:
                 self._evidence[: len(places)] = [Evidence(Source.MESSAGE, Status.LOST)]
@@ -109,7 +116,7 @@ class TaskLookup:
 
     def _read(self, place: Found) -> Evidence:
         message = None
-        with suppress(Refused):  # the user may not see messages, or the queue is gone
+        with suppress(Refused):  # the user lacks permission, or the queue was deleted
             message = self._client.message(place.queue, place.id, preview=0)
         if message is None:
             return status.of_place(place.queue, place.state)
@@ -125,7 +132,10 @@ class TaskLookup:
 
 
 def started_tasks(report: Report) -> dict[str, int]:
-    """Return when the tasks in a worker's report started, by id. Any client can send a report."""
+    """Return the start time of each task in a worker's report, by task id.
+
+    Any client can send a report, so a malformed one yields an empty dict.
+    """
     with suppress(TypeError, ValueError, OverflowError):
         return {str(id): int(started_ms) for id, _, started_ms in report.get("tasks", ())}
     return {}

@@ -1,13 +1,14 @@
-"""Makes the message with which a failed task runs again, from the one with which it failed.
+"""Builds the message that retries a failed task from its original message.
 
-    stays   name, arguments, time limits, priority, key and other headers; chain and callbacks
-    new     the id; the failed task is its parent; it has all its retries
-    goes    ETA, expiry, deduplication id, its part in a group or chord
+    kept      name, arguments, time limits, priority, fairness key, other headers, chain, callbacks
+    changed   a new id, the failed task as the parent, and a retry count of 0
+    removed   ETA, expiry, deduplication id, membership in a group or chord
 
-Other result backends would count a second part, so the new task is not part of the chord. It only
-names the part that it replaces, and RaftMQ's backend repairs the chord with that.
+The new task does not join the original chord, because other result backends would count it as an
+extra part. Instead, a header names the part that it replaces, which RaftMQ's backend uses to repair
+the chord.
 
-Only a body in JSON is read, and its arguments keep their values. Nothing is ever unpickled.
+Only JSON bodies are parsed, and argument values are preserved exactly. Nothing is ever unpickled.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from broker.wire.task_ends import KeptMessage
 from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
 
 _IDS: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
-"""The namespace of the new ids. With another one, tasks that ran again would run once more."""
+"""UUID namespace for retry ids. Changing it would let retried tasks be retried a second time."""
 REPAIRS_PART: Final = "raftmq_repairs_part"
-"""A header with the ids of a chord's group and its failed part. A chain's last task has it."""
+"""Header with the chord's group id and the failed part's id. In a chain, the last task has it."""
 _SPENT: Final = (DEATHS, "x-deduplication-", "x-first-death-", "x-last-death-")
-"""Beginnings of the headers that concern only the old message."""
+"""Prefixes of the headers that apply only to the original message."""
 _OF_CHORD: Final = ("chord", "group_id", "group_index")
 _PART_IDS: Final = ("group_id", "task_id")
 _NULL: Final = Raw(b"null")
@@ -41,12 +42,12 @@ _decode_object = msgspec.json.Decoder(_Object).decode
 
 
 def id_after(run: TaskRun) -> str:
-    """Return the id with which a failed run is sent again. It is the same for all who ask."""
+    """Return the deterministic task id for the retry of a failed run."""
     return str(uuid5(_IDS, f"{run.ended_ms} {run.task_id}"))
 
 
 def content_in(kept: KeptMessage | None) -> Content | None:
-    """Return a kept message; None if there is none, or if it is not of Celery's protocol 2."""
+    """Decode a stored message. Return None if it is missing or not in Celery's protocol 2."""
     try:
         content = None if kept is None else decode_content(kept.payload)
     except ProtocolError:
@@ -55,7 +56,7 @@ def content_in(kept: KeptMessage | None) -> Content | None:
 
 
 def renewed(old: Content, new_id: str) -> Content:
-    """Return the message of a new task like the old one."""
+    """Return a copy of a task message, reset to run as a new task with the id `new_id`."""
     headers = {name: value for name, value in old.headers.items() if not name.startswith(_SPENT)}
     headers |= {
         "id": new_id,
@@ -64,7 +65,7 @@ def renewed(old: Content, new_id: str) -> Content:
         "retries": 0,
         "eta": None,
         "expires": None,
-        "group": None,  # without it, no result backend counts the task for a chord
+        "group": None,  # keeps result backends from counting the task toward a chord
         "group_index": None,
     }
     if old.headers.get("group") is not None:
@@ -76,7 +77,7 @@ def renewed(old: Content, new_id: str) -> Content:
 
 
 def _without_chord(body: bytes) -> bytes:
-    """Return a body in which neither the task nor the last one of its chain is part of a chord."""
+    """Return the body with the task, and the last task of its chain, detached from any chord."""
     try:
         args, kwargs, links = _decode_body(body)
         chain = _decode_chain(links.get("chain", _NULL))
@@ -99,19 +100,22 @@ def _naming_the_part(kept: _Object, options: _Object) -> dict[str, Any]:
 
 
 def _decoded_without_chord(body: bytes) -> bytes:
-    """Like `_without_chord`, for nested workflows, and for a lone surrogate or NaN, which msgspec
-    cannot skip."""
+    """Detach a body from its chord by fully decoding it.
+
+    This is the slow path of `_without_chord`, for nested workflows and for JSON with a lone
+    surrogate or NaN, which msgspec cannot skip over.
+    """
     try:
         args, kwargs, links = decode_task_json(body, tuple[Any, Any, dict[str, Any]], exact=True)
         for link in msgspec.convert(links.get("chain"), list[Any] | None) or ():
             _detach(link)
         return encode_task_json((args, kwargs, {**links, "chord": None}))
-    except UNREADABLE:  # it may be compressed
+    except UNREADABLE:  # the body may be compressed
         return body
 
 
 def _detach(signature: Any) -> None:
-    """Make a signature, and the tasks that finish it, repair their chord instead of joining it."""
+    """Rewrite a signature and its final tasks to repair their chord instead of joining it."""
     match signature:
         case {"subtask_type": "chord", "kwargs": {"body": body}}:
             inner = [body]

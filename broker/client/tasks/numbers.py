@@ -1,4 +1,4 @@
-"""Adds up the slices of all shards: the figures of each task name, and of each step of time."""
+"""Aggregates the time slices from all shards into statistics by task name and interval."""
 
 from __future__ import annotations
 
@@ -12,30 +12,34 @@ from broker.wire.task_ends import STATE_NAMES
 from broker.wire.tasks import is_named
 
 TASK_STEPS_MAX: Final = 200_000
-"""Entries in the `steps` of all task names together. Names with more runs get theirs first."""
+"""Maximum total `steps` entries across all task names. The busiest names take priority."""
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
-    """What ended in some time. Counts are exact, and medians to an eighth; null: nothing ran."""
+    """Statistics for the runs that finished in a period.
 
-    runs: int  #: in any state
-    failed: int  #: for good: failure, rejected and lost
-    states: dict[str, int]  #: runs by their state, without those that had none
+    Counts are exact, and percentiles are accurate to within 12.5%. A duration is null if no task
+    ran.
+    """
+
+    runs: int  #: number of runs in any state
+    failed: int  #: final failures: the states failure, rejected and lost
+    states: dict[str, int]  #: number of runs by state, omitting states with none
     ran_median_s: float | None
     ran_p95_s: float | None
-    ran_total_s: float  #: for so long they kept slots of workers busy
+    ran_total_s: float  #: total time for which the runs occupied worker slots
     waited_median_s: float | None
     waited_p95_s: float | None
 
 
 class StepFigures(Figures, frozen=True, kw_only=True):
-    """The figures of one step of time."""
+    """Task statistics for one time interval."""
 
-    at_ms: int  #: its beginning
+    at_ms: int  #: start of the interval
 
 
 class LastFailure(msgspec.Struct, frozen=True, kw_only=True):
-    """The run of a task name that failed last."""
+    """The most recent failed run for a task name."""
 
     at_ms: int
     task_id: str
@@ -44,32 +48,32 @@ class LastFailure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskFigures(Figures, frozen=True, kw_only=True):
-    """The figures of one task name."""
+    """Statistics for one task name."""
 
     task: str
     last_failure: LastFailure | None
-    steps: list[tuple[int, int, int]]  #: (beginning, runs, failed) of each step with a run
+    steps: list[tuple[int, int, int]]  #: (start, runs, failed) for each interval with runs
 
 
 class TaskNumbers(msgspec.Struct, frozen=True, kw_only=True):
-    """The tasks that ended from `since_ms` until now.
+    """Statistics for the tasks that finished between `since_ms` and now.
 
-    Steps begin at multiples of `step_ms`, so only the last one still changes.
+    Intervals start at multiples of `step_ms`, so only the last one can still change.
     """
 
     since_ms: int
-    now_ms: int  #: by the cluster's clock
+    now_ms: int  #: current time on the cluster's clock
     step_ms: int
     total: Figures
-    tasks: list[TaskFigures]  #: the one with the most runs first
-    steps: list[StepFigures]  #: of all these tasks, the oldest first; none if nothing ended in it
-    tasks_without_steps: int = 0  #: names whose `steps` are empty, because there are too many
+    tasks: list[TaskFigures]  #: sorted by number of runs, descending
+    steps: list[StepFigures]  #: totals per interval, oldest first; empty ones are omitted
+    tasks_without_steps: int = 0  #: number of task names whose `steps` were dropped for size
 
 
 def numbers_of(
     pages: Iterable[bytes], *, since_ms: int, until_ms: int, now_ms: int, step_ms: int, task: str
 ) -> TaskNumbers:
-    """Return the figures in these pages. task: only the names that fit, as in `TaskFilter`."""
+    """Aggregate pages of time slices. `task` filters by name, as in `TaskFilter`."""
     names: dict[str, TaskCounts] = {}
     steps: dict[int, TaskCounts] = {}
     lines: dict[str, dict[int, tuple[int, int]]] = {}

@@ -1,4 +1,4 @@
-"""What the history and the list of gone workers know of one task."""
+"""Looks up a task in the task history and in the records of lost workers."""
 
 from __future__ import annotations
 
@@ -17,21 +17,24 @@ if TYPE_CHECKING:
     from broker.client.client import Client
 
 RUNS_MAX: Final = 100
-"""Most runs of one task that are looked up."""
+"""Maximum number of runs to fetch for one task."""
 _FAILED: Final = tuple(STATE_NAMES[state] for state in FAILED)
 _NO_ENDS: Final = ("retry", CRASHED, "merged")
 
 
 class Past(NamedTuple):
-    """The ended runs of a task, and what followed."""
+    """A task's finished runs, and its manual retry if there was one."""
 
-    runs: Sequence[TaskRun] = ()  #: the newest first
-    again_id: str = ""  #: the task that was sent in place of its last run
+    runs: Sequence[TaskRun] = ()  #: newest first
+    again_id: str = ""  #: id of the task that was sent to retry the last run
 
     @property
     def end(self) -> TaskRun | None:
-        """The newest run that has ended the task. Two workers may report in any order, so a retry
-        can be newer than the end that followed it."""
+        """The newest run that reached a final state, or None.
+
+        Workers can report out of order, so a retry may be recorded after the final run that
+        followed it.
+        """
         return next((run for run in self.runs if run.state not in _NO_ENDS), None)
 
     @property
@@ -46,8 +49,11 @@ def has_failed(run: TaskRun | None) -> bool:
 def past_of(
     client: Client, task_id: str, progress: Callable[[int], object] = lambda left: None
 ) -> Past:
-    """Return the runs of a task, back to its first attempt; none if the user may not see them, or
-    if the cluster has no history. progress: gets the number of runs still to be looked at."""
+    """Return a task's runs, back to its first attempt.
+
+    The result is empty if the user lacks permission or the cluster has no history. `progress` is
+    called with the number of runs still to be scanned.
+    """
     wanted, after = TaskFilter(task_id=task_id), None
     runs: list[TaskRun] = []
     with suppress(Refused):
@@ -70,9 +76,10 @@ def past_of(
 def lost_with(
     client: Client, places: Collection[tuple[str, int]] = (), task_id: str | None = None
 ) -> GoneWorker | None:
-    """Return the worker with which a task was lost, if that was in the last day.
+    """Return the worker whose loss in the last day interrupted a task, or None.
 
-    places: queue and id of its messages. task_id: is known once another worker has ended it.
+    The task is matched by `places`, the (queue, id) pairs of its messages, or by `task_id`, which
+    is recorded once another worker has finalized the task.
     """
     with suppress(Refused):
         for worker in client.tasks.gone_workers():

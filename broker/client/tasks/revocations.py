@@ -1,4 +1,4 @@
-"""The part of a worker's session that hears which tasks were revoked while workers held them."""
+"""Session component that notifies a worker when its in-flight tasks are revoked."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from broker.wire.tasks import TasksRevoked
 
 
 class Revocations(Part):
-    """Passes the keys of revoked tasks on at once, whatever the application does meanwhile."""
+    """Passes revoked task keys to a callback immediately, even if the application is busy."""
 
     def __init__(self) -> None:
         self.on_revoked: Callable[[tuple[int, ...]], None] = lambda keys: None
-        """Is called in the session's thread, and must neither wait nor raise."""
+        """Callback that runs on the I/O thread. It must not block or raise."""
 
     def takers(self) -> Takers:
         return {TasksRevoked: lambda news: self.on_revoked(news.keys)}

@@ -1,4 +1,4 @@
-"""A row of the history as programs and people get it."""
+"""The public representation of task history entries."""
 
 from __future__ import annotations
 
@@ -9,40 +9,43 @@ from broker.wire.tasks import EndedTask
 
 
 class TaskRun(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of a task. Times are Unix time in ms; null: it did not run, or nobody knows."""
+    """One execution of a task.
+
+    Timestamps are Unix time in ms. A time is null if the task did not run or the value is unknown.
+    """
 
     task_id: str
-    task: str  #: its name
+    task: str  #: task name
     state: str  #: success, failure, retry, crashed, rejected, revoked, lost, ignored, merged
-    arguments: str  #: as Celery's `argsrepr` and `kwargsrepr` give them
+    arguments: str  #: from Celery's `argsrepr` and `kwargsrepr`
     queue: str
-    worker: str  #: that ran it, or with which it was lost; "": none
+    worker: str  #: the worker that ran the task or was lost with it, or ""
     sent_ms: int | None
     begun_ms: int | None
     ended_ms: int
-    waited_s: float | None  #: from its publish, or its ETA, until it began
+    waited_s: float | None  #: time from publish, or from the ETA, to the start
     ran_s: float | None
-    retries: int  #: before this run
-    parent_id: str  #: the task that sent it
-    root_id: str  #: the first task of its workflow
+    retries: int  #: number of retries before this run
+    parent_id: str  #: id of the task that sent this one
+    root_id: str  #: id of the first task in the workflow
     group_id: str
-    key: str  #: its header `x-key`
-    error: str  #: the name of the exception's class
-    message: str  #: of the error, or why it ended without running
-    traceback: str  #: of a failed task, if it was asked for
-    can_run_again: bool  #: the history has its message
+    key: str  #: fairness key, from the `x-key` header
+    error: str  #: exception class name
+    message: str  #: exception message, or the reason that the task did not run
+    traceback: str  #: traceback of a failed task, if requested
+    can_run_again: bool  #: the message is stored, so the task can be retried
 
 
 class RunPage(msgspec.Struct, frozen=True, kw_only=True):
-    """Some runs, the newest first. A page may be short or empty although there is a next one."""
+    """One page of runs, newest first. A page can be short or empty without being the last."""
 
     runs: list[TaskRun]
-    next: tuple[int, ...] | None  #: send it as `after` for the next page; null: there is none
-    left: int = 0  #: ended tasks that the search has not looked at yet
+    next: tuple[int, ...] | None  #: pass as `after` to get the next page; null on the last page
+    left: int = 0  #: number of runs not yet scanned
 
 
 def run_of(row: EndedTask) -> TaskRun:
-    """Return a row for programs and people."""
+    """Convert a wire-format history entry to a `TaskRun`."""
     end = row.end
     has_run = end.ran_us >= 0
     return TaskRun(

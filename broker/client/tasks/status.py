@@ -1,14 +1,14 @@
-"""Decides the status of a task. Every interface shows this status, in its own spelling.
+"""Derives the status of a task. All interfaces show this status, each with its own names.
 
     SCHEDULED --due--> QUEUED --delivered--> RESERVED --started--> RUNNING --> SUCCEEDED
         |               |  ^                    |                   |  |       FAILED
         |               |  '---- RETRYING, CRASHED <----------------'  '-----> REJECTED
         |               |                       |                              IGNORED
         '---------------+-----------------------+--> REVOKED, MERGED           LOST
-                        '--> DEAD, until an operator sends it back             REVOKED
+                        '--> DEAD, until an operator redrives it               REVOKED
 
-There are three kinds of evidence: the task's messages, its stored result, and its runs in the
-history. Any of them can be missing, and any can be left over from an earlier use of the task id.
+There are three kinds of evidence: the task's messages, its stored result and its runs in the
+history. Any of them may be missing, or left over from an earlier use of the same task id.
 """
 
 from __future__ import annotations
@@ -23,51 +23,51 @@ from broker.wire.queues import FAILED_TASKS, Ending, MessageView
 
 
 class Status(Enum):
-    """The values are the spelling of the history and the timeline."""
+    """The status of a task. The values are the names used in the history and the timeline."""
 
     RUNNING = "running"
-    RESERVED = "held"  #: a worker has it, and is not known to have started it
+    RESERVED = "held"  #: delivered to a worker, but not known to have started
     QUEUED = "waiting"
     SCHEDULED = "scheduled"
     DEAD = "dead"  #: a dead letter
-    RETRYING = "retry"  #: its last run has asked for another one, whose message was not found
-    CRASHED = "crashed"  #: the same, because the process of its last run died
+    RETRYING = "retry"  #: the last run requested a retry, whose message was not found
+    CRASHED = "crashed"  #: like RETRYING, but because the last run's process crashed
     SUCCEEDED = "success"
     FAILED = "failure"
-    REJECTED = "rejected"  #: it raised `Reject`, or its worker does not know it or cannot read it
-    LOST = "lost"  #: with its process or worker
-    REVOKED = "revoked"  #: also if it expired, or was purged, deleted or dropped
+    REJECTED = "rejected"  #: raised `Reject`, or the worker cannot find or decode the task
+    LOST = "lost"  #: its process or worker was lost
+    REVOKED = "revoked"  #: also covers expired, purged, deleted and dropped tasks
     IGNORED = "ignored"
-    MERGED = "merged"  #: deduplication has merged it into another call
+    MERGED = "merged"  #: deduplicated into another call
     UNKNOWN = "unknown"
 
 
 class Source(Enum):
     MESSAGE = "message"
-    COPY = "copy"  #: a dead letter in another queue, which is a copy of a message that is gone
+    COPY = "copy"  #: a dead-letter copy in another queue; the original message is gone
     RESULT = "result"
     RUN = "run"
 
 
 class Evidence(NamedTuple):
-    """One sign of a task. Times are Unix time in ms."""
+    """One observation of a task's status. Times are Unix time in ms."""
 
     source: Source
     status: Status
-    sent_ms: int = 0  #: of the message that it is about; of a result, the latest possible time
-    at_ms: int = 0  #: when the message was seen, or when the run ended
-    message_id: int = 0  #: of the message that it is about; 0: unknown
+    sent_ms: int = 0  #: publish time of the related message; for a result, an upper bound
+    at_ms: int = 0  #: when the message was observed, or when the run finished
+    message_id: int = 0  #: id of the related message, or 0 if unknown
     is_unsent: bool = False  #: a run that had no message
 
 
 NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
 RUN_FIELD: Final = "raftmq_run"
-"""In a result of RaftMQ's backend: publish time and id of the run's message, and its retries."""
+"""Field in RaftMQ backend results with the message's publish time, id and retry count."""
 UNSENT_FIELD: Final = "raftmq_unsent"
-"""In such a result: true if the task was never sent, and has the state of an earlier task."""
+"""Result field that is true if the task was never sent and inherited an earlier task's state."""
 
 SLACK_MS: Final = 2000
-"""Nodes know when a message was published only to about a second, and workers' clocks differ."""
+"""Tolerance for comparing times. Publish times have about 1 s resolution, and clocks drift."""
 
 _ORDER: Final = tuple(Status)
 _UNFINISHED: Final = (Status.RUNNING, Status.RETRYING, Status.CRASHED, Status.UNKNOWN)
@@ -75,11 +75,14 @@ _NEVER: Final = 1 << 62
 
 
 def decide(evidence: Iterable[Evidence]) -> Evidence:
-    """Return the evidence that has the task's status. Read messages first, the history last."""
+    """Return the piece of evidence that determines the task's status.
+
+    The caller must read the messages first and the history last.
+    """
     found: dict[Source, list[Evidence]] = {source: [] for source in Source}
     for each in evidence:
         found[each.source].append(each)
-    # A retry can finish before the run that sent it is recorded, so the publish time counts first.
+    # Sort by publish time first, because a retry can finish before its predecessor is recorded.
     runs = sorted(found[Source.RUN], key=lambda run: (run.sent_ms, run.at_ms))
     runs = [run for run in runs if not _is_repaired(run, runs)]
     last_run = runs[-1] if runs else None
@@ -104,20 +107,23 @@ def _is_final(evidence: Evidence) -> bool:
 
 
 def _is_repaired(run: Evidence, runs: list[Evidence]) -> bool:
-    """Whether a failed chord's body has run since. Publish times are too inexact to show that, and
-    an ignored run may be that of the task that the chord replaced."""
+    """Return whether `run` is a failed chord's body that has since run after a repair.
+
+    Publish times are too coarse to show this. Ignored runs do not count, because they may belong to
+    the task that the chord replaced.
+    """
     return run.is_unsent and any(
         each.at_ms > run.at_ms and each.status is not Status.IGNORED for each in runs
     )
 
 
 def _precedes(result: Evidence, run: Evidence) -> bool:
-    """Whether a result is left over from a call before the one that has this run."""
+    """Return whether a result is left over from an earlier call than the one that made `run`."""
     return result.sent_ms + (0 if result.message_id else SLACK_MS) < run.sent_ms
 
 
 def _covers(result: Evidence, message: Evidence) -> bool:
-    """Whether a result is from this message or a later one."""
+    """Return whether a result was produced by this message or a later one."""
     if result.message_id and message.message_id:
         is_later = result.sent_ms > message.sent_ms + SLACK_MS
         return is_later or result.message_id == message.message_id
@@ -126,20 +132,20 @@ def _covers(result: Evidence, message: Evidence) -> bool:
 
 
 def _is_over(message: Evidence, result: Evidence | None, runs: list[Evidence]) -> bool:
-    """Whether a task has finished although its message was still there."""
+    """Return whether a task has finished even though its message was still present."""
     is_stored = result is not None and _is_final(result) and _covers(result, message)
     if is_stored and result is not None and result.status is Status.SUCCEEDED:
         return True
     if message.status is Status.DEAD:
         return False
     own = [run for run in runs if _is_final(run) and abs(run.sent_ms - message.sent_ms) < SLACK_MS]
-    if own:  # an earlier end means that the task was sent again
+    if own:  # a run that finished earlier means that the task was sent again
         return max(run.at_ms for run in own) >= message.at_ms
     return is_stored
 
 
 def _explains(run: Evidence | None, result: Evidence) -> bool:
-    """Whether a run is a more specific account of a result, because Celery has fewer states."""
+    """Return whether a run describes the same outcome as a result, with a more precise state."""
     if run is None:
         return False
     reasons = (Status.LOST, Status.REJECTED, Status.REVOKED)
@@ -170,7 +176,13 @@ _BY_RESULT_STATE: Final = {
 def of_message(
     message: MessageView, *, is_reported: bool = False, has_consumers: bool = True
 ) -> Evidence:
-    """is_reported: its worker lists it as running. has_consumers: its queue has some."""
+    """Return the evidence provided by a message.
+
+    Args:
+        message: The message.
+        is_reported: Whether its worker lists the task as running.
+        has_consumers: Whether its queue has consumers.
+    """
     now_ms, source = message.published_ms + message.age_ms, Source.MESSAGE
     status = _BY_MESSAGE_STATE[message.state]
     has_moved = bool(message.deaths) and message.deaths[0].get("queue") != message.queue
@@ -189,28 +201,31 @@ def of_message(
     elif message.queue == FAILED_TASKS:
         source, status = Source.COPY, Status.DEAD
     elif status is Status.QUEUED and is_stranded:
-        # A queue that delays tasks lets them expire, and their workers may only be restarting.
+        # An expired message may come from a delay queue, and its workers may just be restarting.
         is_delayed = message.deaths[0].get("reason") == "expired" and not has_expired
         source, status = Source.COPY, Status.QUEUED if is_delayed else Status.DEAD
     return Evidence(source, status, message.published_ms, now_ms, message.id)
 
 
 def of_place(queue: str, state: str) -> Evidence:
-    """Return the evidence of a message that the user may not read."""
+    """Return the evidence for a message of which only the queue and state are known."""
     if queue == FAILED_TASKS:
         return Evidence(Source.COPY, Status.DEAD)
     return Evidence(Source.MESSAGE, _BY_MESSAGE_STATE[state])
 
 
 def of_removal(ending: int) -> Evidence:
-    """Return the evidence of a removed message whose task is not finalized yet."""
+    """Return the evidence for a removed message whose task is pending finalization."""
     status = Status.MERGED if ending == Ending.MERGED else Status.REVOKED
     return Evidence(Source.MESSAGE, status)
 
 
 def of_result(meta: Mapping[str, Any]) -> Evidence:
-    """meta: as Celery stores it. A custom state, such as PROGRESS, means that the task runs, unless
-    the task's caller may have stored it."""
+    """Return the evidence provided by a Celery result.
+
+    A custom state such as PROGRESS means that the task is running, unless the task's caller could
+    have stored it.
+    """
     match meta.get(RUN_FIELD):
         case [int(sent_ms), int(message_id), *_]:
             status = _BY_RESULT_STATE.get(meta["status"], Status.RUNNING)
@@ -224,30 +239,33 @@ def is_custom(stored_state: str | None) -> bool:
 
 
 def of_run(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
-    """sent_ms: none for the body of a failed chord."""
+    """Return the evidence provided by a run. `sent_ms` is None for a failed chord's body."""
     return Evidence(Source.RUN, Status(state), sent_ms or ended_ms, ended_ms, is_unsent=not sent_ms)
 
 
 def result_time_ms(meta: Mapping[str, Any]) -> int | None:
-    """Return the latest time at which a result may have been stored; None if that is unknown."""
+    """Return an upper bound for the time at which a result was stored, or None if unknown."""
     moment = meta.get("date_done")
     with suppress(ValueError, OverflowError, OSError):
         if isinstance(moment, str):
             moment = datetime.fromisoformat(moment.replace("Z", "+00:00"))
         if isinstance(moment, datetime):
-            # A time without a zone is local in Django's backend, and UTC in the others.
+            # A naive datetime is local time in Django's backend and UTC in the others.
             in_utc = moment.replace(tzinfo=moment.tzinfo or timezone.utc)
             return int(max(moment.timestamp(), in_utc.timestamp()) * 1000)
     return None
 
 
 def eta_ms(message: MessageView) -> int | None:
-    """Return when a task is to run. Its message is due some seconds earlier."""
+    """Return a task's ETA, or None. Its message becomes due a few seconds earlier."""
     return _header_time_ms(message, "eta") or message.due_ms
 
 
 def _header_time_ms(message: MessageView, name: str) -> int | None:
-    """Return None for a time without a zone too, because only the worker knows that zone."""
+    """Parse a timestamp header. Return None if it is missing, invalid or naive.
+
+    Only the worker can tell which time zone a naive value is in.
+    """
     try:
         moment = datetime.fromisoformat(str(message.headers.get(name)).replace("Z", "+00:00"))
         return None if moment.tzinfo is None else int(moment.timestamp() * 1000)
@@ -255,7 +273,7 @@ def _header_time_ms(message: MessageView, name: str) -> int | None:
         return None
 
 
-# --- spelling -----------------------------------------------------------------------------
+# --- state names --------------------------------------------------------------------------
 
 _CELERY_STYLE: Final = {
     Status.RUNNING: "STARTED",
@@ -269,13 +287,13 @@ _STORED_AS: Final = {
     Status.DEAD: ("FAILURE", "REVOKED"),
     Status.MERGED: ("SUCCESS", "FAILURE", "REVOKED"),
 }
-"""Where Celery has no such state, a result has one of these."""
+"""For each status that Celery lacks, the states that its result may be stored with."""
 
 
 def in_celery_style(status: Status, stored_state: str | None) -> str:
-    """Return the spelling of `task_state`, `raftmq task show` and `GET /tasks/{id}`.
+    """Return the state name used by `task_state`, `raftmq task show` and `GET /tasks/{id}`.
 
-    These show a final state as the caller's `AsyncResult` does, if they can read the result.
+    If the result is readable, a final state matches what the caller's `AsyncResult` shows.
     """
     is_last_word = status in (Status.UNKNOWN, Status.IGNORED) and is_custom(stored_state)
     if is_last_word or stored_state in _STORED_AS.get(status, ()):
