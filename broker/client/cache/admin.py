@@ -1,4 +1,4 @@
-"""`client.caches`: shows caches to operators, and lets them empty one."""
+"""Administrative interface for inspecting and flushing caches, available as `client.caches`."""
 
 from __future__ import annotations
 
@@ -22,34 +22,34 @@ Directories: TypeAlias = list[DirectoryView]
 
 
 class Caches:
-    """Shows and empties the caches of the client's virtual host. `Client.caches` creates it.
+    """Inspects and flushes the caches in a virtual host. Available as `Client.caches`.
 
-    All methods may raise the errors that `Client` names. `timeout` is in seconds; None: the
-    client's.
+    Every method may raise the errors documented on `Client`. `timeout` is in seconds, and None
+    selects the client's default.
 
-    A cache exists while it has a key. These methods keep no copies, and their answers are no older
-    than the call.
+    A cache exists as long as it has a key. These methods do not use local copies, and their results
+    are at least as recent as the start of the call.
     """
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
-        """call: sends an operation that has one answer, and returns the answer."""
+        """Use `call` to send a request and return its response."""
         self._call = call
 
     def list(self, *, timeout: float | None = None) -> Views:
-        """All caches, ordered by name, each with its number of keys."""
+        """Return all caches with their key counts, sorted by name."""
         return msgspec.convert(self._call(CountCaches, timeout), Views)
 
     def count(self, cache: str, prefix: str = "", *, timeout: float | None = None) -> CacheView:
-        """How many keys with this prefix the cache has. `cut`: it has more than were counted."""
+        """Count a cache's keys that start with `prefix`. `cut` is set if the count is partial."""
         _check_cache(cache, prefix)
         value = self._call(lambda seq: CountCaches(seq, cache, prefix), timeout)
         (view,) = msgspec.convert(value, Views)
         return view
 
     def show(self, key: str, cache: str, *, timeout: float | None = None) -> CachedView | None:
-        """One key, with up to 500 sessions that may have a copy, and up to 500 that wait for it.
+        """Return a key's state, with up to 500 sessions that may cache it and 500 waiters.
 
-        None: the key has no value, and no session has a copy or waits for it.
+        Return None if the key has no value, no cached copies and no waiters.
         """
         _check_cache(cache)
         check_key("key", key)
@@ -57,15 +57,14 @@ class Caches:
         return None if value is None else msgspec.convert(value, CachedView)
 
     def homes(self, *, timeout: float | None = None) -> Directories:
-        """What each node has done as the leader of cached keys, for all virtual hosts."""
+        """Return each node's cache directory statistics, across all virtual hosts."""
         return msgspec.convert(self._call(lambda seq: Inspect(seq, "caches"), timeout), Directories)
 
     def flush(self, cache: str, prefix: str = "", *, timeout: float | None = None) -> int:
-        """Delete all keys with this prefix, and return how many there were.
+        """Delete all keys that start with `prefix`, and return the number deleted.
 
-        When the method returns, nobody can read the values any more. Changes that exist only in the
-        memory of a process are lost too. After `DeadlineExceeded`, all, some or none of the keys
-        may be deleted.
+        Once this returns, no client can read the old values. Unsent writes to a volatile cache are
+        discarded too. After `DeadlineExceeded`, any number of the keys may have been deleted.
         """
         _check_cache(cache, prefix)
         return int(self._call(lambda seq: FlushCache(seq, cache, prefix), timeout))

@@ -1,16 +1,15 @@
-"""`Cache`: a coherent cache. Reads come from this process's memory, and are never out of date.
+"""`Cache`, a coherent distributed cache that serves reads from local memory without staleness.
 
     prices = client.cache("prices")
     prices.put("a", 17, ttl=3600.0)
-    prices.get("a")                  # one or two microseconds, and never an old price
+    prices.get("a")                  # takes 1-2 microseconds and is never stale
 
-    get --there is a copy, and its lease is valid--> the value
-     \\--otherwise--> the leader answers, and the process keeps a copy
+    get --local copy with a valid lease--> return the value
+     \\--otherwise--> read from the leader and keep a local copy
 
-Before anybody changes the key, the leader tells this process to drop its copy, or waits until its
-lease has expired. A change is confirmed when it is on the disks of a majority of the nodes, and
-nobody can read the old value any more. `volatile` gives up some of this safety for speed: see
-`Client.cache`.
+Before a key is modified, the shard leader invalidates this process's copy or waits for its lease to
+expire. A write is confirmed once it is on disk on a majority of replicas and no client can read the
+old value. The `volatile` option trades some of these guarantees for speed; see `Client.cache`.
 """
 
 from __future__ import annotations
@@ -41,56 +40,57 @@ POLICIES: Final = ("lru", "lfu")
 
 
 class CacheStats(NamedTuple):
-    """Statistics of a cache in this process, since its session began."""
+    """This process's statistics for a cache, since the start of its session."""
 
-    keys: int  #: copies in this process
-    bytes: int  #: memory of these copies, approximately
-    hits: int  #: reads from memory; if many threads read, a few may be missing
-    misses: int  #: keys that were read at the leader
+    keys: int  #: number of local copies
+    bytes: int  #: approximate memory used by those copies
+    hits: int  #: reads served locally; may undercount with concurrent threads
+    misses: int  #: keys read from the leader
     gone: dict[str, int]
     """Dropped copies by reason: evict, invalidate, write, claim, recall, term or fenced."""
-    steps: dict[str, int]  #: changes of state, with names like "SHARED>INVALID"
-    owned: int  #: keys that this process may change in its memory
-    lost: int  #: changes in memory that never reached the leader
-    invalidations: int  #: messages to drop copies; from here on, for all caches together
-    renewals: int  #: renewed leases
-    lapses: int  #: times that an expired lease was needed again
-    fencings: int  #: leases that the leader ended, and with them the ownership of keys
-    terms: int  #: new leaders of shards
+    steps: dict[str, int]  #: state transitions, with names like "SHARED>INVALID"
+    owned: int  #: keys that this process owns and may modify locally
+    lost: int  #: local writes that never reached the leader
+    invalidations: int  #: invalidations received; this and the fields below cover all caches
+    renewals: int  #: lease renewals
+    lapses: int  #: times that a lease had expired when it was needed
+    fencings: int  #: leases revoked by the leader, along with their key ownership
+    terms: int  #: shard leader changes
 
 
 class Cache(CacheCalls):
-    """A cache of the virtual host. `Client.cache` creates it. Threads and greenlets may share it.
+    """A cache in the client's virtual host, created by `Client.cache`.
 
-    Keys are strings of up to 512 bytes. Values are whatever the `serializer` accepts, up to the
-    cluster's limit, by default 1 MiB. Otherwise the methods raise `InvalidArgument` or
+    It is safe to share between threads and greenlets.
+
+    Keys are strings of up to 512 bytes. A value can be anything that the `serializer` supports, up
+    to the cluster's size limit (1 MiB by default). Other keys and values raise `InvalidArgument` or
     `ContentTooLarge`.
 
-    `ttl` is in seconds; 0: the value does not expire. `timeout` is in seconds; None: the cache's.
-
-    All methods may raise the errors that `Client` names. A read without an answer in time raises
-    `CacheUnavailable`. A change without an answer in time raises `DeadlineExceeded`; it may have
-    been made or not.
+    `ttl` is in seconds, and 0 means no expiry. `timeout` is in seconds, and None selects the
+    cache's default. Every method may raise the errors documented on `Client`. A read that times out
+    raises `CacheUnavailable`. A write that times out raises `DeadlineExceeded`, and may or may not
+    have been applied.
     """
 
     # --- reading --------------------------------------------------------------------------
 
     def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
-        """The value of a key; `default` if the key has no value."""
+        """Return the value of `key`, or `default` if it is missing."""
         value = self.held(key, default)
         if value is not UNKNOWN:
             return value
         return run(self.reads(key, default, timeout))
 
     def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, Any]:
-        """The values of these keys, by key. Keys without a value are left out.
+        """Return a dict with the values of those keys that exist.
 
-        Each value is the one that the key had at some moment during the call.
+        The read is not atomic: each value was current at some point during the call.
         """
         return run(self.reads_many(keys, timeout))
 
     def look(self, key: str, *, timeout: float | None = None) -> tuple[Any, int] | None:
-        """The value of a key and its version, for `compare_and_set`; None: the key has no value."""
+        """Return a key's (value, version) for `compare_and_set`, or None if it is missing."""
         return run(self.looks(key, timeout))
 
     # --- writing --------------------------------------------------------------------------
@@ -102,29 +102,29 @@ class Cache(CacheCalls):
     def put_many(
         self, values: Mapping[str, Any], ttl: float = 0.0, *, timeout: float | None = None
     ) -> None:
-        """Store several values. If the call fails, some of them may be stored."""
+        """Store several values. This is not atomic, so a failed call may store some of them."""
         self.run(self.plans.put(values, ttl), timeout)
 
     def add(self, key: str, value: Any, ttl: float = 0.0, *, timeout: float | None = None) -> bool:
-        """Store a value if the key has none. False: the key has a value, which stays."""
+        """Store a value only if the key does not exist, and return whether it was stored."""
         return self.run(self.plans.put_if(key, value, 0, ttl), timeout)
 
     def compare_and_set(
         self, key: str, value: Any, version: int, ttl: float = 0.0, *, timeout: float | None = None
     ) -> bool:
-        """Store a value if the key still has this version. False: it has another one.
+        """Store a value only if the key is still at `version`, and return whether it was stored.
 
-        version: as `look` has returned it; 0: the key must have no value.
+        Get the version from `look`, or pass 0 to require that the key does not exist.
         """
         return self.run(self.plans.put_if(key, value, version, ttl), timeout)
 
     def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        """Delete the value of a key. False: the key had none."""
+        """Delete a key and return whether it existed."""
         check_key("key", key)
         return self.delete_many((key,), timeout=timeout) > 0
 
     def delete_many(self, keys: Iterable[str], *, timeout: float | None = None) -> int:
-        """Delete the values of several keys, and return how many had one."""
+        """Delete several keys and return how many existed."""
         return self.run(self.plans.delete(keys), timeout)
 
     def incr(
@@ -136,22 +136,28 @@ class Cache(CacheCalls):
         *,
         timeout: float | None = None,
     ) -> int:
-        """Add `by` to a number, and return the sum.
+        """Increment an integer value and return the result.
 
-        initial: the number to begin with if the key has no value; None: raise `NotFound` instead.
-        ttl: 0 keeps the present time to live. Raise `PreconditionFailed` if the value is not a
-        number.
+        Args:
+            key: The key.
+            by: The amount to add.
+            initial: The starting value if the key does not exist.
+            ttl: New time to live in seconds, or 0 to keep the current one.
+
+        Raises:
+            NotFound: The key does not exist and `initial` is None.
+            PreconditionFailed: The stored value is not an integer.
         """
         return self.run(self.plans.add(key, by, initial, ttl), timeout)
 
     def touch(self, key: str, ttl: float, *, timeout: float | None = None) -> bool:
-        """Set the time to live of a value, from now on. False: the key has no value."""
+        """Expire a key `ttl` seconds from now, or never if 0. Return whether the key exists."""
         return self.run(self.plans.touch(key, ttl), timeout)
 
     def flush(self, prefix: str = "", *, timeout: float | None = None) -> int:
-        """Delete all keys with this prefix, and return how many there were.
+        """Delete all keys that start with `prefix`, and return the number deleted.
 
-        In a volatile cache, the number leaves out keys that exist only in the memory of a process.
+        In a volatile cache, the count excludes keys that have not been written back yet.
         """
         return self.run(self.plans.flush(prefix), timeout)
 
@@ -166,16 +172,24 @@ class Cache(CacheCalls):
         wait: float | None = WAIT,
         timeout: float | None = None,
     ) -> Any:
-        """The value of a key. If it has none, call `function`, store the result and return it.
+        """Return the value of `key`. On a miss, call `function`, then store and return its result.
 
-        If several processes want the value, one of them computes it, and the others wait. If that
-        one dies, or its function raises an error, the next one computes the value. wait: seconds to
-        wait for another process; None: no limit. Raise `LockTimeout` after that. timeout: seconds
-        to read or store the value.
+        To prevent a cache stampede, only one process computes the value while the others wait. If
+        that process crashes or its function raises, the next one takes over.
 
-        The result is returned as a later read would return it: most serializers turn a tuple into a
-        list. It is not stored if somebody has changed or deleted the key since `function` began,
-        because it may be based on old data.
+        The result is returned as a later read would return it; most serializers turn a tuple into a
+        list, for example. It is not stored if the key was written or deleted while `function` was
+        running, because it could be based on stale data.
+
+        Args:
+            key: The key.
+            function: Computes the value. It takes no arguments.
+            ttl: Time to live in seconds, or 0 for no expiry.
+            wait: Seconds to wait for another process's computation, or None for no limit.
+            timeout: Seconds allowed for reading or storing the value.
+
+        Raises:
+            LockTimeout: Another process was still computing the value after `wait` seconds.
         """
         value = self.held(key, MISSING)
         if value is not MISSING and value is not UNKNOWN:
@@ -185,21 +199,22 @@ class Cache(CacheCalls):
     def memoize(
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT
     ) -> Callable[[Callable[P, T]], Memoized[P, T]]:
-        """A decorator that caches the results of a function, by the function's name and arguments.
+        """Return a decorator that caches a function's results by its name and arguments.
 
-        key: the arguments that make a difference: a name, several names, or a function that gets
-        the arguments and returns a string. None: all arguments except a first one called `self` or
-        `cls`, so objects share their results unless `key` names it.
+        The decorated function gains two methods that take the same arguments as the function:
+        `cache_key` returns the key of a result, and `forget` deletes the result so that it is
+        recomputed.
 
-        name: replaces the name of the function, which is `__main__.f` in every program. It is
-        required for a lambda, and for a function that uses variables of an enclosing function;
-        without it, `memoize` raises `InvalidArgument` for them.
-
-        wait: as in `get_or_compute`.
-
-        The decorated function has two methods, which take the function's arguments: `cache_key`
-        returns the key of a result, and `forget` deletes the result, so that the function runs
-        again.
+        Args:
+            ttl: Time to live in seconds, or 0 for no expiry.
+            key: The arguments that identify a result: one name, several names, or a function that
+                takes the arguments and returns a string. The default is all arguments except a
+                leading `self` or `cls`, so instances share results unless `key` includes that
+                argument.
+            name: Overrides the function's name, which is ambiguous for a function such as
+                `__main__.f`. It is required for lambdas and closures, which otherwise raise
+                `InvalidArgument`.
+            wait: See `get_or_compute`.
         """
         ttl = checked_seconds("ttl", ttl, 0.0)
         wait = checked_wait(wait)
@@ -208,9 +223,9 @@ class Cache(CacheCalls):
     # --- statistics -----------------------------------------------------------------------
 
     def stats(self) -> CacheStats:
-        """Statistics for this process. `raftmq cache stats` shows those of the cluster."""
+        """Return this process's statistics. `raftmq cache stats` shows cluster-wide figures."""
         if self._table is None and self.client.is_open:
-            self.bind(self.client.io_thread())  # other objects of this name may have copies
+            self.bind(self.client.io_thread())  # another object with this name may have copies
         table, io = self._table, self._io
         if table is None or io is None:
             return CacheStats(0, 0, 0, 0, {}, {}, 0, 0, 0, 0, 0, 0, 0)
@@ -239,14 +254,14 @@ class Cache(CacheCalls):
             leases.terms,
         )
 
-    # --- for threads ----------------------------------------------------------------------
+    # --- blocking helpers -----------------------------------------------------------------
 
     def find(self, keys: Iterable[str], timeout: float | None = None) -> dict[str, CachedData]:
-        """The stored data of these keys, by key. Keys without a value are left out."""
+        """Return the undecoded entries of those keys that exist."""
         return run(self.finds(keys, timeout))
 
     def run(self, plan: Plan[T], timeout: float | None) -> T:
-        """Carry out a plan, and return its answer."""
+        """Execute a plan, blocking if necessary, and return its result."""
         edited = self.edited(plan)
         if edited is not None:
             return plan.answer((edited.answer,))
@@ -265,8 +280,10 @@ def checked_options(
     write_back: float,
     serializer: str,
 ) -> CacheSettings:
-    """Raise `ConfigError`, which names the wrong option; for a wrong name, raise
-    `InvalidArgument`."""
+    """Validate the options of a cache and return them as `CacheSettings`.
+
+    Raise `InvalidArgument` for an invalid name, and `ConfigError` for any other invalid option.
+    """
     check_name("name", name)
     if not name or "\0" in name:
         raise InvalidArgument(f"name {name!r} is empty or contains a NUL character")

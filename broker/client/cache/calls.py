@@ -1,9 +1,9 @@
-"""The calls of a cache, written once for threads and for asyncio.
+"""Cache operations, written as coroutines so that threads and asyncio can share them.
 
-    a call's arguments --CachePlans--> Plan: what to ask for --CacheCalls--> the call's answer
+    arguments --CachePlans--> Plan: the requests to send --CacheCalls--> result
 
-`Cache` runs these coroutines in the calling thread, and `AsyncCache` awaits them: see
-`broker.client.session.awaiting`. Methods that never wait for the cluster are no coroutines.
+`Cache` runs the coroutines in the calling thread, and `AsyncCache` awaits them; see
+`broker.client.session.awaiting`. Methods that never wait for the cluster are plain functions.
 """
 
 from __future__ import annotations
@@ -48,19 +48,19 @@ from broker.errors import (
 )
 
 MISSING: Final = object()
-"""Stands for the value of a key that has none."""
+"""Sentinel for a key that does not exist."""
 UNKNOWN: Final = object()
-"""Stands for a value that only the cluster knows."""
+"""Sentinel for a key that has no valid local copy and must be read from the cluster."""
 LOCK_TTL: Final = 5.0
-"""Seconds after which another process computes a value if the first one has died."""
+"""Seconds after which another process takes over a computation from a crashed one."""
 WAIT: Final = 60.0
-"""Seconds to wait for a value that another process computes."""
+"""Default time to wait for another process to compute a value, in seconds."""
 LOCK_DOMAINS: Final = 64
 LOCK_NAME_BYTES_MAX: Final = 240
 
 
 class CacheCalls:
-    """One cache of a client. `Cache` and `AsyncCache` differ only in how they wait."""
+    """The implementation shared by `Cache` and `AsyncCache`, which differ only in how they wait."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class CacheCalls:
         fallback: bool,
         timeout: float | None,
     ) -> None:
-        """client: returns the client; called when the client is first needed."""
+        """Create a cache handle. `client` is a function that returns the client on demand."""
         self.waits = WaitStrategy()
         self.name = options.name
         self.options = options
@@ -85,18 +85,18 @@ class CacheCalls:
 
     @property
     def client(self) -> Any:
-        """The client whose session has the copies."""
+        """The client whose session holds the local copies."""
         return self._client()
 
-    # --- without waiting ------------------------------------------------------------------
+    # --- non-blocking methods -------------------------------------------------------------
 
     def held(self, key: str, default: Any = None) -> Any:
-        """The value of a key if this process has a valid copy; else `UNKNOWN`."""
+        """Return the value from a valid local copy, or `UNKNOWN` if there is no such copy."""
         try:
             kept = self._copies[key]
             ends_ms, data = kept.ends_ms, kept.data
             now = lease_clock()
-            # First the lease, and then whether the copy is still valid: see `LocalCopy`.
+            # Check the lease before rechecking the copy's expiry; see `LocalCopy`.
             if now < kept.lease.deadline_ms and now < kept.ends_ms and now < ends_ms:
                 self._touch(key)
                 kept.lease.used = True
@@ -105,23 +105,23 @@ class CacheCalls:
                     return default
                 return data if type(data) is int else self._decode(data)  # type: ignore[arg-type]
         except (KeyError, TypeError):
-            pass  # there is no copy, or it was just dropped, or this is no key
+            pass  # no copy, a copy that was just dropped, or an unhashable key
         return UNKNOWN
 
     def seconds(self, timeout: float | None) -> float:
-        """The seconds that a call may take: `timeout`, or the default if it is None."""
+        """Return the effective timeout in seconds: `timeout`, or the default if it is None."""
         if timeout is not None:
             return checked_seconds("timeout", timeout, 0.0)
         return self.client.timeout if self._timeout is None else self._timeout
 
     def edited(self, plan: Plan[Any]) -> Edited | None:
-        """Make a plan's change in memory, if this process owns the key; else None."""
+        """Apply a plan's write locally if this process owns the key. Otherwise return None."""
         if plan.edit is None or self._table is None:
             return None
         return self._table.edit(*plan.edit)
 
     def bind(self, io: IoThread) -> CopyTable:
-        """The table of copies in this session. After a fork, there is a new one."""
+        """Attach to this cache's copy table in a session, such as a new one after a fork."""
         if self._table is None or self._io is not io:
             platform = io.platform
             coherence = io.part(CacheCoherence)
@@ -134,24 +134,24 @@ class CacheCalls:
     # --- reading --------------------------------------------------------------------------
 
     async def reads(self, key: str, default: Any, timeout: float | None) -> Any:
-        """The value of a key at its leader, or in a copy; `default` if there is none."""
+        """Return a key's value from a local copy or the leader, or `default` if it is missing."""
         check_key("key", key)
         found = (await self.finds((key,), timeout)).get(key)
         return default if found is None else self.plans.read(found)
 
     async def reads_many(self, keys: Iterable[str], timeout: float | None) -> dict[str, Any]:
-        """The values of these keys at their leaders, or in copies, by key."""
+        """Return the values of those keys that exist, from local copies or the leaders."""
         found = await self.finds(keys, timeout)
         return {key: self.plans.read(each) for key, each in found.items()}
 
     async def looks(self, key: str, timeout: float | None) -> tuple[Any, int] | None:
-        """The value of a key and its version; None if it has no value."""
+        """Return a key's value and version, or None if it is missing."""
         check_key("key", key)
         found = (await self.finds((key,), timeout)).get(key)
         return None if found is None else (self.plans.read(found), found.version)
 
     async def finds(self, keys: Iterable[str], timeout: float | None) -> dict[str, CachedData]:
-        """The stored data of these keys, by key. Keys without a value are left out."""
+        """Return the undecoded entries of those keys that exist."""
         seconds = self.seconds(timeout)
         names = tuple(keys) if not isinstance(keys, str | bytes) else keys
         ends = time.monotonic() + seconds
@@ -161,7 +161,7 @@ class CacheCalls:
             if not self.client.reopens:
                 raise
             left = max(0.0, ends - time.monotonic())
-            return await self._finds(names, left)  # in a new session
+            return await self._finds(names, left)  # retry in a new session
 
     async def _finds(self, names: Iterable[str], seconds: float) -> dict[str, CachedData]:
         plan = self.plans.look(names)
@@ -174,10 +174,10 @@ class CacheCalls:
             left = max(0.0, ends - time.monotonic())
             return await self.performs(self.plans.look(names, newest=True), left)
 
-    # --- all calls ------------------------------------------------------------------------
+    # --- plan execution -------------------------------------------------------------------
 
     async def performs(self, plan: Plan[T], timeout: float | None) -> T:
-        """Carry out a plan, and return its answer."""
+        """Execute a plan and return its result."""
         edited = self.edited(plan)
         if edited is not None:
             return plan.answer((edited.answer,))
@@ -214,7 +214,7 @@ class CacheCalls:
         wait: float | None = WAIT,
         timeout: float | None = None,
     ) -> Any:
-        """See `Cache.get_or_compute`. locks: creates locks that wait in the same way."""
+        """Implement `Cache.get_or_compute`, using `locks` with the same wait strategy."""
         value = await self._reads(key, timeout)
         if value is not MISSING:
             return value
@@ -227,7 +227,7 @@ class CacheCalls:
             try:
                 await alone._acquires(alone._agent(), 0)
             except LockTimeout:
-                lock = together  # shared, so that all that wait go on at once
+                lock = together  # wait in shared mode, so that all waiters resume together
                 await together._acquires(together._agent(), span.left())
             try:
                 if lock is alone:
@@ -235,7 +235,7 @@ class CacheCalls:
                 value = await self._reads(key, timeout)
             finally:
                 with suppress(LockError, DeadlineExceeded):
-                    # If the lock was lost, two processes have computed, which does no harm.
+                    # A lost lock only means that two processes may have computed the value.
                     await lock._releases(lock._agent())
             if value is not MISSING:
                 return value
@@ -262,8 +262,8 @@ class CacheCalls:
 
 
 def lock_of(cache: str, key: str) -> dict[str, Any]:
-    """The arguments for the lock under which the value of a key is computed."""
-    name = "/".join((cache, key))  # an f-string would use the name of an enum member
+    """Return the `Client.lock` arguments for the lock that guards computing a key's value."""
+    name = "/".join((cache, key))  # an f-string would use an enum member's name, not its value
     domain = blake2b(name.encode(), digest_size=1).digest()[0] % LOCK_DOMAINS
     return {
         "name": bounded(name, LOCK_NAME_BYTES_MAX),

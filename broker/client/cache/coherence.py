@@ -1,11 +1,11 @@
-"""The caches of a session: their copies, and the operations for them.
+"""Session component that implements the client side of the cache coherence protocol.
 
     callers:  Look, Write, Flush, Edition --> CacheReads, CacheWrites, Ownership --> operations
-              (threads read valid copies from the `CopyTable` themselves)
-    leaders:  `Invalidated`, answers      --> the same, and `DirectoryLeases`
+              (threads read valid copies directly from the `CopyTable`)
+    leaders:  `Invalidated`, responses    --> the same components, and `DirectoryLeases`
 
-The table `broker.wire.cache.STEPS` has the states of a copy. The session's thread calls these
-methods, unless they say otherwise.
+`broker.wire.cache.STEPS` defines the state transitions of a copy. Methods run on the I/O thread
+unless documented otherwise.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ from broker.wire.placement import cache_shard
 
 
 class CacheCoherence(Part):
-    """The part of a session that keeps its copies of cached keys coherent."""
+    """Session component that keeps local cache copies coherent with the cluster."""
 
     def __init__(self, sender: Sender, vhost: str) -> None:
-        self.shards = 0  #: of the cluster
-        self.error: RaftMQError | None = None  #: the session is over
+        self.shards = 0  #: number of shards in the cluster
+        self.error: RaftMQError | None = None  #: set once the session has ended
         self.tables: dict[str, CopyTable] = {}
         self.now_ms = sender.lease_clock
         self._vhost = vhost
@@ -59,14 +59,14 @@ class CacheCoherence(Part):
         self._rights = Ownership(sender, self.leases, self._reads, self._tables)
         self._asks: dict[CacheAsk, None] = {}
 
-    # --- for callers, from any thread -----------------------------------------------------
+    # --- thread-safe interface for callers ------------------------------------------------
 
     def table(
         self, options: CacheSettings, lock: AbstractContextManager[Any], wake: Callable[[], None]
     ) -> CopyTable:
-        """The table of copies for a cache; created by the first call for its name.
+        """Return a cache's copy table, creating it on first use.
 
-        lock, wake: see `CopyTable`.
+        See `CopyTable` for `lock` and `wake`.
         """
         if not self.shards:
             raise NotImplementedByBroker("this cluster has no caches: its nodes are too old")
@@ -74,17 +74,17 @@ class CacheCoherence(Part):
         return self.tables.setdefault(options.name, table)
 
     def _tables(self) -> list[CopyTable]:
-        """All tables, as a list: another thread may add a table at any time."""
+        """Return a snapshot of the tables, since another thread may add one at any time."""
         return list(self.tables.values())
 
     def _lease(self, options: CacheSettings, key: str) -> DirectoryLease:
         shard = cache_shard(self._vhost, options.name, key, self.shards)
         return self.leases.lease(shard, options.lease_ms)
 
-    # --- for callers, through the session's thread ----------------------------------------
+    # --- application calls, run on the I/O thread -----------------------------------------
 
     def ask(self, ask: CacheAsk) -> None:
-        """Carry out a caller's request. In the end it is answered or fails."""
+        """Start processing a cache request, which eventually resolves or fails."""
         if self.error is not None:
             ask.fail(self.error)
         if ask.done:
@@ -108,19 +108,19 @@ class CacheCoherence(Part):
                 raise AssertionError(ask)
 
     def drop(self, ask: CacheAsk) -> None:
-        """The caller no longer waits. An operation that was sent may still be done."""
+        """Abandon a request. An operation that was already sent may still be applied."""
         ask.fail(DeadlineExceeded("the caller stopped waiting for this answer"))
 
     def calls(self) -> list[CacheAsk]:
-        """All requests that are not answered."""
+        """Return all pending cache requests."""
         return list(self._asks)
 
-    # --- ends -----------------------------------------------------------------------------
+    # --- shutdown -------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Give back all owned keys, and tell the leaders that no copies are left.
+        """Return all owned keys and give up the leases.
 
-        Operations that were sent before still get their answers.
+        Operations that were already sent still receive their responses.
         """
         if self.error is not None:
             return
@@ -131,7 +131,7 @@ class CacheCoherence(Part):
         self.leases.close()
 
     def fail(self, error: RaftMQError) -> None:
-        """The session is over, and with it all leases."""
+        """Drop all copies and fail all requests, because the session and its leases have ended."""
         self._end(error)
         for table in self._tables():
             with table.lock:
@@ -141,8 +141,7 @@ class CacheCoherence(Part):
             ask.fail(error)
 
     def forked(self, error: RaftMQError) -> None:
-        """This process is a forked child: the copies belong to the parent, which alone hears of
-        changes."""
+        """Drop all copies in a forked child, because only the parent receives invalidations."""
         self._end(error)
         for table in self._tables():
             table.clear(reentrant_lock())
@@ -151,7 +150,7 @@ class CacheCoherence(Part):
         self.error = self.error or error
         self.leases.end()
 
-    # --- turns ----------------------------------------------------------------------------
+    # --- session hooks --------------------------------------------------------------------
 
     def takers(self) -> Takers:
         return {Invalidated: self.invalidated}
@@ -160,14 +159,14 @@ class CacheCoherence(Part):
         self.shards = welcome.shards
 
     def due_ms(self, in_service: bool) -> int | None:
-        """When `finish_turn` has something to do, even if no message comes."""
+        """Return the time at which the next write-back or lease renewal is due, or None."""
         dues = [table.save_ms for table in self._tables() if table.save_ms is not None]
         if in_service and (renewal := self.leases.due_ms()) is not None:
             dues.append(renewal)
         return min(dues, default=None)
 
     def finish_turn(self, in_service: bool) -> None:
-        """Renew leases, write changes back, and evict copies if there are too many."""
+        """Renew leases, write back local changes and evict copies that exceed the capacity."""
         if self.error is not None or not self.tables:
             return
         if in_service:
@@ -185,24 +184,24 @@ class CacheCoherence(Part):
             table.step(key, CopyEvent.EVICT)
 
     def resumed(self, *, moved: bool = False) -> None:
-        """The session has a new link: invalidations may have been lost with the old one."""
+        """Renew all leases after a reconnect, since invalidations may have been lost."""
         if self.error is None:
             self.leases.resumed()
 
     def resynced(self, shard: int, term: int) -> None:
-        """The same for one shard, which may have a new leader."""
+        """Renew a shard's lease after a leader change or possible message loss."""
         if self.error is None:
             self.leases.resynced(shard, term)
 
     def invalidated(self, answer: Invalidated) -> None:
-        """A leader says that copies are no longer valid."""
+        """Handle an invalidation from a shard leader."""
         if self.error is None:
             self.leases.invalidated(answer)
 
-    # --- events of leases -----------------------------------------------------------------
+    # --- lease events ---------------------------------------------------------------------
 
     def carry_out(self, lease: DirectoryLease, told: Invalidated | Renewed) -> None:
-        """See `LeasedCopies`."""
+        """Drop the invalidated copies and return the recalled keys."""
         as_of = told.as_of
         if told.everything:
             self._void_all(lease, as_of)
@@ -230,22 +229,21 @@ class CacheCoherence(Part):
         if key not in table.owned:
             table.step(key, CopyEvent.INVALIDATE)
         elif not self._is_newer(table, key, as_of):
-            # Somebody seems to delete the key. But perhaps this message repeats an old one, or the
-            # key will not be deleted, because the caller has gone. So write the changes back.
+            # The key is apparently being deleted, but this message may be a duplicate or the
+            # deletion may be abandoned, so write back any changes instead of discarding them.
             self._rights.give_back(table, key, CopyEvent.INVALIDATE)
         table.break_watch(key)
 
     @staticmethod
     def _is_newer(table: CopyTable, key: str, as_of: int) -> bool:
-        """Whether the session became the owner after this log entry: then the message is about an
-        earlier copy."""
+        """Return whether the key became owned after index `as_of`, so the message is stale."""
         kept = table.owned.get(key)
         return kept is not None and kept.owned_at > as_of
 
     def _void_all(self, lease: DirectoryLease, as_of: int) -> None:
-        """Drop all copies of a shard, and give back the owned keys.
+        """Drop all copies from a shard and return its owned keys.
 
-        The answer shows whether they still belonged to this session.
+        The responses show whether this session still owned them.
         """
         for table in self._tables():
             under_way = [key for key, work in table.under_way.items() if work.lease is lease]
@@ -254,25 +252,25 @@ class CacheCoherence(Part):
             table.break_watches(lease)
 
     def leave_term(self, lease: DirectoryLease) -> None:
-        """See `LeasedCopies`."""
+        """Drop all copies from a shard that has a new leader."""
         for table in self._tables():
             for key in table.keys_at(lease):
                 table.step(key, CopyEvent.TERM)
             table.break_watches(lease)
 
     def lose_rights(self, lease: DirectoryLease, as_of: int) -> None:
-        """See `LeasedCopies`."""
+        """Give up ownership of a shard's keys after the session was fenced at index `as_of`."""
         for table in self._tables():
             self._rights.fence(table, lease, as_of)
             table.break_watches(lease)
 
 
 TELL_MS: Final = 5_000
-"""Time between two reports; there is none if nothing has changed."""
+"""Minimum interval between statistics reports."""
 
 
 class CopyReports(Part):
-    """Reports to the cluster how a session's copies were used. Operators see the sums."""
+    """Session component that reports cache statistics to the cluster, which aggregates them."""
 
     def __init__(self, sender: Sender, cache: CacheCoherence) -> None:
         self._sender, self._cache = sender, cache
@@ -280,7 +278,7 @@ class CopyReports(Part):
         self._next_ms = cache.now_ms() + TELL_MS
 
     def finish_turn(self, in_service: bool) -> None:
-        """Report every 5 seconds, if anything has changed."""
+        """Send a report if the reporting interval has elapsed."""
         if in_service and self._cache.tables and (now := self._cache.now_ms()) >= self._next_ms:
             self._next_ms = now + TELL_MS
             self.tell()
@@ -289,12 +287,12 @@ class CopyReports(Part):
         self.tell()
 
     def tell(self) -> None:
-        """Report what has changed since the last report."""
+        """Send the counter increments since the last report, if there are any."""
         counts = self._counts()
         news = dict(counts - self._told)
         if news:
             self._told = counts
-            # Only operators read it, so an error, for example from an older node, does not matter.
+            # The report is informational, so errors, such as from an older node, are ignored.
             self._sender.send(lambda seq: TellCopies(seq, news))
 
     def _counts(self) -> Counter[str]:

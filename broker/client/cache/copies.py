@@ -1,10 +1,10 @@
-"""The copies that a session has of the keys of one cache, and the state of each key.
+"""A session's local copies for one cache, and the coherence state of each key.
 
-`CopyTable.step` changes the state of a key, by the table `broker.wire.cache.STEPS`. Any thread may
-take a copy from `copies`; `LocalCopy` says what it must check then. Everything else happens under
-`lock`. That is a lock of the operating system, also under gevent and eventlet, because no greenlet
-switches while it is held. A caller holds it to change a key that the session owns, and the
-session's thread holds it to give the key back. So no change comes after that.
+`CopyTable.step` applies the state transitions in `broker.wire.cache.STEPS`. Any thread may read
+from `copies` without locking, provided that it makes the checks described in `LocalCopy`.
+Everything else requires `lock`, which is a native lock even under gevent and eventlet, because its
+holder never switches greenlets. A caller holds it to modify an owned key, and the I/O thread holds
+it to return the key, so no modification can follow the return.
 """
 
 from __future__ import annotations
@@ -27,30 +27,31 @@ from broker.wire.cache import READABLE, STEPS, Act, Copy, CopyEvent, Step
 NEVER: Final = 1 << 62
 """The `ends_ms` of a value that does not expire."""
 AS_IT_WAS: Final = NEVER - 1
-"""The `ends_ms` of a key that was owned without being read: only the leader knows its expiry."""
+"""The `ends_ms` of a key that became owned without being read, so its expiry is unknown here."""
 
 Data: TypeAlias = "bytes | int | None"
-"""A value as the leader stores it; None: the key has no value."""
+"""A value in its stored form, or None if the key does not exist."""
 CacheWrite: TypeAlias = "PutCached | DeleteCached | AddCached | TouchCached"
 BEFORE_ALL: Final = -1
 KEPT_BYTES: Final = 380
-"""The memory of a copy besides its key and value: the record, its numbers and its table entries."""
+"""Memory overhead of a copy beyond its key and value: the object, its fields and dict entries."""
 LOCAL_VERSIONS: Final = 1 << 52
-"""Changes that the leader has not seen have versions below 0, the leader's own are above.
+"""Range of the negative version numbers used for writes that the leader has not seen yet.
 
-Each session counts down from a random start in this range, so no two sessions give the same
-version. JavaScript knows whole numbers up to there."""
+The leader's versions are positive. Each session counts down from a random point in this range, so
+that sessions do not collide. The range fits in JavaScript's safe integers.
+"""
 
 _EVENTS: Final = len(CopyEvent)
 _TABLE: Final[list[Step | None]] = [
     STEPS.get((copy, event)) for copy in Copy for event in CopyEvent
 ]
-"""`STEPS` without the cost of hashing."""
+"""`STEPS` flattened into a list, to avoid hashing."""
 _OWN: Final = (Copy.EXCLUSIVE, Copy.MODIFIED)
 
 
 class CacheSettings(NamedTuple):
-    """The options of one cache, as `Client.cache` was given them."""
+    """The validated options of a cache. See `Client.cache`."""
 
     name: str
     capacity_bytes: int = 64 << 20
@@ -63,17 +64,17 @@ class CacheSettings(NamedTuple):
 
 @dataclass(slots=True)
 class CopyCounts:
-    """Counts of what happened to the copies of a cache. Readers count hits without a lock."""
+    """Statistics for a cache's local copies. Readers increment `hits` without locking."""
 
     hits: int = 0
-    misses: int = 0  #: keys that were read at the leader
-    lost: int = 0  #: changes in memory that never reached the leader
+    misses: int = 0  #: keys read from the leader
+    lost: int = 0  #: local writes that never reached the leader
     steps: Counter[tuple[Copy, Copy]] = field(default_factory=Counter)
     gone: Counter[CopyEvent] = field(default_factory=Counter)  #: dropped copies, by reason
 
 
 class CopyTable:
-    """The copies that a session has of the keys of one cache, and the state of each key."""
+    """A session's local copies for one cache, with the coherence state of each key."""
 
     def __init__(
         self,
@@ -83,8 +84,15 @@ class CopyTable:
         lock: AbstractContextManager[Any],
         wake: Callable[[], None],
     ) -> None:
-        """lease_of: returns the lease for a key. now_ms: the lease clock. lock: a reentrant lock,
-        see above. wake: makes the session's thread look for work."""
+        """Create an empty table.
+
+        Args:
+            options: The options of the cache.
+            lease_of: Returns the lease that covers a key.
+            now_ms: The lease clock.
+            lock: A native reentrant lock; see the module docstring.
+            wake: Wakes the I/O thread.
+        """
         self.options, self.name = options, options.name
         self.lock = lock
         self.eviction = Recent() if options.policy == "lru" else Frequent()
@@ -92,9 +100,9 @@ class CopyTable:
         self.counts = CopyCounts()
         self.bytes = 0
         self.owned: dict[str, LocalCopy] = {}
-        #: owned keys whose changes the leader does not have yet
+        #: owned keys with changes that have not been written back
         self.changed: dict[str, LocalCopy] = {}
-        self.save_ms: int | None = None  #: when to send the changes to the leader
+        self.save_ms: int | None = None  #: time of the next write-back
         self.under_way: dict[str, KeyWork] = {}
         self.watches: dict[str, ChangeWatch] = {}
         self._lease_of, self._now_ms, self._wake = lease_of, now_ms, wake
@@ -103,7 +111,7 @@ class CopyTable:
     # --- reading --------------------------------------------------------------------------
 
     def found(self, key: str) -> CachedData | None:
-        """The stored data of a key, if there is a valid copy; else None."""
+        """Return a key's entry if it has a valid local copy, otherwise None."""
         with self.lock:
             kept = self.copies.get(key)
             now = self._now_ms()
@@ -115,7 +123,7 @@ class CopyTable:
             return CachedData(kept.data, kept.version, kept.ends_ms)
 
     def lease_of(self, key: str) -> DirectoryLease:
-        """The leader of a key's shard, and the lease that it gives."""
+        """Return the lease for the shard that `key` belongs to."""
         kept = self.copies.get(key)
         if kept is not None:
             return kept.lease
@@ -123,27 +131,30 @@ class CopyTable:
         return self._lease_of(key) if work is None else work.lease
 
     def keys_at(self, lease: DirectoryLease) -> list[str]:
-        """The keys of one leader of which there are copies. `list` copies the table in one step,
-        because other threads read and change it."""
+        """Return the cached keys that `lease` covers.
+
+        `list` takes an atomic snapshot, because other threads may modify the table.
+        """
         return [kept.key for kept in list(self.copies.values()) if kept.lease is lease]
 
     def keys_with(self, prefix: str) -> list[str]:
-        """The keys with this prefix of which there are copies."""
+        """Return the cached keys that start with `prefix`."""
         return [key for key in list(self.copies) if key.startswith(prefix)]
 
-    # --- what happens to keys -------------------------------------------------------------
+    # --- state transitions ----------------------------------------------------------------
 
     def work_on(self, key: str) -> KeyWork:
-        """The record of the operations under way for a key. Call `settle` when one of them has
-        ended."""
+        """Return a key's record of pending operations, creating it if necessary.
+
+        Call `settle` whenever one of those operations completes.
+        """
         work = self.under_way.get(key)
         if work is None:
             work = self.under_way[key] = KeyWork(key, self.lease_of(key))
         return work
 
     def settle(self, work: KeyWork) -> None:
-        """An operation on the key has ended. Run the requests that waited for it, and remove an
-        empty record."""
+        """Resume the requests that were blocked on a key, and remove its record if it is idle."""
         if work.waiting and not self._is_blocked(work):
             waiting, work.waiting = work.waiting, []
             for ask, run in waiting:
@@ -156,7 +167,7 @@ class CopyTable:
         return bool(work.returns or work.writes or work.claim)
 
     def state(self, key: str) -> Copy:
-        """The state of a key: see `Copy`."""
+        """Return the coherence state of a key."""
         kept = self.copies.get(key)
         if kept is not None:
             return kept.state
@@ -164,10 +175,10 @@ class CopyTable:
         return Copy.INVALID if work is None else work.state
 
     def step(self, key: str, event: CopyEvent, coming: LocalCopy | None = None) -> Act:
-        """Apply an event to a key, and return what must be done next.
+        """Apply an event to a key's state, and return the action that the caller must take.
 
-        When this returns, a copy that is no longer valid is gone. coming: the new copy, if there is
-        one.
+        A copy that the event invalidates is removed before this returns. `coming` is the new copy
+        to install, if any.
         """
         with self.lock:
             state = self.state(key)
@@ -214,21 +225,24 @@ class CopyTable:
         self.notified(kept.key)
 
     def _remove(self, kept: LocalCopy) -> None:
-        kept.ends_ms = 0  # for threads that are reading this copy: see `LocalCopy`
+        kept.ends_ms = 0  # invalidates the copy for concurrent readers; see `LocalCopy`
         self.bytes -= kept.size
         self.eviction.remove(kept)
         self.owned.pop(kept.key, None)
         self.changed.pop(kept.key, None)
 
     def surplus(self) -> LocalCopy | None:
-        """A copy to evict, if the copies take more than their capacity."""
+        """Return the next copy to evict, or None if the table is within its capacity."""
         with self.lock:
             full = self.bytes > self.options.capacity_bytes and self.copies
             return self.eviction.next() if full else None
 
     def clear(self, lock: AbstractContextManager[Any] | None = None) -> None:
-        """Drop all copies. lock: replaces the old one in a forked child, where the thread that
-        holds the old one does not exist."""
+        """Drop all copies.
+
+        A forked child passes a new `lock`, because the old one may be held by a thread that exists
+        only in the parent.
+        """
         if lock is not None:
             self.lock = lock
         self.copies.clear()
@@ -242,8 +256,10 @@ class CopyTable:
 
     @contextmanager
     def watched(self, key: str) -> Iterator[ChangeWatch]:
-        """Watch a key during a block, from when it is read. A key has one watch: a second one
-        breaks the first."""
+        """Watch a key for changes for the duration of the block, starting when it is read.
+
+        A key has at most one watch, so starting another breaks the first.
+        """
         with self.lock:
             self.break_watch(key)
             watch = self.watches[key] = ChangeWatch(key, told=key in self.copies)
@@ -255,28 +271,27 @@ class CopyTable:
                     self.watches.pop(key, None)
 
     def notified(self, key: str) -> None:
-        """From now on, the leader tells this session before anybody else changes the key."""
+        """Record that the leader will now notify this session before the key is modified."""
         watch = self.watches.get(key)
         if watch is not None:
             watch.told = True
 
     def break_watch(self, key: str) -> None:
-        """Somebody has changed the key, or may have: break its watch."""
+        """Mark a key's watch as broken, because the key has or may have changed."""
         watch = self.watches.pop(key, None)
         if watch is not None:
             watch.broken = True
 
     def break_watches(self, lease: DirectoryLease, prefix: str = "") -> None:
-        """Break the watches of all keys of this leader that begin with the prefix."""
+        """Break the watches on all keys that `lease` covers and that start with `prefix`."""
         for key in list(self.watches):
             if key.startswith(prefix) and self.lease_of(key) is lease:
                 self.break_watch(key)
 
-    # --- changes in memory ----------------------------------------------------------------
+    # --- local writes ---------------------------------------------------------------------
 
     def edit(self, key: str, edit: Edit) -> Edited | None:
-        """Change a key in memory. None: the session does not own the key, or cannot be sure of
-        that."""
+        """Modify a key locally. Return None unless the session owns it under a valid lease."""
         with self.lock:
             kept = self.owned.get(key)
             now = self._now_ms()
@@ -292,9 +307,9 @@ class CopyTable:
             return edited
 
     def own(self, kept: LocalCopy, asks: Iterable[Edition]) -> bool:
-        """The session owns a key from now on. Make these changes before others can ask for the key.
+        """Take ownership of a key and apply the waiting edits before it can be recalled.
 
-        False: the stored value is not known, or the lease has expired.
+        Return False if the stored value is unknown or the lease has expired.
         """
         with self.lock:
             now, changed = self._now_ms(), False
@@ -339,11 +354,11 @@ def _size(key: str, data: Data) -> int:
     return KEPT_BYTES + getsizeof(key) + getsizeof(data)
 
 
-# --- requests of callers ------------------------------------------------------------------
+# --- cache requests -----------------------------------------------------------------------
 
 
 class CachedData(NamedTuple):
-    """What is stored under a key: the data, its version and when it expires."""
+    """A cache entry: the stored data, its version and its expiry time."""
 
     data: Data
     version: int
@@ -351,34 +366,34 @@ class CachedData(NamedTuple):
 
 
 class Edited(NamedTuple):
-    """The result of a change that was made in memory."""
+    """The outcome of a local write."""
 
-    answer: Any  #: for the caller
+    answer: Any  #: the value to return to the caller
     changed: bool = False
     data: Data = None
-    ttl_ms: int | None = None  #: from now on; 0: no expiry; None: unchanged
+    ttl_ms: int | None = None  #: new TTL; 0 for no expiry, None to keep the current one
 
 
 Edit: TypeAlias = "Callable[[Data, int, int], Edited]"
-"""Gets the present data, its version, and the version that the changed data will have."""
+"""A local write, called with the current data, the current version and the next version."""
 
 
 class _Unread(bytes):
-    """Stands for a value that the leader has, and this session has not read."""
+    """Placeholder for a value that exists on the leader but has not been read by this session."""
 
 
 UNREAD: Final = _Unread()
 
 
 class CacheAsk(Call):
-    """The request of a caller to a cache. It always ends with an answer or an error."""
+    """Base class for an application's cache requests, each of which resolves or fails."""
 
     __slots__ = ("asks", "table")
 
     def __init__(self, table: CopyTable) -> None:
         super().__init__()
         self.table = table
-        self.asks: dict[CacheAsk, None] | None = None  #: the open requests, with this one
+        self.asks: dict[CacheAsk, None] | None = None  #: the pending set that contains this request
 
     def resolve(self, value: Any = None) -> None:
         self._leave()
@@ -394,9 +409,10 @@ class CacheAsk(Call):
 
 
 class Look(CacheAsk):
-    """Read some keys. The value is `CachedData` by key.
+    """Request to read keys. It resolves with a dict of `CachedData` by key.
 
-    newest: ask the leader in any case, and keep no copy. That needs no lease.
+    With `newest`, the keys are always read from the leader and are not cached, so no lease is
+    needed.
     """
 
     __slots__ = ("found", "keys", "newest")
@@ -408,27 +424,26 @@ class Look(CacheAsk):
         self.found: dict[str, CachedData] = {}
 
     def add(self, key: str, found: CachedData) -> None:
-        """The answer for one key."""
+        """Record the result for one key, and resolve the request once all keys have one."""
         self.found[key] = found
         if len(self.found) == len(self.keys):
             self.resolve(self.found)
 
 
 class WriteCall(CacheAsk):
-    """Change a key at its leader. The change is safe once it is answered. The value is a
-    `Written`."""
+    """Request to write a key through its leader. It resolves with a `Written` once durable."""
 
     __slots__ = ("generation", "operation", "sent_ms")
 
     def __init__(self, table: CopyTable, operation: CacheWrite) -> None:
         super().__init__(table)
         self.operation = operation
-        self.generation = 0  #: of its leader when it was first sent
+        self.generation = 0  #: the lease's generation when the write was first sent
         self.sent_ms = 0
 
 
 class Flush(CacheAsk):
-    """Remove all keys with a prefix. The value is how many there were."""
+    """Request to delete all keys with a prefix. It resolves with the number deleted."""
 
     __slots__ = ("operation",)
 
@@ -438,10 +453,10 @@ class Flush(CacheAsk):
 
 
 class Edition(CacheAsk):
-    """Change a key in this process's memory, as soon as the session owns the key.
+    """Request to modify a key locally as soon as the session owns it.
 
-    The value is the edit's answer. blind: the edit does not need the stored value, and may get
-    `UNREAD`.
+    It resolves with the edit's result. A `blind` edit does not need the stored value and may be
+    passed `UNREAD` instead.
     """
 
     __slots__ = ("blind", "edit", "key")
@@ -452,9 +467,9 @@ class Edition(CacheAsk):
 
 
 class Deposit(CacheAsk):
-    """Store a computed value, if the key has no value and nobody has changed it since.
+    """Request to store a computed value if the key is still missing and has not been modified.
 
-    The value is whether it was stored.
+    It resolves with whether the value was stored.
     """
 
     __slots__ = ("data", "ttl_ms", "watch")
@@ -467,63 +482,66 @@ class Deposit(CacheAsk):
 
 
 class WriteOutcome(NamedTuple):
-    """What the newest answered write says about the value of a key."""
+    """The state of a key according to its most recent acknowledged write."""
 
     as_of: int = BEFORE_ALL
     version: int = 0
     generation: int = 0
-    kept: LocalCopy | None = None  #: None: the answer does not tell the value
+    kept: LocalCopy | None = None  #: None if the response does not determine the value
 
 
 @dataclass(slots=True, eq=False)
 class Claim:
-    """A request to own a key, not answered yet."""
+    """A pending request for ownership of a key."""
 
     epoch: int
-    before: CachedData | None  #: the earlier copy; None if somebody has changed the key
+    before: CachedData | None  #: the previous copy, or None if the key has since been modified
 
 
 @dataclass(slots=True, eq=False)
 class KeyWork:
-    """The operations under way for one key. Removed when there are none."""
+    """The pending operations for one key. The record is removed when there are none."""
 
     key: str
     lease: DirectoryLease
-    state: Copy = Copy.INVALID  #: while there is no copy
+    state: Copy = Copy.INVALID  #: the key's state while it has no copy
     floor: int = BEFORE_ALL
-    """Somebody has changed the key in this log entry. What was read or written as of this entry or
-    an earlier one is no valid copy, however late it comes."""
+    """Log index of the key's latest known invalidation.
+
+    Data read or written at or before this index must not be cached, however late it arrives.
+    """
     reading: bool = False
-    since: int = 0  #: `DirectoryLease.written` when that was asked
-    asked: list[Look] = field(default_factory=list)  #: the requests for which it is read
+    since: int = 0  #: `DirectoryLease.written` when the read was sent
+    asked: list[Look] = field(default_factory=list)  #: requests served by the pending read
     late: list[Look] = field(default_factory=list)
-    """Requests that came while the read was under way. They need a value that is valid now."""
+    """Requests that arrived during the read. They can use its result only if still valid."""
     writes: int = 0
     outcome: WriteOutcome = field(default_factory=WriteOutcome)
-    returns: int = 0  #: `ReturnCached`
+    returns: int = 0  #: number of pending `ReturnCached` operations
     returned: int = BEFORE_ALL
-    """The log entry of the last one. The recalls from before it are answered."""
+    """Log index of the last `ReturnCached`, which satisfies all earlier recalls."""
     claim: Claim | None = None
     waiting: list[tuple[CacheAsk, Callable[[], None]]] = field(default_factory=list)
-    """Requests that run again when these operations no longer block them."""
+    """Requests to resume once the pending operations no longer block them."""
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing is under way for this key."""
+        """Whether the key has no pending operations or waiting requests."""
         return not (self.reading or self.writes or self.returns or self.claim or self.waiting)
 
 
 class ChangeWatch:
-    """Shows whether anybody has changed a key while its value was computed.
+    """Detects whether a key was modified while its value was being computed.
 
-    A write or a deletion anywhere breaks the watch. That costs nothing: if a session has read a
-    key, the leader tells it before anybody changes the key, even if the key had no value. This is
-    so even if the session has evicted its copy, because the leader does not know that.
+    Any write or deletion, by any client, breaks the watch. This needs no extra messages, because
+    the leader notifies every session that has read a key before the key is modified. It does so
+    even if the key was missing, and even if the session has evicted its copy, since evictions are
+    not reported.
     """
 
     __slots__ = ("broken", "key", "told")
 
     def __init__(self, key: str, *, told: bool) -> None:
         self.key = key
-        self.told = told  #: the leader reports changes; else only this process's own are noticed
-        self.broken = False  #: somebody has changed the key, has tried to, or may have
+        self.told = told  #: the leader reports changes; otherwise only local ones are detected
+        self.broken = False  #: the key was or may have been modified, or a write was attempted

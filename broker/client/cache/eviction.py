@@ -1,4 +1,4 @@
-"""Chooses the copy that a full cache gives up first."""
+"""LRU and LFU eviction policies for local cache copies."""
 
 from __future__ import annotations
 
@@ -9,28 +9,29 @@ from broker.client.cache.local_copy import LocalCopy
 
 
 class Recent:
-    """Copies by key, in the order in which they are evicted: the least recently used goes first."""
+    """LRU policy: holds copies by key and evicts the least recently used first."""
 
     def __init__(self) -> None:
         copies: OrderedDict[str, LocalCopy] = OrderedDict()
-        self.copies: dict[str, LocalCopy] = copies  #: never replaced, because readers keep it
+        #: never rebound, because readers keep a reference
+        self.copies: dict[str, LocalCopy] = copies
         self.touch: Callable[[str], None] = copies.move_to_end
-        """Call this after a copy was read. KeyError: there is no copy, or no longer."""
+        """Records a read of a key. Raises `KeyError` if the key has no copy."""
 
     def add(self, kept: LocalCopy) -> None:
-        """Add the copy of a key that has none here."""
+        """Add a copy for a key that does not have one yet."""
         self.copies[kept.key] = kept
 
     def remove(self, kept: LocalCopy) -> None:
         del self.copies[kept.key]
 
     def next(self) -> LocalCopy:
-        """The copy to evict next. There must be one."""
+        """Return the next copy to evict. The table must not be empty."""
         return next(iter(self.copies.values()))
 
 
 class Frequent(Recent):
-    """Copies by key, ordered by use: the least frequently used goes first."""
+    """LFU policy: holds copies by key and evicts the least frequently used first."""
 
     def __init__(self) -> None:
         self.copies = {}

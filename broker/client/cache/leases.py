@@ -1,18 +1,18 @@
-"""The leases for the copies of a session: one for each shard, from the shard's leader.
+"""Manages the leases that keep a session's cached copies valid, one from each shard leader.
 
-    --somebody reads--> JoinCache --> RenewCache --LIVE--> valid --nobody has read since--> expired
+    --first read------> JoinCache --> RenewCache --LIVE--> valid --no reads since---------> expired
                             ^          ^     |              |  ^                              |
                             |          |     |              +--+ read since: RenewCache       |
                             |          +-----+--TERM: all copies of the old term are dropped  |
-                            +--FENCED, UNKNOWN: rights are lost      somebody reads --> RenewCache
+                            +--FENCED, UNKNOWN: ownership is lost        next read --> RenewCache
 
-    deadline = when the answered `RenewCache` was first sent, plus 99 % of the ttl
+    deadline = time at which the last successful `RenewCache` was first sent + 99% of the TTL
 
-Until its deadline a lease is certainly valid, however late the answer came: the leader counts from
-its answer, and a hundredth longer. Times are in ms of the lease clock. The session's thread calls
-these methods.
+A lease is guaranteed valid until its deadline, however late the response arrived, because the
+leader counts from the time of its response and adds 1%. Times are in milliseconds on the lease
+clock. All methods run on the I/O thread.
 
-`CacheReads` and `CacheWrites` read and write keys under these leases.
+`CacheReads` and `CacheWrites` access keys under these leases.
 """
 
 from __future__ import annotations
@@ -29,54 +29,54 @@ from broker.errors import RaftMQError
 from broker.wire.cache import CacheLease, Renewed
 
 BEATS: Final = 3
-"""How many times a lease in use is renewed within its ttl."""
+"""Number of renewals per TTL while a lease is in use."""
 MARGIN_MS: Final = 10
 AGAIN_MS: Final = 20
-"""When to ask a leader again that could not answer."""
+"""Retry delay after a renewal that the leader could not decide."""
 
 Names: TypeAlias = "Iterable[tuple[str, str]]"
 
 
 class LeasedCopies(Protocol):
-    """The part of the session that has the copies."""
+    """Interface through which lease events update the session's cached copies."""
 
     def carry_out(self, lease: DirectoryLease, told: p.Invalidated | Renewed) -> None:
-        """Drop the named copies, and give back the recalled keys, before this returns."""
+        """Drop the invalidated copies and return the recalled keys, synchronously."""
 
     def leave_term(self, lease: DirectoryLease) -> None:
-        """Drop all copies of this shard, because its new leader does not know of them."""
+        """Drop all copies from this shard, because its new leader does not track them."""
 
     def lose_rights(self, lease: DirectoryLease, as_of: int) -> None:
-        """Other sessions may now own the keys that this session owned there.
+        """Give up ownership of this shard's keys, which other sessions may now own.
 
-        Nothing that was read as of this log entry, or an earlier one, is valid any more.
+        Data read at or before log index `as_of` is no longer valid.
         """
 
 
 @dataclass(slots=True)
 class LeaseCounts:
-    """Counts of what happened to the leases of a session."""
+    """Statistics for a session's cache leases."""
 
     renewals: int = 0
-    lapses: int = 0  #: times that an expired lease was needed again
-    fencings: int = 0  #: leases that the leader ended, and with them the ownership of keys
-    terms: int = 0  #: new leaders of shards
-    invalidations: int = 0  #: `Invalidated` messages that were carried out
+    lapses: int = 0  #: times that a lease had expired when it was needed
+    fencings: int = 0  #: leases revoked by the leader, along with their key ownership
+    terms: int = 0  #: shard leader changes
+    invalidations: int = 0  #: `Invalidated` messages applied
 
 
 class DirectoryLeases:
-    """The leases of one session, by shard."""
+    """A session's cache leases, one per shard."""
 
     def __init__(self, sender: Sender, copies: LeasedCopies) -> None:
         self.counts = LeaseCounts()
         self._sender, self._copies = sender, copies
         self._leases: dict[int, DirectoryLease] = {}
-        self._due_ms: int | None = None  #: when `beat` has something to do next; None: nothing
+        self._due_ms: int | None = None  #: when `beat` must next run, if at all
 
     def lease(self, shard: int, ttl_ms: int) -> DirectoryLease:
-        """The lease of a shard. ttl_ms: the duration to ask for.
+        """Return a shard's lease, creating it with the duration `ttl_ms` if necessary.
 
-        All caches share the lease, so the first call decides.
+        All caches share the lease, so the first caller determines its duration.
         """
         lease = self._leases.get(shard)
         if lease is None:
@@ -84,8 +84,7 @@ class DirectoryLeases:
         return lease
 
     def when_live(self, lease: DirectoryLease, ask: Call, run: Callable[[], None]) -> None:
-        """Call `run` once the lease is valid. If that is impossible, let `ask` fail with the
-        reason."""
+        """Call `run` once the lease is valid, or fail `ask` if it cannot be obtained."""
         now = self._sender.lease_clock()
         is_asked = any(_lasts_ms(lease, renewal.sent_ms) > now for renewal in lease.renewals)
         if not lease.waiting:
@@ -95,12 +94,12 @@ class DirectoryLeases:
             self._look_at(lease, now)
 
     def suspend(self, lease: DirectoryLease) -> None:
-        """The leader's answer does not fit the lease: read no copies until the lease is renewed."""
+        """Stop serving copies until the lease is renewed, after a response that contradicts it."""
         lease.deadline_ms = 0
         self._renew_soon(lease)
 
     def close(self) -> None:
-        """Tell the leaders that no copies are left, so that no write waits for these leases."""
+        """Give up all leases, so that other clients' writes do not wait for them to expire."""
         now = self._sender.lease_clock()
         for lease in self._leases.values():
             live, lease.deadline_ms, lease.look_ms = lease.is_live(now), 0, None
@@ -112,19 +111,19 @@ class DirectoryLeases:
         self._sender.send(lambda seq: p.LeaveCache(seq, shard))
 
     def end(self) -> None:
-        """The session is over: no copy may be read any more."""
+        """Invalidate all leases because the session has ended."""
         for lease in self._leases.values():
             lease.deadline_ms = 0
             lease.waiting.clear()
 
-    # --- time -----------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------
 
     def due_ms(self) -> int | None:
-        """When `beat` has something to do."""
+        """Return the time at which `beat` must next run, or None."""
         return self._due_ms
 
     def beat(self) -> None:
-        """Join shards, and renew the leases that are used."""
+        """Join shards as needed and renew the leases that are in use."""
         if self._due_ms is None or (now := self._sender.lease_clock()) < self._due_ms:
             return
         self._due_ms = None
@@ -155,56 +154,56 @@ class DirectoryLeases:
         lease.urgent = True
         self._look_at(lease, self._sender.lease_clock())
 
-    # --- messages of the leader -----------------------------------------------------------
+    # --- leader messages ------------------------------------------------------------------
 
     def invalidated(self, answer: p.Invalidated) -> None:
-        """Drop the copies that a leader declares invalid, and then confirm that."""
+        """Apply an invalidation from a leader, then acknowledge it."""
         lease = self._leases.get(answer.shard)
         if lease is None or answer.term < lease.term:
-            return  # a former leader: nobody waits for our confirmation
+            return  # from a deposed leader, which needs no acknowledgement
         self.hear_term(lease, answer.term)
         self.counts.invalidations += 1
         self._copies.carry_out(lease, answer)
         self._see(lease, answer.number)
 
     def hear_term(self, lease: DirectoryLease, term: int) -> None:
-        """If the term is new, the shard has a new leader.
+        """Handle a leader change if `term` is newer than the lease's term.
 
-        The new leader knows nothing of earlier copies. So all of them are dropped before this
-        session sends it the new term.
+        The new leader does not track existing copies, so all of them are dropped before this
+        session acknowledges the new term.
         """
         if term <= lease.term:
             return
-        lease.deadline_ms = 0  # first of all: other threads read meanwhile
+        lease.deadline_ms = 0  # must come first, because other threads read concurrently
         lease.term, lease.seen = term, 0
         lease.generation += 1
         self.counts.terms += 1
         self._forget_renewals(lease)
         self._copies.leave_term(lease)
         if lease.joined:
-            self._renew_soon(lease)  # its writes wait for this session
+            self._renew_soon(lease)  # the new leader blocks writes until this session renews
 
     def resynced(self, shard: int, term: int) -> None:
-        """Messages from this shard's leader may be lost, or the shard has a new leader."""
+        """Renew a shard's lease after a leader change or possible message loss."""
         lease = self._leases.get(shard)
         if lease is not None and term >= lease.term:
             self.hear_term(lease, term)
             self._ask_anew(lease)
 
     def resumed(self) -> None:
-        """The session has a new link: messages from all leaders may be lost."""
+        """Renew all leases after a reconnect, since messages may have been lost."""
         for lease in self._leases.values():
             self._ask_anew(lease)
 
     def _ask_anew(self, lease: DirectoryLease) -> None:
-        """Renew the lease. The answer names all copies that have become invalid in the meantime."""
+        """Renew an active lease. The response lists all copies invalidated in the meantime."""
         if lease.joined and (lease.waiting or lease.is_live(self._sender.lease_clock())):
             self._renew_soon(lease)
 
     def _see(self, lease: DirectoryLease, number: int) -> None:
         lease.seen = max(lease.seen, number)
         if lease.seeing:
-            self._sender.forget(lease.seeing)  # the new one includes it
+            self._sender.forget(lease.seeing)  # acknowledgements are cumulative
         shard, term, seen = lease.shard, lease.term, lease.seen
 
         def seen_by_all(_: object) -> None:
@@ -234,7 +233,7 @@ class DirectoryLeases:
 
     def _renew(self, lease: DirectoryLease, now: int) -> None:
         for renewal in [each for each in lease.renewals if _lasts_ms(lease, each.sent_ms) <= now]:
-            lease.renewals.remove(renewal)  # its answer would prove nothing any more
+            lease.renewals.remove(renewal)  # too old to extend the deadline
             self._sender.forget(renewal.seq)
         lease.used = lease.urgent = False
         lease.look_ms = now + lease.ttl_ms // BEATS
@@ -256,7 +255,7 @@ class DirectoryLeases:
     def _renewed(self, lease: DirectoryLease, renewal: CacheRenewal, value: Any) -> None:
         lease.renewals.remove(renewal)
         told = None if value is None else Renewed(*value)
-        if told is None or told.term < lease.term:  # it cannot say, or is a former leader
+        if told is None or told.term < lease.term:  # undecided, or from a deposed leader
             lease.urgent = True
             self._look_at(lease, self._sender.lease_clock() + AGAIN_MS)
         elif told.lease in (CacheLease.FENCED, CacheLease.UNKNOWN):
@@ -268,7 +267,7 @@ class DirectoryLeases:
             self._live(lease, renewal, told)
 
     def _live(self, lease: DirectoryLease, renewal: CacheRenewal, told: Renewed) -> None:
-        self._copies.carry_out(lease, told)  # before the deadline moves: it may be long past
+        self._copies.carry_out(lease, told)  # apply invalidations before extending the deadline
         if told.number > lease.seen:
             self._see(lease, told.number)
         lease.deadline_ms = max(lease.deadline_ms, _lasts_ms(lease, renewal.sent_ms))
@@ -282,9 +281,9 @@ class DirectoryLeases:
                 run()
 
     def _fenced(self, lease: DirectoryLease, as_of: int, *, known: bool) -> None:
-        """The lease has ended at the leader, so others may own our keys.
+        """Handle a lease that the leader has ended, after which others may own this session's keys.
 
-        known: the leader still knows the session.
+        `known` is true if the leader still has a record of the session.
         """
         lease.deadline_ms = 0
         lease.joined = False
@@ -310,5 +309,5 @@ class DirectoryLeases:
 
 
 def _lasts_ms(lease: DirectoryLease, sent_ms: int) -> int:
-    """Until when a lease is certainly valid, if a renewal sent at `sent_ms` has succeeded."""
+    """Return the deadline guaranteed by a successful renewal that was sent at `sent_ms`."""
     return sent_ms + lease.ttl_ms * 99 // 100 - MARGIN_MS

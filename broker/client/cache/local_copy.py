@@ -1,4 +1,4 @@
-"""A copy of a cached value in this process, and the lease under which it is valid."""
+"""A locally cached value and the lease that keeps it valid."""
 
 from __future__ import annotations
 
@@ -12,33 +12,31 @@ from broker.wire.cache import Copy
 
 
 class LocalCopy(msgspec.Struct, gc=False, eq=False):
-    """A copy of one key in this process, without garbage collection, because there are very many.
+    """This process's copy of one key. Not tracked by the garbage collector, as there can be many.
 
-    Readers take a copy and its data from `copies` without a lock. Then they compare the clock with
-    the deadline of `lease`, and after that with `ends_ms`. When a copy is dropped, `ends_ms`
-    becomes 0, and only then may the deadline move. So a thread that sees the new deadline also sees
-    the 0.
+    Readers fetch a copy and its data from `copies` without locking, and then compare the clock
+    first with the deadline of `lease` and then with `ends_ms`. Dropping a copy sets `ends_ms` to 0
+    before the deadline can be extended, so a thread that sees the new deadline also sees the 0.
 
-    The owner of a key changes first the data, and then `ends_ms`. So readers must read `ends_ms`
-    before the data, too. Otherwise an expired value could get the expiry of the value that replaces
-    it.
+    A key's owner writes the data before `ends_ms`, so readers must also read `ends_ms` before the
+    data. Otherwise an expired value could be paired with the expiry time of its replacement.
     """
 
     key: str
     lease: DirectoryLease
-    data: bytes | int | None  #: as the leader stores it; None: the key has no value
+    data: bytes | int | None  #: the stored form, or None if the key does not exist
     version: int
-    ends_ms: int  #: the end of its time to live; 0: the copy was dropped
+    ends_ms: int  #: expiry time, or 0 once the copy is dropped
     state: Copy = Copy.INVALID
     size: int = 0
-    owned_at: int = 0  #: the log entry that made this session the owner, if it is
-    uses: int = 0  #: reads since it got its present rank
+    owned_at: int = 0  #: log index at which this session became the owner, if it did
+    uses: int = 0  #: reads since `rank` was assigned
     rank: int = 0
 
 
 @dataclass(slots=True, eq=False)
 class CacheRenewal:
-    """A `RenewCache` that is not answered yet."""
+    """A pending `RenewCache` operation."""
 
     sent_ms: int
     seq: int = 0
@@ -46,31 +44,33 @@ class CacheRenewal:
 
 @dataclass(slots=True, eq=False)
 class DirectoryLease:
-    """The lease that this session has from the leader of one shard.
+    """A session's cache lease from the leader of one shard.
 
-    Any thread reads `deadline_ms` and sets `used`. Only the session's thread uses the other fields.
+    Any thread may read `deadline_ms` and set `used`. The other fields belong to the I/O thread.
     """
 
     shard: int
     ttl_ms: int
-    deadline_ms: int = 0  #: until then, copies may be read; 0: they may not
+    deadline_ms: int = 0  #: copies may be served until this time; 0 disables them
     used: bool = False  #: a copy was read since the last renewal
     joined: bool = False
-    epoch: int = 0  #: of the session at this leader; grows when the session is fenced
+    epoch: int = 0  #: the session's epoch on this shard, incremented when it is fenced
     term: int = 0
-    seen: int = 0  #: the number of the last invalidation of this term that was carried out
+    seen: int = 0  #: number of the last invalidation applied in this term
     written: int = 0
-    """The log entry of this session's newest answered change. A node that does not know this entry
-    is no longer the leader."""
+    """Log index of this session's latest acknowledged write.
+
+    A node that has not reached this index is no longer the leader.
+    """
     generation: int = 0
-    """Grows whenever the leader may have forgotten which copies this session has."""
-    look_ms: int | None = None  #: when to check whether to renew it; None: when it is needed
-    urgent: bool = False  #: renew it then even if it was not used
+    """Incremented whenever the leader may have lost track of this session's copies."""
+    look_ms: int | None = None  #: time of the next renewal check, or None for on demand
+    urgent: bool = False  #: renew at that check even if unused
     joining: bool = False
     renewals: list[CacheRenewal] = field(default_factory=list)
-    seeing: int = 0  #: the seq of the last `SeeInvalidated`
+    seeing: int = 0  #: seq of the pending `SeeInvalidated`, or 0
     waiting: list[tuple[Call, Callable[[], None]]] = field(default_factory=list)
 
     def is_live(self, now_ms: int) -> bool:
-        """Whether copies of its keys may be read now."""
+        """Return whether copies under this lease may be served at `now_ms`."""
         return now_ms < self.deadline_ms

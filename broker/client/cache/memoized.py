@@ -1,13 +1,14 @@
-"""Functions with cached results. The key of a result is made from the arguments of the call.
+"""Memoized functions, whose cache keys are derived from the call's arguments.
 
     sync(17), sync(user=17), sync(user=17, force=False)      ->  (force=false,user=17)
     key="user"                                               ->  (user=17)
     key=()                                                   ->  ()
-    key=lambda user, **_: user.region                        ->  what it returns
+    key=lambda user, **_: user.region                        ->  the function's return value
 
-The key has the arguments by name, with their defaults, in alphabetical order, as JSON. So 1 and "1"
-differ, and so do 1 and 1.0, but a tuple equals a list. Values that JSON does not have begin with
-their type, for example date(2027-01-01). All that `**kwargs` takes is one argument of that name.
+The key lists the arguments alphabetically by name, with defaults applied and values encoded as
+JSON. As a result, 1, 1.0 and "1" are all distinct, but a tuple equals a list. Values that JSON
+cannot represent are prefixed with their type, as in date(2027-01-01). Everything collected by
+`**kwargs` counts as a single argument with that name.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ T = TypeVar("T")
 Key: TypeAlias = "str | Sequence[str] | Callable[..., str] | None"
 
 _PLAIN: Final[tuple[type[object], ...]] = (
-    datetime.datetime,  # before its base
+    datetime.datetime,  # must precede `date`, its base class
     datetime.date,
     datetime.time,
     uuid.UUID,
     decimal.Decimal,
 )
-"""Types whose text contains the whole value."""
+"""Types whose string form represents the complete value."""
 
 
 def name_of_call(
@@ -52,12 +53,20 @@ def name_of_call(
     *,
     without: Collection[str] = (),
 ) -> str:
-    """The name of one call of `run`.
+    """Return a string that identifies a call of `run` by its arguments.
 
-    key: the name or names of the arguments that make a difference; None: all except those in
-    `without`; or a function that gets the arguments and returns the name. Raise TypeError for
-    arguments that `run` does not take. Raise `InvalidArgument`, with the option and the argument,
-    for a value that cannot be written as text.
+    Args:
+        option: The name of the option that supplied `key`, for error messages.
+        key: The names of the arguments to include, None for all except those in `without`, or a
+            function that takes the arguments and returns the string.
+        run: The function being called.
+        args: The positional arguments of the call.
+        kwargs: The keyword arguments of the call.
+        without: Arguments to exclude when `key` is None.
+
+    Raises:
+        TypeError: The arguments do not match the signature of `run`.
+        InvalidArgument: An argument value cannot be represented in a key.
     """
     if callable(key):
         name: object = key(*args, **kwargs)
@@ -86,7 +95,7 @@ def name_of_call(
 def _arguments(
     run: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[dict[str, Any], str]:
-    """The arguments by name, with defaults; and the name of `**kwargs`, or "" if there is none."""
+    """Return the arguments by name with defaults applied, and the `**kwargs` name or ""."""
     bound = inspect.signature(run).bind(*args, **kwargs)
     bound.apply_defaults()
     for name, parameter in bound.signature.parameters.items():
@@ -106,7 +115,7 @@ def _text_of(option: str, name: str, value: Any) -> str:
 
 
 def _text(value: Any) -> str:
-    """A value as JSON. Other types begin with their name, as no JSON does."""
+    """Encode a value as JSON, or as `type(value)` for the types that JSON lacks."""
     if value is None or isinstance(value, str | int | float):
         return json.dumps(value, ensure_ascii=False)
     if isinstance(value, list | tuple):
@@ -128,10 +137,10 @@ _BOUND: Final = ("self", "cls")
 
 
 class CallKeys:
-    """Makes the keys of a function's results, such as "module.function(argument=1)"."""
+    """Builds cache keys for a function's calls, such as "module.function(argument=1)"."""
 
     def __init__(self, function: Callable[..., Any], key: Key, name: str) -> None:
-        """name: replaces the function's own name; "": does not replace it."""
+        """Prefix the keys with `name`, or with the function's qualified name if it is empty."""
         self._function, self._key = function, key
         check_text("name", name)
         self.name = name or _name_of(function)
@@ -139,13 +148,13 @@ class CallKeys:
         self._without = (first,) if first in _BOUND else ()
 
     def of(self, *args: Any, **kwargs: Any) -> str:
-        """The key of one call. If it would be too long, it is cut, and ends with its SHA-256."""
+        """Return the cache key for a call, truncated and hashed if it is too long."""
         call = name_of_call("key", self._key, self._function, args, kwargs, without=self._without)
         return bounded(self.name + call, KEY_BYTES_MAX)
 
 
 def _name_of(function: Callable[..., Any]) -> str:
-    """The function's name. Raise `InvalidArgument` if another function may have the same one."""
+    """Return a function's qualified name. Raise `InvalidArgument` if it may be ambiguous."""
     name = f"{function.__module__}.{function.__qualname__}"
     if function.__name__ == "<lambda>":
         raise InvalidArgument(
@@ -161,18 +170,18 @@ def _name_of(function: Callable[..., Any]) -> str:
 
 
 class Decorated(Generic[P, T]):
-    """A function with cached results: the part that does not wait."""
+    """The non-blocking methods shared by `Memoized` and `AsyncMemoized`."""
 
     def __init__(
         self, cache: Any, function: Callable[P, T], ttl: float, wait: float | None, keys: CallKeys
     ) -> None:
-        """cache: a `Cache` or an `AsyncCache`."""
+        """Wrap `function`, storing its results in `cache`, a `Cache` or `AsyncCache`."""
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
         self._cache, self._function, self._keys = cache, function, keys
         self._ttl, self._wait = ttl, wait
 
     def cache_key(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """The key of this call's result."""
+        """Return the cache key for a call with these arguments."""
         return self._keys.of(*args, **kwargs)
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
@@ -180,7 +189,7 @@ class Decorated(Generic[P, T]):
 
 
 class Memoized(Decorated[P, T]):
-    """A function that runs only if it has no cached result. `Cache.memoize` creates it."""
+    """A function whose results are cached, created by `Cache.memoize`."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         key = self._keys.of(*args, **kwargs)
@@ -190,12 +199,12 @@ class Memoized(Decorated[P, T]):
         return value
 
     def forget(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Delete the result for these arguments. False: there was none."""
+        """Delete the cached result for these arguments, and return whether there was one."""
         return bool(self._cache.delete(self._keys.of(*args, **kwargs)))
 
 
 class BoundMemoized:
-    """A method with cached results, bound to its object."""
+    """A memoized method bound to an instance."""
 
     def __init__(self, function: Any, instance: object) -> None:
         self.__wrapped__, self.__self__ = function, instance
@@ -204,10 +213,10 @@ class BoundMemoized:
         return self.__wrapped__(self.__self__, *args, **kwargs)
 
     def cache_key(self, *args: Any, **kwargs: Any) -> str:
-        """The key of this call's result."""
+        """Return the cache key for a call with these arguments."""
         key: str = self.__wrapped__.cache_key(self.__self__, *args, **kwargs)
         return key
 
     def forget(self, *args: Any, **kwargs: Any) -> Any:
-        """Like `forget` of the function. If that must be awaited, so must this."""
+        """Delete the cached result for these arguments. Await this if the method is async."""
         return self.__wrapped__.forget(self.__self__, *args, **kwargs)

@@ -1,15 +1,16 @@
-"""Changing keys in memory: the leader lets a session own a key until others want the key.
+"""Key ownership, which lets a session write a key locally until another session needs it.
 
-    --OwnCached--> owned --changes--> the leader has an older one --now and then--> owned
+    --OwnCached--> owned --local write--> dirty --periodic write-back--> owned
                      |                         |
-                     +--recalled, or no room --+--> ReturnCached, with the change --> nothing
+                     +--recalled or evicted ---+--> ReturnCached, with any changes --> not cached
 
-If the session does not own a key, a change waits for the ownership, and is made at the moment when
-that comes. Otherwise the leader could recall the key before the change. Then two processes could
-take the key from each other for ever, and neither would change it. For the same reason, the key is
-not read first if the change does not need its value.
+A write to a key that the session does not own waits for ownership and is applied the moment it is
+granted. Otherwise the leader could recall the key first, and two processes could livelock by taking
+the key from each other without ever writing it. For the same reason, the key is not read first
+unless the write needs its value.
 
-Every cache stores computed values in the same way, but gives the key back at once: see `deposit`.
+Non-volatile caches use the same mechanism to store computed values, but return the key immediately;
+see `deposit`.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from broker.wire.cache import Act, Copy, CopyEvent, OwnedChange, Written
 
 
 class _Made(NamedTuple):
-    """A change that this session has made, in the form in which the leader gets it."""
+    """A local change in the form in which `ReturnCached` sends it to the leader."""
 
     change: OwnedChange
     data: bytes | int = 0
@@ -58,7 +59,7 @@ _TTLS: Final = {NEVER: 0, AS_IT_WAS: -1}
 
 
 class Ownership:
-    """The keys that the session owns, and so may change in its memory."""
+    """Acquires, writes back and returns the keys that a session may modify locally."""
 
     def __init__(
         self,
@@ -69,10 +70,10 @@ class Ownership:
     ) -> None:
         self._sender, self._leases, self._reads, self._tables = sender, leases, reads, tables
 
-    # --- becoming the owner ---------------------------------------------------------------
+    # --- acquiring ownership --------------------------------------------------------------
 
     def change(self, ask: Edition) -> None:
-        """Make a change as soon as the session owns the key."""
+        """Apply a local write, first acquiring ownership of the key if necessary."""
         edited = ask.table.edit(ask.key, ask.edit)
         if edited is not None:
             ask.resolve(edited.answer)
@@ -80,10 +81,10 @@ class Ownership:
             self._want(ask, ask.key, partial(self.change, ask))
 
     def deposit(self, ask: Deposit) -> None:
-        """Store a computed value.
+        """Store a computed value unless the key was modified during the computation.
 
-        The owner of a key has been told of all earlier changes. Nobody changes the key until the
-        owner gives it back, together with the value.
+        Ownership makes this check atomic: the owner has received all earlier invalidations, and no
+        other session can write the key until the owner returns it with the value.
         """
         if ask.watch.broken:
             ask.resolve(False)
@@ -91,7 +92,7 @@ class Ownership:
             self._want(ask, ask.watch.key, partial(self.deposit, ask))
 
     def _want(self, ask: CacheAsk, key: str, again: Callable[[], None]) -> None:
-        """Ask for the ownership of a key. again: called when an obstacle is gone."""
+        """Request ownership of a key, and call `again` once the request can make progress."""
         table = ask.table
         lease = table.lease_of(key)
         lease.used = True
@@ -101,7 +102,7 @@ class Ownership:
         work = table.work_on(key)
         work.waiting.append((ask, again))
         if work.returns:
-            return  # if repeated after we own the key again, it would undo our changes
+            return  # a `ReturnCached` resent after a new grant would undo later writes
         before = table.found(key)
         if table.step(key, CopyEvent.CLAIM) is Act.OWN:
             self._claim(table, work, before)
@@ -139,14 +140,13 @@ class Ownership:
 
     @staticmethod
     def _is_right(work: KeyWork, claim: Claim, written: Written) -> bool:
-        """Whether the answer still counts. It does not if the session was fenced, or the key
-        deleted, since."""
+        """Return whether a grant is still valid, with no fencing or deletion since it was made."""
         return claim.epoch == work.lease.epoch and written.as_of > work.floor
 
     def _read(
         self, table: CopyTable, work: KeyWork, claim: Claim, written: Written, look: Look
     ) -> None:
-        """The value of an owned key was read. Nobody else can change the key any more."""
+        """Finish taking ownership of a key once its value has been read."""
         if work.claim is not claim:
             return
         if look.error is not None:
@@ -161,17 +161,17 @@ class Ownership:
         work.claim = None
         kept = LocalCopy(work.key, work.lease, *found, owned_at=written.as_of)
         if not table.own(kept, [ask for ask in _editions(work) if not ask.done]):
-            self.give_back(table, work.key, CopyEvent.RECALL)  # nothing was changed: ask again
+            self.give_back(table, work.key, CopyEvent.RECALL)  # no edit was applied, so retry
         table.settle(work)
 
     def _deposit(self, table: CopyTable, work: KeyWork, written: Written) -> None:
-        """The session owns the key: give it back at once, with the value to store."""
+        """Return a newly owned key immediately, along with the computed value to store."""
         work.claim = None
         made, depositor = _UNCHANGED, None
         for ask in [ask for ask, _ in work.waiting if isinstance(ask, Deposit) and not ask.done]:
             if written.version or ask.watch.broken:
                 ask.resolve(False)
-            elif work.lease.is_live(self._sender.lease_clock()):  # else a change may be unknown
+            elif work.lease.is_live(self._sender.lease_clock()):  # or we may have missed a write
                 made, depositor = _Made(OwnedChange.VALUE, ask.data, ask.ttl_ms), ask
         table.step(work.key, CopyEvent.RECALL)
         self._return(table, work, made, depositor=depositor)
@@ -181,7 +181,7 @@ class Ownership:
             return
         self._pass(table, work)
         if isinstance(error, PreconditionFailed):
-            self._leases.suspend(work.lease)  # the session was fenced, and has to join again
+            self._leases.suspend(work.lease)  # the session was fenced and must rejoin
         elif not (isinstance(error, ResourceExhausted) and self._make_room(work.lease)):
             waiting, work.waiting = work.waiting, []
             for ask, _ in waiting:
@@ -189,9 +189,9 @@ class Ownership:
         table.settle(work)
 
     def _make_room(self, lease: DirectoryLease) -> bool:
-        """The leader grants no more ownership. Give back an eighth of each cache's owned keys.
+        """Return an eighth of each cache's owned keys to a leader that has reached its limit.
 
-        The least recently used ones go first. False: there were none.
+        The least recently used keys go first. Return False if no keys were owned.
         """
         is_room = False
         for table in self._tables():
@@ -206,10 +206,10 @@ class Ownership:
         work.claim = None
         table.step(work.key, CopyEvent.PASSED)
 
-    # --- reading at the leader ------------------------------------------------------------
+    # --- uncached reads -------------------------------------------------------------------
 
     def look_newest(self, ask: Look, keys: Iterable[str]) -> None:
-        """Read keys at their leader, after the session's own changes have been written back."""
+        """Read keys from their leaders, after writing back this session's own changes."""
         table, known = ask.table, []
         for key in keys:
             if key in table.owned:
@@ -221,22 +221,20 @@ class Ownership:
                 known.append(key)
         self._reads.look_newest(ask, known)
 
-    # --- giving keys back -----------------------------------------------------------------
+    # --- returning keys -------------------------------------------------------------------
 
     def recall(self, table: CopyTable, key: str, as_of: int) -> None:
-        """The leader wants a key back, as of this log entry. If the key was given back since, do
-        nothing."""
+        """Return a key that the leader recalled at index `as_of`, unless it was returned since."""
         work = table.under_way.get(key)
         if work is None or as_of >= work.returned:
             self.give_back(table, key, CopyEvent.RECALL)
 
     def give_back(self, table: CopyTable, key: str, event: CopyEvent) -> None:
-        """Return a key with its changes. event: RECALL: the leader wants it; EVICT: there is no
-        room."""
+        """Return a key and its changes to the leader. `event` is the cause, such as `EVICT`."""
         work = table.work_on(key)
         if key in table.owned:
-            table.break_watch(key)  # the leader may know of no copy, and then reports no changes
-        with table.lock:  # after this, nobody here can change it
+            table.break_watch(key)  # the leader may stop sending invalidations for this key
+        with table.lock:  # no local write can happen after this block
             changed = table.changed.get(key)
             made = _UNCHANGED if changed is None else self._made_of(changed)
             is_sent = work.returns and key not in table.owned
@@ -247,7 +245,7 @@ class Ownership:
         table.settle(work)
 
     def save(self, table: CopyTable) -> None:
-        """Write all changes back, and keep owning the keys."""
+        """Write back all local changes while keeping ownership of the keys."""
         table.save_ms = None
         with table.lock:
             changed = [(kept, self._made_of(kept)) for kept in table.changed.values()]
@@ -259,7 +257,7 @@ class Ownership:
             table.save_ms = self._sender.lease_clock() + table.options.write_back_ms
 
     def fence(self, table: CopyTable, lease: DirectoryLease, as_of: int) -> None:
-        """As of this log entry, others may own the keys that this session owned at that leader."""
+        """Drop ownership of a shard's keys after the session was fenced at log index `as_of`."""
         for key in [key for key, kept in list(table.owned.items()) if kept.lease is lease]:
             if table.step(key, CopyEvent.FENCED) is Act.LOSE:
                 table.counts.lost += 1
@@ -268,7 +266,7 @@ class Ownership:
                 continue
             work.floor = max(work.floor, as_of)  # the leader does not notify a former owner
             if table.state(key) is Copy.RETURNING:
-                table.step(key, CopyEvent.FENCED)  # its answer shows whether a change is lost
+                table.step(key, CopyEvent.FENCED)  # the response shows whether a write was lost
 
     def _return(
         self,
@@ -278,8 +276,11 @@ class Ownership:
         kept: LocalCopy | None = None,
         depositor: Deposit | None = None,
     ) -> None:
-        """Send `ReturnCached`. kept: the copy that stays, and is still owned. depositor: gets the
-        answer."""
+        """Send `ReturnCached` with the change `made`.
+
+        If `kept` is given, this is a write-back and the session keeps owning that copy. If
+        `depositor` is given, it is completed with the outcome.
+        """
         key, epoch, keep = work.key, work.lease.epoch, kept is not None
         changed = made.change != OwnedChange.NONE
         work.returns += 1
@@ -304,7 +305,7 @@ class Ownership:
             else:
                 table.counts.lost += changed
             if changed:
-                self._return(table, work, _UNCHANGED)  # give the ownership back all the same
+                self._return(table, work, _UNCHANGED)  # return ownership anyway, without the change
             self._over(table, work)
 
         self._sender.send(
@@ -326,7 +327,7 @@ class Ownership:
     def _saved(table: CopyTable, kept: LocalCopy, version: int, *, done: bool) -> None:
         with table.lock:
             if table.owned.get(kept.key) is not kept:
-                return  # the key was given back since, with its latest changes
+                return  # the key has since been returned with its latest changes
             if not done:
                 table.step(kept.key, CopyEvent.FENCED)
                 table.counts.lost += 1
@@ -346,7 +347,7 @@ def _editions(work: KeyWork) -> list[Edition]:
 
 
 class _WhenDone:
-    """Runs a function when a call is done, in the session's thread."""
+    """Call waiter that runs a function on the I/O thread when the call completes."""
 
     __slots__ = ("set",)
 

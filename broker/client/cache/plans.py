@@ -1,7 +1,7 @@
-"""What the calls of a cache ask for, and how they read the answers.
+"""Translates cache method calls into requests, and their responses into return values.
 
-A `Plan` is made and checked before anything is sent. In a volatile cache, a change is an edit of a
-value in this process's memory, not an operation.
+A `Plan` is built and validated before anything is sent. In a volatile cache, a write becomes a
+local edit instead of an operation.
 """
 
 from __future__ import annotations
@@ -45,42 +45,45 @@ from broker.protocol import AddCached, DeleteCached, PutCached, TouchCached
 from broker.wire.cache import Written
 
 ANY: Final = -NUMBER_MAX - 1
-"""The expected version of a write that replaces any value. No key has this version, and no caller
-can pass it."""
+"""Expected version for an unconditional write. No key has it, and no caller can pass it."""
 VOLATILE_BYTES_MAX: Final = 1 << 20
-"""Most bytes of a value in a volatile cache. The leader sees it too late to refuse it."""
+"""Maximum value size in a volatile cache, checked locally because the leader sees it too late."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Plan(Generic[T]):
-    """The plan of one call. asks: creates the requests for a session. answer: makes the call's
-    result from their values."""
+    """The requests for one cache call and the function that computes its result.
+
+    Attributes:
+        asks: Creates the requests, given the session's copy table.
+        answer: Computes the call's return value from the results of those requests.
+    """
 
     asks: Callable[[CopyTable], Sequence[CacheAsk]]
     answer: Callable[[Sequence[Any]], T]
     edit: tuple[str, Edit] | None = None
-    """The change in memory, if the plan consists only of that."""
+    """The key and its edit, if the plan consists of a single local write."""
 
 
 class CachePlans:
-    """Makes the plans for the calls of one cache, and checks their arguments."""
+    """Validates the arguments of a cache's calls and builds their plans."""
 
     def __init__(self, options: CacheSettings) -> None:
         self._name, self._volatile = options.name, options.volatile
         self._serializer = serializer_of(options.serializer)
 
     def read(self, found: CachedData) -> Any:
-        """The stored value, decoded; None if there is none."""
+        """Decode a cache entry's value, or return None if it has none."""
         return None if found.data is None else decoded(self._serializer, found.data)
 
     def as_stored(self, value: Any) -> Any:
-        """The value as a later read would return it."""
+        """Round-trip a value through the serializer, to match what a later read returns."""
         return decoded(self._serializer, self.encoded(value))
 
     def encoded(self, value: Any) -> bytes | int:
-        """The value as it is stored."""
+        """Serialize a value, enforcing the size limit of a volatile cache."""
         data = encoded(self._serializer, value)
         if self._volatile and isinstance(data, bytes) and len(data) > VOLATILE_BYTES_MAX:
             text = f"value has {len(data)} bytes; the limit is {VOLATILE_BYTES_MAX}"
@@ -90,7 +93,7 @@ class CachePlans:
     # --- reading --------------------------------------------------------------------------
 
     def look(self, keys: Iterable[str], *, newest: bool = False) -> Plan[dict[str, CachedData]]:
-        """Read keys. Result: `CachedData` for those that have a value."""
+        """Plan a read, which yields the `CachedData` of those keys that exist."""
         asked = checked_keys(keys)
         return Plan(
             lambda table: (Look(table, asked, newest=newest),) if asked else (),
@@ -105,7 +108,7 @@ class CachePlans:
     # --- writing --------------------------------------------------------------------------
 
     def put(self, values: Mapping[str, Any], ttl: float) -> Plan[list[int]]:
-        """Store values. Result: their versions."""
+        """Plan a write of several values, which yields their versions."""
         checked_keys(values)
         ttl_ms = ttl_in_ms(ttl)
         stored = [(key, self.encoded(value)) for key, value in values.items()]
@@ -117,27 +120,25 @@ class CachePlans:
         )
 
     def put_one(self, key: str, value: Any, ttl: float) -> Plan[int]:
-        """Store one value. Result: its version."""
+        """Plan a write of one value, which yields its version."""
         check_key("key", key)
         many = self.put({key: value}, ttl)
         return Plan(many.asks, lambda values: many.answer(values)[0], many.edit)
 
     def put_if(self, key: str, value: Any, version: int, ttl: float) -> Plan[bool]:
-        """Store a value if the key has this version; 0: if it has no value. Result: whether it was
-        stored."""
+        """Plan a write conditional on `version` (0 for a missing key), which yields its success."""
         check_key("key", key)
         check_number("version", version, -NUMBER_MAX, NUMBER_MAX)
         data, ttl_ms = self.encoded(value), ttl_in_ms(ttl)
         if self._volatile:
             edit = _put(data, ttl_ms, version)
             return self._edits([(key, edit)], lambda answers: answers[0] is not None)
-        if version < 0:  # only a volatile cache has versions below 0, and only in memory
+        if version < 0:  # negative versions exist only locally, in volatile caches
             return Plan(lambda _: (), lambda _: False)
         return self._writes([PutCached(0, self._name, key, data, ttl_ms, version)], _is_done)
 
     def deposit(self, watch: ChangeWatch, value: Any, ttl: float) -> Plan[bool]:
-        """Store a computed value, if nobody has changed the key since. Result: whether it was
-        stored."""
+        """Plan storing a computed value unless `watch` is broken, which yields its success."""
         data, ttl_ms = self.encoded(value), ttl_in_ms(ttl)
         if self._volatile:
             edit = _put_unbroken(watch, data, ttl_ms)
@@ -149,7 +150,7 @@ class CachePlans:
         return Plan(lambda table: (Deposit(table, watch, data, ttl_ms),), lambda values: values[0])
 
     def delete(self, keys: Iterable[str]) -> Plan[int]:
-        """Remove keys. Result: how many had a value."""
+        """Plan a deletion, which yields the number of keys that existed."""
         names = dict.fromkeys(checked_keys(keys))
         if self._volatile:
             return self._edits([(key, _delete) for key in names], sum)
@@ -159,7 +160,7 @@ class CachePlans:
         )
 
     def add(self, key: str, by: int = 1, initial: int | None = 0, ttl: float = 0.0) -> Plan[int]:
-        """Add to a number. Result: the sum."""
+        """Plan an increment, which yields the new value."""
         check_key("key", key)
         check_number("by", by, -NUMBER_MAX, NUMBER_MAX)
         if initial is not None:
@@ -177,7 +178,7 @@ class CachePlans:
         return self._writes([AddCached(0, self._name, key, by, ttl_ms, initial)], total)
 
     def touch(self, key: str, ttl: float) -> Plan[bool]:
-        """Change a key's time to live. Result: whether it has a value."""
+        """Plan a change of a key's time to live, which yields whether the key exists."""
         check_key("key", key)
         ttl_ms = ttl_in_ms(ttl)
         if self._volatile:
@@ -185,7 +186,7 @@ class CachePlans:
         return self._writes([TouchCached(0, self._name, key, ttl_ms)], _is_done)
 
     def flush(self, prefix: str) -> Plan[int]:
-        """Remove all keys with a prefix. Result: how many there were."""
+        """Plan the deletion of all keys with a prefix, which yields their number."""
         if check_text("prefix", prefix):
             check_key("prefix", prefix)
         return Plan(lambda table: (Flush(table, prefix),), lambda values: values[0])
@@ -221,8 +222,10 @@ def _is_done(answers: Sequence[Written]) -> bool:
 
 
 def _put(data: bytes | int, ttl_ms: int, expected: int) -> Edit:
-    """Store a value. Answer: the new version, or None if the key has another version than
-    `expected`."""
+    """Return an edit that stores `data` if the key is at version `expected`.
+
+    The edit's result is the new version, or None on a version mismatch.
+    """
 
     def edit(_: Data, version: int, next_version: int) -> Edited:
         if expected not in (ANY, version):
@@ -233,7 +236,7 @@ def _put(data: bytes | int, ttl_ms: int, expected: int) -> Edit:
 
 
 def _put_unbroken(watch: ChangeWatch, data: bytes | int, ttl_ms: int) -> Edit:
-    """Store a value if the key has none and the watch is not broken."""
+    """Return an edit that stores `data` if the key is missing and `watch` is not broken."""
     put = _put(data, ttl_ms, 0)
 
     def edit(stands: Data, version: int, next_version: int) -> Edited:

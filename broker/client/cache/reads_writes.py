@@ -1,18 +1,18 @@
-r"""Reads and writes keys at the leaders of their shards.
+r"""Reads and writes cache keys through their shard leaders.
 
-    a copy, the lease is valid --------------------------------------> answered at once
-    the lease is not valid --renewed--> look again
-    no copy --ReadCache--> the answer --of this term, the lease is valid--> answered
-                               |              \--may be kept, no change in between--> a copy
-                               +--else: look again
+    local copy, valid lease -----------------------------------------> served immediately
+    invalid lease --renewed--> retry
+    no copy --ReadCache--> response --current term, valid lease--> served
+                               |              \--cacheable, not invalidated since--> local copy
+                               +--otherwise: retry
 
-However many callers wait for a key, only one read of it is under way.
+Concurrent reads of a key are coalesced into a single request.
 
-    a copy --dropped--> the write, repeated until it is answered --> a copy of the new value,
-                                                                     if no change came in between
+    copy --dropped--> write, resent until acknowledged --> copy of the new value,
+                                                           unless invalidated since
 
-The client repeats a write even if its caller has gone. Until the write is answered, the client
-keeps no copy of the key, because the leader tells only other sessions about a session's write.
+A write is resent even if its caller has given up. The key is not cached while the write is pending,
+because the leader sends invalidations for a write only to other sessions.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ KEYS_PER_OPERATION: Final = 1_000
 
 
 class CacheReads:
-    """Reads keys at their leaders, and keeps copies of them."""
+    """Reads keys from their leaders and caches the results locally."""
 
     def __init__(self, sender: Sender, leases: DirectoryLeases) -> None:
         self._sender, self._leases = sender, leases
 
     def look(self, ask: Look, keys: Collection[str]) -> None:
-        """Read these keys for the request, from copies or at the leaders."""
+        """Read keys for a request, from valid local copies or from the leaders."""
         table, now = ask.table, self._sender.lease_clock()
         wanted: list[str] = []
         unsure: dict[DirectoryLease, list[str]] = {}
@@ -75,7 +75,7 @@ class CacheReads:
             self._read(table, part)
 
     def look_newest(self, ask: Look, keys: Collection[str]) -> None:
-        """Read at the leaders, without a lease, and keep no copy."""
+        """Read keys from the leaders without using a lease or caching the results."""
 
         def answered(some: tuple[str, ...], values: Any) -> None:
             sent_ms = self._sender.lease_clock()
@@ -96,10 +96,13 @@ class CacheReads:
             )
 
     def _ask(self, ask: Look, key: str) -> bool:
-        """Whether the key must be read now. If not, a read is under way, or must wait."""
+        """Register a request for a key, and return whether a new read must be sent.
+
+        Return False if a read is already pending or another operation blocks the key.
+        """
         table = ask.table
         if key in table.copies:
-            table.step(key, CopyEvent.EVICT)  # its time to live is over
+            table.step(key, CopyEvent.EVICT)  # the copy has expired
         work = table.work_on(key)
         if table.step(key, CopyEvent.READ) is Act.WAIT:
             work.waiting.append((ask, partial(self.look, ask, (key,))))
@@ -126,11 +129,11 @@ class CacheReads:
             work = table.under_way[key]
             asked, late = work.asked, work.late
             work.reading, work.asked, work.late = False, [], []
-            read = Read(*value) if value else None  # 0: the answer had no room for it
+            read = Read(*value) if value else None  # 0 means that it did not fit in the response
             if read is not None:
                 self._leases.hear_term(work.lease, read.term)
-            # A former leader also answers, with its old data. So the answer counts only while the
-            # lease is valid, because no other leader can have changed anything then.
+            # A deposed leader may respond with stale data. Trust the response only while the lease
+            # is valid, because no other leader can have accepted a write in that time.
             if (
                 read is None
                 or read.term != work.lease.term
@@ -155,11 +158,10 @@ class CacheReads:
             self.look(ask, some)
 
     def _keep(self, table: CopyTable, work: KeyWork, read: Read, found: CachedData) -> bool:
-        """Keep a copy, if nothing has changed the key since it was read. True: the value is still
-        valid."""
+        """Cache a value unless the key may have changed since the read. Return whether it did."""
         if (
             not read.keep
-            or table.state(work.key) is not Copy.READING  # a write of our own is under way
+            or table.state(work.key) is not Copy.READING  # a local write is pending
             or read.as_of <= work.floor
             or read.as_of < max(work.outcome.as_of, work.returned)
         ):
@@ -186,31 +188,30 @@ class CacheReads:
 
 
 def _found(read: Read, sent_ms: int) -> CachedData:
-    """The value that was read, with its expiry by this clock.
+    """Convert a read response to a cache entry with an expiry time on the lease clock.
 
-    That is a little early, because it counts from when the question was sent.
+    The expiry is slightly early, because it is measured from when the request was sent.
     """
     ends_ms = NEVER if read.ttl_ms < 0 else sent_ms + read.ttl_ms * 99 // 100
     return CachedData(read.value, read.version, ends_ms)
 
 
 NO_GENERATION: Final = -1
-"""The generation of a write that was sent without a valid lease. Perhaps the leader did not know
-the session then."""
+"""Generation of a write sent without a valid lease, when the leader may not track the session."""
 
 
 class CacheWrites:
-    """Writes keys at their leaders."""
+    """Sends cache writes to the shard leaders and caches the written values."""
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
 
     def write(self, ask: WriteCall) -> None:
-        """Send a write, after the operations that must come first."""
+        """Send a write, once any conflicting operations on the key have completed."""
         table, key = ask.table, ask.operation.key
         work = table.work_on(key)
         act = table.step(key, CopyEvent.WRITE)
-        table.break_watch(key)  # the leader tells only other sessions of this write
+        table.break_watch(key)  # the leader notifies only other sessions of this write
         if act is Act.WAIT:
             work.waiting.append((ask, lambda: self.write(ask)))
             return
@@ -224,7 +225,7 @@ class CacheWrites:
         )
 
     def flush(self, ask: Flush) -> None:
-        """Send a flush. The leaders tell all sessions with copies, and this one too."""
+        """Send a flush. The leaders invalidate all affected copies, including this session's."""
         self._sender.send(
             lambda seq: msgspec.structs.replace(ask.operation, seq=seq), ask.resolve, ask.fail
         )
@@ -235,7 +236,7 @@ class CacheWrites:
         if (written.as_of, written.version) >= (before.as_of, before.version):
             kept = _made(ask, work, written)
             if written.as_of == before.as_of and not (written.version and before.version):
-                kept = None  # one of the two has deleted the key, and their order is unknown
+                kept = None  # one of the two writes is a deletion, and their order is unknown
             work.outcome = WriteOutcome(written.as_of, written.version, ask.generation, kept)
         self._over(ask.table, work)
         ask.resolve(written)
@@ -245,7 +246,7 @@ class CacheWrites:
         ask.fail(error)
 
     def _over(self, table: CopyTable, work: KeyWork) -> None:
-        """A write was answered. After the last one, keep its value if that is still valid."""
+        """Finish a write. If it was the last one pending, cache its value if still valid."""
         work.writes -= 1
         if work.writes:
             return
@@ -253,7 +254,7 @@ class CacheWrites:
         if (
             outcome.kept is not None
             and outcome.as_of > work.floor
-            # Otherwise the leader may not know of this copy.
+            # Otherwise the leader may not be tracking this copy.
             and outcome.generation == work.lease.generation
             and work.lease.is_live(self._sender.lease_clock())
         ):
@@ -265,7 +266,7 @@ class CacheWrites:
 
 
 def _made(ask: WriteCall, work: KeyWork, written: Written) -> LocalCopy | None:
-    """The copy that a write has made, if its answer is enough to know the value."""
+    """Return the copy produced by a write, or None if the response does not determine it."""
     operation = ask.operation
     if not written.done or written.crowded:
         return None
@@ -277,7 +278,7 @@ def _made(ask: WriteCall, work: KeyWork, written: Written) -> LocalCopy | None:
             if operation.ttl_ms:
                 ends_ms = ask.sent_ms + operation.ttl_ms * 99 // 100
         case p.AddCached() if written.number is not None:
-            data = written.number  # the leader reports its expiry
+            data = written.number  # the leader sends an invalidation when it expires
         case p.DeleteCached():
             data = None
         case _:

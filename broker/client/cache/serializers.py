@@ -1,12 +1,12 @@
-"""The serializers of a cache. They store whole numbers as numbers, and other values as bytes.
+"""Cache serializers, which store integers natively and all other values as bytes.
 
-    msgpack  plain data: None, bool, numbers, str, bytes, lists, dicts, and all that msgspec encodes
-    json     the same without bytes, NaN and infinities; other programs can read it
-    pickle   any object. A client that can write to the cache can run code in all its readers
-    bytes    only bytes
+    msgpack  None, bool, numbers, str, bytes, lists, dicts and anything else that msgspec encodes
+    json     the same, except bytes, NaN and infinities; readable by other languages
+    pickle   any object; a client that can write to the cache can run code in all of its readers
+    bytes    bytes only
 
-Each read decodes the value anew, so nobody can change the value that others read. A tuple is read
-as a list, except with pickle.
+Every read decodes a fresh object, so mutating it does not affect other readers. Tuples are read
+back as lists, except with pickle.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _UNENCODABLE = (TypeError, ValueError, OverflowError, RecursionError, AttributeE
 
 
 class Serializer(NamedTuple):
-    """Turns values into bytes, and back."""
+    """A pair of functions that convert values to and from bytes."""
 
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
@@ -64,7 +64,7 @@ def _check_finite(value: object) -> None:
     if isinstance(value, float) and not isfinite(value):
         raise ValueError(f"JSON has no {value}")
     if isinstance(value, dict):
-        value = value.values()  # the keys are strings in any case
+        value = value.values()  # keys are always encoded as strings
     elif not isinstance(value, list | tuple):
         return
     for each in value:
@@ -83,7 +83,7 @@ SERIALIZERS: Final = {
 
 
 def serializer_of(name: str) -> Serializer:
-    """The serializer of this name. Raise `ConfigError` if there is none."""
+    """Return the serializer with this name. Raise `ConfigError` if it is unknown."""
     try:
         return SERIALIZERS[name]
     except (KeyError, TypeError):
@@ -92,7 +92,7 @@ def serializer_of(name: str) -> Serializer:
 
 
 def encoded(serializer: Serializer, value: Any) -> bytes | int:
-    """The value as it is stored. Raise `InvalidArgument` if it cannot be stored."""
+    """Serialize a value for storage. Raise `InvalidArgument` if it is not serializable."""
     is_number = type(value) is int and -NUMBER_MAX <= value <= NUMBER_MAX
     if is_number and serializer.decode is not _same:
         return value  # type: ignore[no-any-return]
@@ -103,5 +103,5 @@ def encoded(serializer: Serializer, value: Any) -> bytes | int:
 
 
 def decoded(serializer: Serializer, data: bytes | int) -> Any:
-    """The value from its stored form. A number stays a number with every serializer."""
+    """Deserialize a stored value. Integers are returned unchanged by every serializer."""
     return data if type(data) is int else serializer.decode(data)  # type: ignore[arg-type]
