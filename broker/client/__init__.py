@@ -1,4 +1,4 @@
-"""The blocking client of RaftMQ.
+"""The synchronous RaftMQ client.
 
     from broker.client import Client
 

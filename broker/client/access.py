@@ -1,9 +1,9 @@
-"""The methods of a `Client` for users, and for switching security on and off.
+"""`Client` methods for managing users and enabling or disabling security.
 
     password = client.add_user("shop", {"shop": "app"})
     client.set_user("shop", password="another", keep_old=7 * 86_400)
 
-The client hashes new passwords, so no node receives them in clear text.
+New passwords are hashed in the client, so these calls never send them in plaintext.
 """
 
 from __future__ import annotations
@@ -34,11 +34,14 @@ _ID_MAX: Final = (1 << 63) - 1
 
 
 class AccessCalls(Session):
-    """Methods for users and security. All but `end_session` need the role admin. While security is
-    off, every client has all roles."""
+    """`Client` mixin for user management and security.
+
+    Every method except `end_session` requires the admin role. While security is disabled, every
+    client has all roles.
+    """
 
     def users(self, *, timeout: float | None = None) -> list[UserView]:
-        """Return all users, the oldest first."""
+        """Return all users, oldest first."""
         return msgspec.convert(self.inspect("users", timeout=timeout), list[UserView])
 
     def add_user(
@@ -49,11 +52,16 @@ class AccessCalls(Session):
         *,
         timeout: float | None = None,
     ) -> str:
-        """Add a user and return the user's password.
+        """Create a user and return its password.
 
-        grants: the role for each virtual host, or for `*`, which means all virtual hosts. Roles are
-        monitor, app, operator and admin. password: None generates one. Raise `PreconditionFailed`
-        if the user exists.
+        Args:
+            name: The user name.
+            grants: Maps each virtual host, or `*` for all virtual hosts, to a role: monitor, app,
+                operator or admin.
+            password: The initial password, or None to generate one.
+
+        Raises:
+            PreconditionFailed: The user already exists.
         """
         password = generated() if password is None else password
         self._set_user(name, password, grants, keep_ms=0, new=True, timeout=timeout)
@@ -68,11 +76,17 @@ class AccessCalls(Session):
         grants: Mapping[str, str | None] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Change the password or the roles of a user. Raise `NotFound` if the user does not exist.
+        """Change a user's password or roles.
 
-        keep_old: seconds for which the old password stays valid beside the new one. grants: see
-        `add_user`; a role of None removes the user's role there. Roles in other virtual hosts do
-        not change.
+        Args:
+            name: The user name.
+            password: The new password, or None to keep the current one.
+            keep_old: Seconds for which the old password remains valid alongside the new one.
+            grants: Roles to change, as in `add_user`. A role of None revokes the user's role in
+                that virtual host. Virtual hosts that are not listed are unaffected.
+
+        Raises:
+            NotFound: The user does not exist.
         """
         keep_ms = int(checked_seconds("keep_old", keep_old, 0.0) * 1000)
         if keep_old > KEEP_S_MAX:
@@ -80,28 +94,31 @@ class AccessCalls(Session):
         self._set_user(name, password, grants, keep_ms=keep_ms, new=False, timeout=timeout)
 
     def delete_user(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a user, and end the user's sessions. Raise `NotFound` if the user does not
-        exist."""
+        """Delete a user and close its sessions. Raise `NotFound` if it does not exist."""
         check_name("name", name)
         self.call(lambda seq: DeleteUser(seq, name), timeout)
 
     def security(self, *, timeout: float | None = None) -> SecurityView:
-        """Return whether security is on, and which clients and nodes are not ready for it."""
+        """Return whether security is enabled, and which clients and nodes are not ready for it."""
         return msgspec.convert(self.inspect("security", timeout=timeout), SecurityView)
 
     def set_security(self, on: bool, *, timeout: float | None = None) -> None:
-        """Switch security on or off. While it is on, clients must log in.
+        """Enable or disable security. While it is enabled, clients must authenticate.
 
-        Switching it on disconnects all clients that have not logged in. Raise `PreconditionFailed`
-        if no user is an admin.
+        Enabling security disconnects all unauthenticated clients.
+
+        Raises:
+            PreconditionFailed: No user has the admin role.
         """
         if type(on) is not bool:
             raise InvalidArgument(f"on must be true or false, not {on!r}")
         self.call(lambda seq: SetSecurity(seq, on), timeout)
 
     def end_session(self, session: int, *, timeout: float | None = None) -> None:
-        """End another client's session, by its id. Its messages return to their queues, and its
-        locks are released."""
+        """Terminate another client's session, given its id.
+
+        The session's unacknowledged messages are requeued and its locks are released.
+        """
         check_number("session", session, 1, _ID_MAX)
         self.call(lambda seq: EndSession(seq, session), timeout)
 
@@ -132,7 +149,7 @@ def _number(vhost: str, role: str | None) -> int:
 
 
 def _hash_of(password: object) -> PasswordHash:
-    """Hash a new password. Error messages do not contain the password."""
+    """Validate and hash a new password. Error messages never include the password."""
     if not isinstance(password, str) or not password or not password.isprintable():
         raise InvalidArgument("a password must be a text of printable characters, not empty")
     data = password.encode()

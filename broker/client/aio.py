@@ -1,12 +1,12 @@
-"""`AsyncLocks`: locks for asyncio. Waiting does not block the event loop.
+"""Distributed locks and leader election for asyncio.
 
     locks = AsyncLocks(client)
     async with locks.lock("stock/17") as lock:
         await store.write(value, token=lock.check())
 
-If a task is cancelled while it waits for a lock, it does not hold the lock afterwards. The locks
-belong to the session of the `Client`, which threads may use at the same time. Each task is an owner
-of its own, unless `owner` is set.
+Waiting for a lock does not block the event loop. A task that is canceled while it waits does not
+end up holding the lock. Locks belong to the session of the `Client`, which threads may use
+concurrently. Each asyncio task is a separate lock owner unless `owner` is set.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ __all__ = ["AsyncElection", "AsyncLeadership", "AsyncLock", "AsyncLocks"]
 
 
 class _Awaiting(WaitStrategy):
-    """Waits without blocking the loop."""
+    """Wait strategy that suspends the current task instead of blocking the event loop."""
 
     async def io_thread(self, session: Session, timeout: float | None) -> IoThread:
         if session.is_open:
@@ -63,32 +63,39 @@ AWAITING = _Awaiting()
 
 
 class AsyncLock(BaseLock):
-    """A `Lock` for asyncio. `AsyncLocks.lock` creates it. Its methods that wait are awaited."""
+    """The asyncio version of `Lock`, created by `AsyncLocks.lock`.
+
+    Methods that block in `Lock` must be awaited here.
+    """
 
     _waits = AWAITING
 
     def acquire(self, wait: Wait = Own) -> Coroutine[Any, Any, int]:
-        """Like `Lock.acquire`. A cancelled call neither holds the lock nor waits for it.
+        """Acquire the lock and return its fencing token. See `Lock.acquire`.
 
-        The owner is the task that calls the method, even if another task awaits the result, as with
+        If the call is canceled, the lock is not held and the request is withdrawn. The owner is the
+        task that calls this method, even if another task awaits the result, as happens with
         `wait_for` and `gather`.
         """
         return self._acquires(self._agent(), wait)
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Like `Lock.release`. If the task is cancelled, the lock is still released."""
+        """Release the lock, even if the task is canceled meanwhile. See `Lock.release`."""
         return self._releases(self._agent())
 
     def upgrade(self, wait: Wait = Own) -> Coroutine[Any, Any, int]:
-        """Like `Lock.upgrade`. After a cancellation, the lock is still held in shared mode."""
+        """Upgrade a shared lock to exclusive mode. See `Lock.upgrade`.
+
+        If the call is canceled, the lock remains held in shared mode.
+        """
         return self._change_mode(self._agent(), Mode.EXCLUSIVE, wait)
 
     def downgrade(self) -> Coroutine[Any, Any, int]:
-        """Like `Lock.downgrade`."""
+        """Downgrade an exclusive lock to shared mode. See `Lock.downgrade`."""
         return self._change_mode(self._agent(), Mode.SHARED, self._session.timeout)
 
     def acquired(self, wait: Wait = Own) -> Coroutine[Any, Any, AsyncLock]:
-        """Like `Lock.acquired`."""
+        """Acquire the lock and return a handle for this acquisition. See `Lock.acquired`."""
         return self._acquires_one(self._agent(), wait)
 
     async def _acquires_one(self, agent: int, wait: Wait) -> AsyncLock:
@@ -103,12 +110,14 @@ class AsyncLock(BaseLock):
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Like `Lock.__exit__`."""
+        """Release the lock at the end of the block. See `Lock.__exit__`."""
         await self._ends_block(error)
 
     def _listener(self, io: IoThread, on_lost: Callable[..., object]) -> OnLoss:
-        """A function that calls `on_lost` in the loop. If `on_lost` returns a coroutine, a new task
-        runs it."""
+        """Return a callback that schedules `on_lost` on the running event loop.
+
+        If `on_lost` returns a coroutine, it runs in a new task.
+        """
         loop = asyncio.get_running_loop()
         tasks: set[asyncio.Task[Any]] = set()
         lock_of = self._without_owner()
@@ -124,43 +133,45 @@ class AsyncLock(BaseLock):
 
 
 class AsyncLeadership(BaseLeadership[AsyncLock]):
-    """One period in which this candidate leads. It ends with the `async with` block, or with
-    `resign`."""
+    """One term of leadership, which lasts until `resign` or the end of the `async with` block."""
 
     async def resign(self) -> None:
-        """Stop leading. Raise `LockLost` if the leadership was lost before."""
+        """Give up leadership. Raise `LockLost` if it had already been lost."""
         await self._resigns()
 
     async def __aenter__(self) -> AsyncLeadership:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Like `Leadership.__exit__`."""
+        """Resign at the end of the block. See `Leadership.__exit__`."""
         await self._ends_block(error)
 
 
 class AsyncElection(Candidate[AsyncLock, AsyncLeadership]):
-    """One candidate in an election, for all tasks that use it. `AsyncLocks.election` creates it."""
+    """A candidate in a leader election, created by `AsyncLocks.election`.
+
+    All tasks that use this object act as the same candidate.
+    """
 
     _new_lock, _new_leadership = AsyncLock, AsyncLeadership
 
     async def campaign(self, wait: Wait = Own) -> AsyncLeadership:
-        """Like `Election.campaign`."""
+        """Wait until this candidate becomes the leader. See `Election.campaign`."""
         return AsyncLeadership(self._leads() or await self._lock.acquired(wait))
 
     async def leader(self) -> str | None:
-        """The note of the leader; None: nobody leads now."""
+        """Return the current leader's note, or None if there is no leader."""
         return await asyncio.to_thread(self._leader)
 
     async def resign(self) -> None:
-        """Stop leading. Does nothing if this candidate does not lead."""
+        """Give up leadership. Do nothing if this candidate is not the leader."""
         await self._lock._releases_all()
 
 
 class AsyncLocks(Locking[AsyncLock, AsyncElection]):
-    """Creates locks for asyncio, which belong to the client's session.
+    """Factory for asyncio locks and elections that belong to a client's session.
 
-    `on_lost` may be a coroutine function. It is called in the loop in which the lock was acquired.
+    `on_lost` may be a coroutine function. It runs on the event loop in which the lock was acquired.
     """
 
     _new_lock, _new_election = AsyncLock, AsyncElection
@@ -173,7 +184,7 @@ class AsyncLocks(Locking[AsyncLock, AsyncElection]):
 
 
 class _LoopWaiter:
-    """Wakes a task that waits for a future. Another thread may call `set`."""
+    """Thread-safe waiter that wakes an asyncio task by completing its future."""
 
     __slots__ = ("_future", "_loop")
 
@@ -192,4 +203,4 @@ def _in_loop(loop: asyncio.AbstractEventLoop, run: Callable[[], None]) -> None:
     try:
         loop.call_soon_threadsafe(run)
     except RuntimeError:
-        pass  # the loop is closed, so no task waits in it
+        pass  # the loop is closed, so there is no task left to wake

@@ -1,9 +1,10 @@
-"""`AsyncCache`: a cache for asyncio. Reading a valid local copy never waits.
+"""The asyncio interface to the distributed cache.
 
     prices = AsyncCache(client.cache("prices"))
     value = await prices.get("a")
 
-The copies belong to the session of the `Client`, which threads may use at the same time.
+A read that hits a valid local copy returns without suspending. Cached copies belong to the session
+of the `Client`, which threads may use concurrently.
 """
 
 from __future__ import annotations
@@ -26,8 +27,10 @@ T = TypeVar("T")
 
 
 class AsyncCache:
-    """A `Cache` for asyncio. If a task is cancelled while it changes a value, the change may or may
-    not take effect."""
+    """The asyncio version of `Cache`.
+
+    If a task is canceled during a write, the write may or may not take effect.
+    """
 
     def __init__(self, cache: Cache) -> None:
         self.name = cache.name
@@ -37,7 +40,7 @@ class AsyncCache:
     # --- reading --------------------------------------------------------------------------
 
     async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
-        """Like `Cache.get`."""
+        """Return the value of `key`, or `default` if it is missing. See `Cache.get`."""
         value = self._cache.held(key, default)
         if value is not UNKNOWN:
             return value
@@ -46,11 +49,11 @@ class AsyncCache:
     async def get_many(
         self, keys: Iterable[str], *, timeout: float | None = None
     ) -> dict[str, Any]:
-        """Like `Cache.get_many`."""
+        """Return the values of those keys that exist. See `Cache.get_many`."""
         return await self._cache.reads_many(keys, timeout)
 
     async def look(self, key: str, *, timeout: float | None = None) -> tuple[Any, int] | None:
-        """Like `Cache.look`."""
+        """Return the value and version of `key`, or None if it is missing. See `Cache.look`."""
         return await self._cache.looks(key, timeout)
 
     # --- writing --------------------------------------------------------------------------
@@ -58,61 +61,66 @@ class AsyncCache:
     async def put(
         self, key: str, value: Any, ttl: float = 0.0, *, timeout: float | None = None
     ) -> int:
-        """Like `Cache.put`."""
+        """Store a value and return its version. See `Cache.put`."""
         return await self._run(self._cache.plans.put_one(key, value, ttl), timeout)
 
     async def put_many(
         self, values: Mapping[str, Any], ttl: float = 0.0, *, timeout: float | None = None
     ) -> None:
-        """Like `Cache.put_many`."""
+        """Store several values. See `Cache.put_many`."""
         await self._run(self._cache.plans.put(values, ttl), timeout)
 
     async def add(
         self, key: str, value: Any, ttl: float = 0.0, *, timeout: float | None = None
     ) -> bool:
-        """Like `Cache.add`."""
+        """Store a value only if the key does not exist. See `Cache.add`."""
         return await self._run(self._cache.plans.put_if(key, value, 0, ttl), timeout)
 
     async def compare_and_set(
         self, key: str, value: Any, version: int, ttl: float = 0.0, *, timeout: float | None = None
     ) -> bool:
-        """Like `Cache.compare_and_set`."""
+        """Store a value only if the key is still at `version`. See `Cache.compare_and_set`."""
         return await self._run(self._cache.plans.put_if(key, value, version, ttl), timeout)
 
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        """Like `Cache.delete`."""
+        """Delete a key and return whether it existed. See `Cache.delete`."""
         check_key("key", key)
         return await self.delete_many((key,), timeout=timeout) > 0
 
     async def delete_many(self, keys: Iterable[str], *, timeout: float | None = None) -> int:
-        """Like `Cache.delete_many`."""
+        """Delete several keys and return how many existed. See `Cache.delete_many`."""
         return await self._run(self._cache.plans.delete(keys), timeout)
 
     @takes(Cache.incr)
     async def incr(self, *args: Any, timeout: float | None = None, **options: Any) -> int:
-        """Like `Cache.incr`."""
+        """Increment a counter and return its new value. See `Cache.incr`."""
         return await self._run(self._cache.plans.add(*args, **options), timeout)
 
     async def touch(self, key: str, ttl: float, *, timeout: float | None = None) -> bool:
-        """Like `Cache.touch`."""
+        """Set a new time to live for a key. See `Cache.touch`."""
         return await self._run(self._cache.plans.touch(key, ttl), timeout)
 
     async def flush(self, prefix: str = "", *, timeout: float | None = None) -> int:
-        """Like `Cache.flush`."""
+        """Delete all keys that start with `prefix`. See `Cache.flush`."""
         return await self._run(self._cache.plans.flush(prefix), timeout)
 
     # --- computing ------------------------------------------------------------------------
 
     @takes(Cache.get_or_compute)
     async def get_or_compute(self, *args: Any, **options: Any) -> Any:
-        """Like `Cache.get_or_compute`, but `function` returns an awaitable, for example a
-        coroutine."""
+        """Return the cached value, computing it on a miss. See `Cache.get_or_compute`.
+
+        Here `function` must return an awaitable, such as a coroutine.
+        """
         return await self._cache.computes(self._locks, *args, **options)
 
     def memoize(
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncMemoized[P, T]]:
-        """Like `Cache.memoize`, for coroutine functions. `forget` must be awaited."""
+        """Return a decorator that caches the results of a coroutine function.
+
+        See `Cache.memoize`. The decorated function's `forget` method must be awaited.
+        """
         ttl = checked_seconds("ttl", ttl, 0.0)
         wait = checked_wait(wait)
         return lambda function: AsyncMemoized(
@@ -120,7 +128,7 @@ class AsyncCache:
         )
 
     def stats(self) -> CacheStats:
-        """Like `Cache.stats`."""
+        """Return this process's statistics for the cache. See `Cache.stats`."""
         return self._cache.stats()
 
     async def _run(self, plan: Plan[T], timeout: float | None) -> T:
@@ -128,7 +136,7 @@ class AsyncCache:
 
 
 class AsyncMemoized(Decorated[P, Awaitable[T]]):
-    """Like `Memoized`, for a coroutine function. `AsyncCache.memoize` creates it."""
+    """A coroutine function whose results are cached, created by `AsyncCache.memoize`."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         key = self._keys.of(*args, **kwargs)
@@ -138,5 +146,5 @@ class AsyncMemoized(Decorated[P, Awaitable[T]]):
         return value
 
     async def forget(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Like `Memoized.forget`."""
+        """Delete the cached result for these arguments. See `Memoized.forget`."""
         return bool(await self._cache.delete(self._keys.of(*args, **kwargs)))

@@ -1,6 +1,6 @@
-"""`Client`: one session with the cluster, and the calls of all services. Its calls block.
+"""The `Client` class: a session with the cluster and the blocking API of every service.
 
-`AccessCalls` has the calls for users and security, and `ClientCore` the parts of the session.
+User management is inherited from `AccessCalls`. `ClientCore` holds the per-service session state.
 """
 
 from __future__ import annotations
@@ -34,23 +34,26 @@ from broker.wire.features import Feature
 
 
 class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, AccessCalls):
-    """A client of the cluster. It connects at the first call.
+    """A synchronous client of a RaftMQ cluster. It connects lazily, on the first call.
 
-    url              the nodes, the user and the virtual host: see `broker.client.session.url`
-    timeout          seconds for each call, unless the call has a timeout of its own
-    connect_timeout  seconds to find a node and open the session
-    grace            seconds for which the cluster keeps the session after the connection was lost.
-                     0: the cluster's `grace_ms`. The cluster may limit it
-    reconnect        seconds for which the client then looks for another node before it fails
-    publish_window, publish_window_bytes
-                     most unconfirmed messages, and their most bytes, of `publish_nowait`
-    reopens          True: if the session was lost, the next call opens a new one. False: all later
-                     calls raise the reason. Set it for a client that publishes or caches. Locks are
-                     lost with their session, and a client with consumers fails in any case
-    name             a text for operators who look at the cluster's sessions
+    Any call may raise `ConnectFailed`, `SessionExpired` or `ClientClosed` (all subclasses of
+    `Unavailable`), or `DeadlineExceeded` if it times out. If the broker rejects a call, the call
+    raises a subclass of `Refused`.
 
-    Any call may raise `ConnectFailed`, `SessionExpired` or `ClientClosed` (all are `Unavailable`),
-    or `DeadlineExceeded` after its timeout. If the broker refuses the call, it raises a `Refused`.
+    Args:
+        url: The nodes, user and virtual host. See `broker.client.session.url` for the syntax.
+        timeout: Default timeout for each call, in seconds.
+        connect_timeout: Seconds allowed for finding a node and opening the session.
+        grace: Seconds for which the cluster keeps the session after the connection is lost. 0
+            selects the cluster's `grace_ms`. The cluster may cap this value.
+        reconnect: Seconds for which the client tries to reconnect before it fails.
+        publish_window: Maximum number of unconfirmed messages from `publish_nowait`.
+        publish_window_bytes: Maximum total size of those messages, in bytes.
+        reopens: If true, the next call after a lost session opens a new session; use this for
+            clients that only publish or cache. If false, all later calls raise the error that
+            ended the session. Locks are always lost with their session, and a client that has
+            consumers fails regardless of this option.
+        name: A label that operators see in the list of sessions.
     """
 
     def __init__(
@@ -66,7 +69,7 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
         reopens: bool = False,
         name: str = "",
     ) -> None:
-        """Raise `ConfigError`, naming the setting, if a setting is wrong."""
+        """Create the client without connecting. Raise `ConfigError` if an argument is invalid."""
         super().__init__(
             url,
             ClientCore,
@@ -81,29 +84,30 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
     # --- events ---------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """A file descriptor that is readable while `next_event` would return or raise at once."""
+        """Return a file descriptor that is readable whenever `next_event` would not block."""
         io = self.io_thread()
         return io.part(Consuming).events.fileno(io)
 
     @property
     def events_waiting(self) -> int:
-        """How many events `next_event` can return without waiting."""
+        """Number of events that `next_event` can return without blocking."""
         return len(self.io_thread().part(Consuming).events.queue)
 
     def next_event(self, timeout: float | None) -> Event | None:
-        """The next event: a `Delivery` or a `ConsumerCancelled`; None: none came in time.
+        """Return the next `Delivery` or `ConsumerCancelled` event, or None on timeout.
 
-        timeout: seconds; 0: do not wait; None: no limit. Raise the client's error if the client has
-        failed.
+        If the client has failed, raise the error that caused the failure.
+
+        Args:
+            timeout: Seconds to wait. 0 returns immediately and None waits indefinitely.
         """
         io = self.io_thread()
         return io.part(Consuming).events.next(io, timeout)
 
     def dispatch(self, timeout: float | None) -> bool:
-        """Take one event, and call its consumer's `on_delivery` or `on_cancel`. False: no event
-        came.
+        """Pass the next event to its consumer's `on_delivery` or `on_cancel` callback.
 
-        timeout: as for `next_event`.
+        Return False if no event arrived within `timeout`, which works as in `next_event`.
         """
         event = self.next_event(timeout)
         if event is None:
@@ -117,22 +121,24 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
         return True
 
     def channel(self) -> Channel:
-        """A new channel of this session."""
+        """Open a new channel on this session."""
         return Channel(self, self.io_thread())
 
     # --- the cluster ----------------------------------------------------------------------
 
     def describe(self, info: dict[str, Any], *, timeout: float | None = None) -> None:
-        """Set a description of this session, for operators who look at the cluster's sessions.
+        """Attach a description to this session, which operators see in the list of sessions.
 
-        It replaces the previous description. The cluster forgets it when the session moves to
-        another node, or when its node restarts. Raise `InvalidArgument` if it is larger than a
-        message header may be.
+        It replaces any previous description. The cluster discards it when the session moves to
+        another node or its node restarts.
+
+        Raises:
+            InvalidArgument: `info` exceeds the size limit for message headers.
         """
         self.call(lambda seq: Describe(seq, info), timeout)
 
     def describe_nowait(self, info: dict[str, Any]) -> None:
-        """Like `describe`, but do not wait for the answer, and report no refusal."""
+        """Call `describe` without waiting for the response. A rejection is ignored."""
         io = self.io_thread()
         check_sendable(Describe(0, info))
         io.submit(io.core.request, Call(), lambda seq: Describe(seq, info))
@@ -141,14 +147,14 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
 
     @property
     def results(self) -> Results:
-        """The result store: values by key, counters and chords."""
+        """The result store, which holds key-value pairs, counters and chords."""
         return Results(self)
 
     # --- tasks ----------------------------------------------------------------------------
 
     @property
     def tasks(self) -> Tasks:
-        """What became of Celery's tasks: their history and numbers, and the workers that went."""
+        """Celery task history, task statistics and records of lost workers."""
         return Tasks(self._call_about_tasks)
 
     def _call_about_tasks(self, build: Build, timeout: float | None) -> Any:
@@ -173,31 +179,35 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
         fallback: bool = False,
         timeout: float | None = None,
     ) -> Cache:
-        """A coherent cache of the virtual host. Nothing is sent before its first call.
+        """Return a coherent cache in the client's virtual host. Nothing is sent until first use.
 
-        capacity_bytes  most bytes of copies in this process; other values stay in the cluster only
-        policy          which copy is evicted first: "lru", the least recently used, or "lfu", the
-                        least frequently used
-        lease           seconds for which this process may read its copies without news of the
-                        cluster. If this process dies or is cut off, others that change a key of
-                        which it has a copy wait for at most this time
-        volatile        True: change values in this process's memory. The client sends the changes
-                        every `write_back` seconds, and when another process needs the key. Changes
-                        that were not sent are lost if this process dies, or is cut off for longer
-                        than its lease; `stats().lost` counts those that the process knows of
-        write_back      seconds between two such transfers
-        serializer      "msgpack", "json", "bytes" or "pickle": see
-                        `broker.client.cache.serializers`. All but "bytes" store whole numbers as
-                        numbers, so that `incr` can add to them
-        fallback        True: ask the leader for the newest value, and keep no copy, if a read has
-                        no answer after half its timeout, or if the cluster accepts no more
-                        processes with copies
-        timeout         seconds for each call, unless the call has a timeout of its own; None: the
-                        client's
+        All `Cache` objects of a client that have the same name share their local copies, so they
+        must use the same options, except for `fallback` and `timeout`.
 
-        All `Cache` objects of a client with the same name share their copies. So they must have the
-        same options, except `fallback` and `timeout`. Otherwise `ConfigError` names the option that
-        differs.
+        Args:
+            name: The name of the cache.
+            capacity_bytes: Maximum total size of the copies in this process. Evicted values remain
+                in the cluster.
+            policy: The eviction policy: "lru" (least recently used) or "lfu" (least frequently
+                used).
+            lease: Seconds for which this process may serve its copies without contact with the
+                cluster. If the process crashes or is partitioned, a write to a key that it has
+                cached is delayed by at most this long.
+            volatile: If true, writes go to this process's memory and are sent to the cluster every
+                `write_back` seconds, or when another process needs the key. Unsent writes are lost
+                if the process crashes or is partitioned for longer than its lease. `stats().lost`
+                counts the losses that the process detects.
+            write_back: Seconds between write-backs of a volatile cache.
+            serializer: "msgpack", "json", "bytes" or "pickle"; see
+                `broker.client.cache.serializers`. All except "bytes" store integers natively, so
+                that `incr` works on them.
+            fallback: If true, read the latest value from the leader without caching it when a read
+                gets no response within half its timeout, or when the cluster has reached its limit
+                of caching processes.
+            timeout: Default timeout for each call, in seconds. None selects the client's.
+
+        Raises:
+            ConfigError: An option differs from an earlier call with the same name.
         """
         options = checked_options(
             name, capacity_bytes, policy, lease, volatile, write_back, serializer
@@ -216,12 +226,12 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
 
     @property
     def locks(self) -> Locks:
-        """Shows the locks of the virtual host to operators, and breaks them."""
+        """Administrative interface for inspecting and breaking the virtual host's locks."""
         return Locks(self.call)
 
     # --- caches ---------------------------------------------------------------------------
 
     @property
     def caches(self) -> Caches:
-        """Shows the caches of the virtual host to operators, and empties them."""
+        """Administrative interface for inspecting and flushing the virtual host's caches."""
         return Caches(self.call)

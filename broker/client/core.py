@@ -1,4 +1,4 @@
-"""The core of a client's session: a `SessionCore` with the parts of all services."""
+"""Assembles a `SessionCore` with the state of every service that the client offers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from broker.protocol import VERSION, Hello
 
 
 class ClientCore(SessionCore):
-    """A session that consumes, watches results, locks and caches."""
+    """Session state machine with support for consumers, result watches, locks and caches."""
 
     def __init__(
         self,

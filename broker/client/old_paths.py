@@ -1,7 +1,7 @@
-"""Keeps the names of `broker.client` importable from the modules that defined them in a release.
+"""Keeps public names importable from the modules that defined them in earlier releases.
 
-Editors import a class from the module that defines it, and pickles refer to that module, so
-applications depend on these paths even though the manual does not name them.
+Editors auto-import a class from its defining module, and pickles refer to that module, so
+applications depend on these paths even though they are undocumented.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ OLD_PATHS = {
     "url": ("Address", "parse_url"),
     "watcher": ("Watcher",),
 }
-"""Modules below `broker.client`, each with the public names that have moved out of it."""
+"""Maps submodules of `broker.client` to the public names that have moved out of them."""
 
 
 def install_old_paths(package: ModuleType) -> None:
-    """Add the aliases. The package must have imported those of the modules that still exist."""
+    """Install the aliases. Listed modules that still exist must already be imported."""
     for path, names in OLD_PATHS.items():
         module = sys.modules.get(f"{package.__name__}.{path}")
         if module is None:

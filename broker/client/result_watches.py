@@ -1,14 +1,15 @@
-"""`Watcher`: reports new values in the result store to the application, so that it need not poll.
+"""Push notifications for the result store, so that applications do not have to poll.
 
-`Watches` is the part of the session that talks to the broker. `Watcher` is the application's side.
+`Watcher` is the public API. `Watches` is the session component that implements the protocol.
 
-    add --> sent to the broker --its answer--> watching (shard, term) --`Stored`--> the watchers
+    add --> sent to the broker --response--> watching (shard, term) --`Stored`--> the watchers
              ^                                     |
-             +-- a new leader, a lost frame, a new link: sent again; the answer has the values
+             +-- new leader, lost frame or new link: resent; the response has the current values
 
-A value may come in the answer and in a `Stored` message, in any order. The ids show which value is
-newer, and the session ignores a value that is not newer than the last reported one. The id of a
-counter in an answer is that of the present moment. So the session may report the same number again.
+A value may arrive both in the response and in a `Stored` message, in either order. Value ids are
+increasing, so the session drops any value that is not newer than the last one it reported. In a
+response, a counter carries the current id rather than that of its last update, so the same count
+may be reported twice.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ KEYS_PER_OPERATION = 1_000
 
 
 class Listener(Protocol):
-    """Receives the values, and the refusals, for the keys that it watches."""
+    """Receiver of new values and rejections for a set of watched keys."""
 
     def told(self, key: str, value: bytes) -> None: ...
 
@@ -43,35 +44,35 @@ class Listener(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _Watched:
-    """A key that at least one listener watches."""
+    """State of a key that has at least one listener."""
 
     key: str
     listeners: dict[Listener, None] = field(default_factory=dict)
-    seq: int = 0  #: number of the unanswered `WatchResults`; 0: none
-    shard: int = -1  #: the shard of the key, known from the answer
-    id: int = 0  #: id of the value that was reported last
+    seq: int = 0  #: seq of the pending `WatchResults`, or 0
+    shard: int = -1  #: the key's shard, taken from the response
+    id: int = 0  #: id of the last reported value
     missed: tuple[int, ...] = ()
-    """Shards whose messages may have been lost since the unanswered `WatchResults` was sent."""
+    """Shards whose messages may have been lost since the pending `WatchResults` was sent."""
 
 
 class Watches(Part):
-    """The part of a session that watches keys, and passes new values to the listeners."""
+    """Session component that watches result keys and dispatches new values to listeners."""
 
     def __init__(self, sender: Sender) -> None:
-        self.mail: WeakSet[Mailbox[Any]] = WeakSet()  #: of all watchers of the session
+        self.mail: WeakSet[Mailbox[Any]] = WeakSet()  #: one per watcher of the session
         self._sender = sender
         self._watched: dict[str, _Watched] = {}
-        self._wanted: dict[str, None] = {}  #: keys to watch; sent at the end of this turn
+        self._wanted: dict[str, None] = {}  #: keys to watch, sent at the end of the iteration
         self._unwanted: dict[str, None] = {}
         self._terms: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._watched)
 
-    # --- calls of the application ---------------------------------------------------------
+    # --- application calls ----------------------------------------------------------------
 
     def add(self, listener: Listener, keys: Iterable[str]) -> None:
-        """Let a listener watch these keys. All their listeners get the present values again."""
+        """Subscribe a listener to keys, and report their current values to all listeners."""
         for key in keys:
             watched = self._watched.get(key)
             if watched is None:
@@ -82,7 +83,7 @@ class Watches(Part):
             self._wanted[key] = None
 
     def discard(self, listener: Listener, keys: Iterable[str]) -> None:
-        """Let a listener stop watching these keys."""
+        """Unsubscribe a listener from the given keys."""
         for key in keys:
             watched = self._watched.get(key)
             if watched is None or watched.listeners.pop(listener, self) is self:
@@ -93,25 +94,25 @@ class Watches(Part):
                 self._unwanted[key] = None
 
     def leave(self, listener: Listener) -> None:
-        """Let a listener stop watching all its keys."""
+        """Unsubscribe a listener from all of its keys."""
         self.discard(
             listener, [k for k, each in self._watched.items() if listener in each.listeners]
         )
 
-    # --- messages of the broker -----------------------------------------------------------
+    # --- broker messages ------------------------------------------------------------------
 
     def stored(self, answer: p.Stored) -> None:
-        """A key has a new value."""
+        """Handle a notification that a key has a new value."""
         watched = self._watched.get(answer.key)
         if watched is None:
             self._unwanted[answer.key] = (
-                None  # a repeated `WatchResults` came after `UnwatchResults`
+                None  # a resent `WatchResults` arrived after `UnwatchResults`
             )
         else:
             self._tell(watched, answer.id, answer.value)
 
     def _answered(self, seq: int, keys: tuple[str, ...], value: Any) -> None:
-        """The broker watches these keys now. The answer has their present values and shards."""
+        """Handle the response to `WatchResults`, which has each key's shard and current value."""
         for key, (shard, term, id, current) in zip(keys, value, strict=True):
             watched = self._watched.get(key)
             if watched is None or watched.seq != seq:
@@ -127,7 +128,7 @@ class Watches(Part):
                 self._wanted[key] = None
 
     def _refused(self, seq: int, keys: tuple[str, ...], error: RaftMQError) -> None:
-        """The broker refuses to watch these keys: tell their listeners."""
+        """Handle a rejected `WatchResults` by dropping its keys and notifying their listeners."""
         failed: dict[Listener, None] = {}
         for key in keys:
             watched = self._watched.get(key)
@@ -139,7 +140,7 @@ class Watches(Part):
             listener.refused(error)
 
     def resynced(self, shard: int, term: int) -> None:
-        """Messages from this shard may be lost, or it has a new leader: watch its keys again."""
+        """Watch a shard's keys again after a leader change or possible message loss."""
         self._terms[shard] = max(term, self._terms.get(shard, 0))
         for key, watched in self._watched.items():
             if watched.seq:
@@ -148,7 +149,7 @@ class Watches(Part):
                 self._wanted[key] = None
 
     def resumed(self, *, moved: bool = False) -> None:
-        """The session has a new link, and perhaps another node: watch all keys again."""
+        """Watch all keys again after a reconnect."""
         self._wanted.update(dict.fromkeys(self._watched))
 
     def takers(self) -> Takers:
@@ -159,7 +160,7 @@ class Watches(Part):
             mail.wake()
 
     def finish_turn(self, in_service: bool) -> None:
-        """Send the changes of this turn to the broker."""
+        """Send the subscription changes made during this loop iteration."""
         if self._unwanted:
             keys, self._unwanted = self._unwanted, {}
             for some in parts(keys, KEYS_PER_OPERATION):
@@ -187,7 +188,7 @@ class Watches(Part):
 
 
 class _WatcherMailbox(Mailbox[tuple[str, bytes]]):
-    """The mailbox of a watcher. The session's thread writes to it."""
+    """A watcher's queue of values and errors, filled by the I/O thread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -195,12 +196,12 @@ class _WatcherMailbox(Mailbox[tuple[str, bytes]]):
         self.errors: deque[RaftMQError] = deque()
 
     def told(self, key: str, value: bytes) -> None:
-        """Add a new value."""
+        """Enqueue a new value and wake waiting callers."""
         self.events.append((key, value))
         self.wake()
 
     def refused(self, error: RaftMQError) -> None:
-        """Add an error: the broker refused to watch some keys."""
+        """Enqueue the error for a rejected watch request and wake waiting callers."""
         self.errors.append(error)
         self.wake()
 
@@ -217,14 +218,14 @@ class _WatcherMailbox(Mailbox[tuple[str, bytes]]):
 
 
 class Watcher:
-    """Reports the present values of its keys, and each new value from then on.
+    """Subscription that reports the current value of each watched key and later updates.
 
-    `Results.watcher` creates it. Any number of threads or greenlets may use it.
+    Create it with `Results.watcher`. It is safe to share between threads or greenlets.
 
-    A change of leaders or a lost link loses no value. A value may come twice. If several values of
-    a key follow each other quickly, perhaps only the last one comes. A watcher ends with the
-    client's session, and in a forked child: then `next` raises an error, and a new watcher is
-    needed.
+    No value is lost during a failover or reconnect, but a value may be reported twice, and rapid
+    updates to a key may be coalesced into the last one. A watcher stops working when the client's
+    session ends, and in a forked child. `next` then raises an error, and you must create a new
+    watcher.
     """
 
     def __init__(self, io: IoThread) -> None:
@@ -234,24 +235,24 @@ class Watcher:
         self._watches.mail.add(self._mail)
 
     def add(self, keys: Iterable[str]) -> None:
-        """Watch these keys too, without waiting. A key that is added again is reported again."""
+        """Start watching keys, without blocking. Adding a key again reports its value again."""
         names = tuple(checked_keys(keys))
         io = self._io
         io.check()
         io.submit(self._watches.add, self._mail, names)
 
     def discard(self, keys: Iterable[str]) -> None:
-        """Stop watching these keys. Values that have come already are kept.
+        """Stop watching keys. Values that were already received remain queued.
 
-        The method never waits and never raises, so a finalizer may call it. The client tells the
-        broker together with its next messages, because no caller waits for that.
+        This method never blocks or raises, so it is safe to call from a finalizer. The request is
+        not urgent and is batched with the client's next messages.
         """
         io = self._io
         if io.error is None:
             io.submit_later(self._watches.discard, self._mail, tuple(keys))
 
     def close(self) -> None:
-        """Stop watching all keys, as `discard` does. Deleting the watcher has the same effect."""
+        """Stop watching all keys. This also happens when the watcher is garbage-collected."""
         io = self._io
         if io.error is None:
             io.submit(self._watches.leave, self._mail)
@@ -261,12 +262,16 @@ class Watcher:
             self.close()
 
     def next(self, timeout: float | None) -> tuple[str, bytes] | None:
-        """The next (key, value); None after `timeout` seconds.
+        """Return the next (key, value) pair, or None on timeout.
 
-        timeout: 0 returns at once; None waits without a limit.
+        If the client has failed, raise the error that caused the failure.
 
-        Raise the error of a failed client. If the broker refused to watch added keys, raise that
-        refusal once: `ResourceExhausted` if there are too many keys. The refused keys are not
-        watched.
+        Args:
+            timeout: Seconds to wait. 0 returns immediately and None waits indefinitely.
+
+        Raises:
+            Refused: The broker rejected an earlier `add`, for example with `ResourceExhausted` if
+                too many keys are watched. The error is raised once, and the rejected keys are not
+                watched.
         """
         return self._mail.next(self._io, timeout)

@@ -1,17 +1,17 @@
-"""`Results`: the client's access to the result store, with values by key, counters and chords.
+"""Client API of the result store, which holds key-value pairs, counters and chords.
 
     client.results.put(key, b"...", ttl=3600.0, final=True)
     client.results.get(key)
 
-A `Watcher` reports new values, so that the application need not poll:
+Use a `Watcher` to be notified of new values instead of polling:
 
     watcher = client.results.watcher()
     watcher.add([key])
     while (event := watcher.next(timeout=1.0)) is not None:
         key, value = event
 
-Keys belong to the client's virtual host. Times to live are in seconds; 0 means that a value does
-not expire. The store removes an expired value up to a 64th of its time to live later, at most 66 s.
+Keys are scoped to the client's virtual host. A time to live (`ttl`) is in seconds, and 0 means no
+expiry. Removal of an expired value may lag by up to 1/64 of its time to live, but at most 66 s.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ from broker.errors import ContentTooLarge, DeadlineExceeded, InvalidArgument
 NUMBER_MAX = (1 << 63) - 1
 SIZE_MAX = 1 << 50
 ASKED_MAX = 1_000
-"""Most unanswered `*_nowait` operations in one session; a further one waits for the oldest."""
+"""Maximum pending `*_nowait` operations per session. Further calls block on the oldest one."""
 
 T = TypeVar("T")
 
 
 class Asked(Call, Generic[T]):
-    """The future answer of a `*_nowait` operation; `wait` returns the answer."""
+    """Future for the result of a `*_nowait` operation."""
 
     __slots__ = ("_io", "_read", "_timeout")
 
@@ -56,10 +56,13 @@ class Asked(Call, Generic[T]):
         self._io, self._read, self._timeout = io, read, timeout
 
     def wait(self, timeout: float | None = None) -> T:
-        """Wait for the answer and return it. Raise the errors that the call itself would raise.
+        """Wait for the operation and return its result, or raise its error.
 
-        After `timeout` seconds (default: that of the call), raise `DeadlineExceeded`; the client
-        still goes on with the operation.
+        Args:
+            timeout: Seconds to wait. Defaults to the timeout of the original call.
+
+        Raises:
+            DeadlineExceeded: The timeout expired. The operation is not canceled.
         """
         return self._read(
             self._io.wait(self, self._timeout if timeout is None else max(0.0, timeout))
@@ -67,37 +70,35 @@ class Asked(Call, Generic[T]):
 
     @property
     def answer(self) -> T:
-        """The answer of an operation that is done and has no error."""
+        """The result. Valid only once the operation has completed successfully."""
         return self._read(self.value)
 
 
 @dataclass(slots=True)
 class _Request(Generic[T]):
-    """An operation with one answer. Its caller may wait for the answer or not."""
+    """A validated request, shared by the blocking and `*_nowait` variants of a method."""
 
     build: Build
     read: Callable[[Any], T]
-    """Makes the caller's result from the answer."""
+    """Converts the broker's response to the method's return value."""
     timeout: float | None
 
 
 class ChordProgress(NamedTuple):
-    """The progress of a chord: how many parts have come, and which caller must go on."""
+    """Progress of a chord, and whether the caller is responsible for completing it."""
 
-    #: how many parts have come; each name counts once
+    #: number of distinct parts received
     count: int  # type: ignore[assignment]  # hides tuple.count, which is not needed here
-    size: int | None  #: how many parts the chord has; None: not known yet
-    claimed: bool  #: this caller must go on with the values; no other does while its session lives
-    ended: bool = False  #: a caller has used the values, and has called `chord_end`
+    size: int | None  #: total number of parts, or None if not yet known
+    claimed: bool  #: the caller must complete the chord; exclusive while its session lasts
+    ended: bool = False  #: a caller has consumed the values and called `chord_end`
 
 
 class Results:
-    """Reads, writes and watches values in the result store. `Client.results` creates it.
+    """Reads, writes and watches values in the result store. Available as `Client.results`.
 
-    All methods may raise the errors that `Client` names.
-
-    `timeout` is in seconds; None: the client's. If no answer comes in time, the broker may have
-    done the operation or not.
+    Every method may raise the errors documented on `Client`. `timeout` is in seconds, and None
+    selects the client's default. After a timeout, the operation may or may not have been applied.
     """
 
     def __init__(self, session: Session) -> None:
@@ -126,28 +127,42 @@ class Results:
 
     @takes(_put)
     def put(self, *args: Any, **options: Any) -> bool:
-        """Store a value safely on a majority of nodes. False: a final value exists, and stays.
+        """Store a value durably on a majority of replicas.
 
-        unless_final: False overwrites a final value too. Raise `ContentTooLarge` if the value
-        exceeds the cluster's `body_bytes_max`, and `ResourceExhausted` if the store is full.
+        Args:
+            key: The key.
+            value: The value.
+            ttl: Time to live in seconds, or 0 for no expiry.
+            final: Mark the value as final, which protects it from later writes.
+            unless_final: Pass False to overwrite a final value as well.
+
+        Returns:
+            True if the value was stored, or False if an existing final value was kept.
+
+        Raises:
+            ContentTooLarge: The value exceeds the cluster's `body_bytes_max`.
+            ResourceExhausted: The store is full.
         """
         return self._answer(self._put(*args, **options))
 
     @takes(_put)
     def put_nowait(self, *args: Any, **options: Any) -> Asked[bool]:
-        """Store a value as `put` does, without waiting; `wait` of the result returns the answer.
+        """Start a `put` and return a future for its result.
 
-        The method waits only if `ASKED_MAX` such operations are under way. The answers may come in
-        another order.
+        This blocks only while `ASKED_MAX` such operations are pending. Operations may complete out
+        of order.
         """
         return self._ask(self._put(*args, **options))
 
     def get(self, key: str, *, timeout: float | None = None) -> bytes | None:
-        """The newest value of a key; None: there is none, or it has expired."""
+        """Return the latest value of a key, or None if it is missing or expired."""
         return self.get_many((key,), timeout=timeout)[0]
 
     def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> list[bytes | None]:
-        """The values of these keys, in order. Each value is that of some moment during the call."""
+        """Return the values of `keys` in order, with None for each missing key.
+
+        The read is not atomic: each value was current at some point during the call.
+        """
         asked = checked_keys(keys)
         ends = self._ends(timeout)
         values: list[bytes | None] = [None] * len(asked)
@@ -161,23 +176,25 @@ class Results:
                 if value is None or isinstance(value, bytes):
                     values[at] = value
                 else:
-                    later.append(at)  # the answer had no room for this value
+                    later.append(at)  # did not fit in the response
             left = later + left
         return values
 
     def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        """Delete the value of a key, also a final one. False: there was no value."""
+        """Delete a key, even if its value is final. Return whether the key existed."""
         check_key("key", key)
         return bool(self._call(lambda seq: p.DeleteResult(seq, key), timeout))
 
     def increment(
         self, key: str, by: int = 1, *, ttl: float = 0.0, timeout: float | None = None
     ) -> int:
-        """Add to a counter, which begins at 0, and return the new number.
+        """Add `by` to a counter, which starts at 0, and return the new value.
 
-        As with all calls, the broker does this once, even if the client repeats the operation.
-        `get` returns a counter as a decimal number. ttl: 0 keeps the present time to live. Raise
-        `PreconditionFailed` if the key has a value that is not a counter.
+        Like every operation, the increment is applied once even if the client has to resend it.
+        `get` returns a counter as decimal digits. A `ttl` of 0 keeps the current time to live.
+
+        Raises:
+            PreconditionFailed: The key holds a value that is not a counter.
         """
         check_key("key", key)
         check_number("by", by, -NUMBER_MAX, NUMBER_MAX)
@@ -185,13 +202,13 @@ class Results:
         return int(self._call(lambda seq: p.IncrementResult(seq, key, by, ttl_ms), timeout))
 
     def expire(self, key: str, ttl: float, *, timeout: float | None = None) -> bool:
-        """Set the time to live of a value, from now on; 0: no limit. False: there is no value."""
+        """Expire a key `ttl` seconds from now, or never if 0. Return whether the key exists."""
         check_key("key", key)
         ttl_ms = ttl_in_ms(ttl)
         return bool(self._call(lambda seq: p.ExpireResult(seq, key, ttl_ms), timeout))
 
     def watcher(self) -> Watcher:
-        """A new watcher, which reports values as they are stored."""
+        """Return a new `Watcher`, which reports values as they are stored."""
         return Watcher(self._session.io_thread())
 
     # --- chords ---------------------------------------------------------------------------
@@ -199,10 +216,14 @@ class Results:
     def chord_start(
         self, group: str, size: int | None = None, ttl: float = 0.0, *, timeout: float | None = None
     ) -> ChordProgress:
-        """Begin a chord, or set how many parts it has. ttl: that of the whole chord, from now on.
+        """Start a chord or set its number of parts, and return its progress.
 
-        Parts may come before the start. Then this call itself may get the claim to the chord. A
-        chord that has ended begins again. Raise `PreconditionFailed` if the chord has another size.
+        Parts may arrive before the chord is started, in which case this call may receive the claim
+        (see `chord_part`). Starting a chord that has ended restarts it. `ttl` applies to the whole
+        chord and counts from now.
+
+        Raises:
+            PreconditionFailed: The chord already has a different size.
         """
         check_key("group", group)
         count = _size(size)
@@ -236,27 +257,29 @@ class Results:
 
     @takes(_part)
     def chord_part(self, *args: Any, **options: Any) -> ChordProgress:
-        """Add a part to a chord. Each name counts once, and the first value of a name stays.
+        """Add a part to a chord and return the chord's progress.
 
-        When all parts have come, exactly one caller gets the claim (`claimed`). This caller must go
-        on with `chord_values`, and call `chord_end` once its result is safe. The claim belongs to
-        the caller's part: if the caller adds this part again, the answer says `claimed` again; with
-        another part it does not. If the caller's session ends before `chord_end`, the claim goes to
-        the next caller that adds a part again, as a redelivered task does.
+        This is idempotent: each part name counts once, and its first value is kept.
+
+        When all parts have arrived, exactly one caller receives the claim (`claimed` is true). That
+        caller must read `chord_values`, and call `chord_end` once its own result is durable. The
+        claim is tied to the caller's part: adding the same part again returns `claimed` again, but
+        adding another part does not. If the caller's session ends before `chord_end`, the claim
+        passes to the next caller that adds a part again, as a redelivered task does.
         """
         return self._answer(self._part(*args, **options))
 
     @takes(_part)
     def chord_part_nowait(self, *args: Any, **options: Any) -> Asked[ChordProgress]:
-        """Add a part as `chord_part` does, without waiting for the answer: see `put_nowait`."""
+        """Start a `chord_part` call and return a future for its result. See `put_nowait`."""
         return self._ask(self._part(*args, **options))
 
     def chord_grow(
         self, group: str, part: str, ttl: float = 0.0, *, timeout: float | None = None
     ) -> ChordProgress:
-        """Add one to the number of parts that a chord needs, whether its size is known yet or not.
+        """Increase a chord's expected number of parts by one, even if its size is not yet set.
 
-        part: a name for this increase; each name counts once. The additional part itself may come
+        `part` names this increase and makes it idempotent. The additional part itself may be added
         under any name.
         """
         check_key("group", group)
@@ -266,7 +289,10 @@ class Results:
         return ChordProgress(*answer)
 
     def chord_values(self, group: str, *, timeout: float | None = None) -> list[bytes]:
-        """The values of all parts, by index, then in order of arrival; empty if the chord ended."""
+        """Return the values of a chord's parts, ordered by index and then by arrival.
+
+        The list is empty if the chord has ended.
+        """
         check_key("group", group)
         ends = self._ends(timeout)
         values: list[bytes] = []
@@ -280,29 +306,30 @@ class Results:
         return values
 
     def chord_progress(self, group: str, *, timeout: float | None = None) -> ChordProgress | None:
-        """How far a chord is. This changes nothing, and never gets the claim.
+        """Return a chord's progress without modifying or claiming it.
 
-        None: there is no such chord, or a node of an earlier version was asked.
+        Return None if the chord does not exist, or if the node is too old to report progress.
         """
         check_key("group", group)
         answer = self._call(lambda seq: p.GetChordValues(seq, group, SIZE_MAX, True), timeout)
         return ChordProgress(*answer[2]) if len(answer) > 2 and answer[2] else None
 
     def chord_end(self, group: str, *, timeout: float | None = None) -> None:
-        """End a chord, because its values are no longer needed. Later parts change nothing.
+        """End a chord whose values are no longer needed. Parts added later are ignored.
 
-        Raise `PreconditionFailed` if another session holds the claim.
+        Raises:
+            PreconditionFailed: Another session holds the claim.
         """
         check_key("group", group)
         self._call(lambda seq: p.EndChord(seq, group), timeout)
 
-    # --- ends -----------------------------------------------------------------------------
+    # --- sending and waiting --------------------------------------------------------------
 
     def wait_until_sent(self) -> None:
-        """Wait until all operations of earlier `*_nowait` calls have left for a node.
+        """Block until all earlier `*_nowait` operations have been sent to a node.
 
-        After that, a sudden end of this process does not stop them. Raise the error of a failed
-        client.
+        From then on, a crash of this process does not cancel them. If the client has failed, raise
+        the error that caused the failure.
         """
         self._session.io_thread().wait_until_sent()
 
@@ -318,7 +345,7 @@ class Results:
         while len(under_way) >= ASKED_MAX:
             _wait_for(io, under_way[0], _until(ends))
             while under_way and under_way[0].done:
-                with suppress(IndexError):  # another thread has removed it
+                with suppress(IndexError):  # another thread removed it first
                     under_way.popleft()
         under_way.append(asked)
         io.submit(io.core.request, asked, build)
@@ -336,7 +363,7 @@ class Results:
 
 
 def _wait_for(io: IoThread, call: Call, timeout: float) -> None:
-    """Wait until the call is done, with a value or an error."""
+    """Block until the call succeeds or fails. Raise `DeadlineExceeded` on timeout."""
     if call.done:
         return
     waiter = io.platform.waiter()

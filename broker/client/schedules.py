@@ -1,12 +1,12 @@
-"""What the schedulers of `celery beat -S raftmq` keep in the result store, as JSON.
+"""The JSON records that `celery beat -S raftmq` keeps in the result store.
 
-    celery-beat-<name>-<entry>   `Record`: what was sent last for an entry, and what is next
+    celery-beat-<name>-<entry>   `Record`: an entry's last task and next due time
     celery-beat:entries:<name>   `Description` of an application's entries
     celery-beat:name:<number>    the name of an application
-    celery-beat:names            a counter: the last such number
+    celery-beat:names            counter with the last number assigned
 
-The store cannot list its keys, so each application takes a number. The active scheduler holds the
-lock `<name>` in the domain `celery-beat`.
+The store cannot list its keys, so each application registers its name under a sequential number.
+The active scheduler holds the lock `<name>` in the domain `celery-beat`.
 """
 
 from __future__ import annotations
@@ -21,43 +21,46 @@ from broker.client.session.checks import KEY_BYTES_MAX, bounded
 DOMAIN: Final = "celery-beat"
 NAMES_KEY: Final = "celery-beat:names"
 NAMES_MAX: Final = 1000
-"""Only the last so many numbers are read."""
+"""Maximum number of application names to read. The most recently registered are used."""
 DESCRIBED_S: Final = 30 * 86_400.0
-"""An application without a scheduler is forgotten after this time."""
+"""Time after which an application with no running scheduler is no longer listed."""
 ENTRIES_MAX: Final = 2000
-"""Entries of one application that are described."""
+"""Maximum number of entries in one application's description."""
 DATABASE_IGNORED: Final = (
     "does not send the periodic tasks that django-celery-beat stores in the database. Move them to "
     "beat_schedule, or use django-celery-beat's DatabaseScheduler instead."
 )
-"""The warning for a project with django-celery-beat. Its subject is the scheduler."""
+"""Warning for projects that use django-celery-beat. Callers prepend the scheduler's name."""
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The record of one entry. Before the first task, `due_us` is the time when the entry was first
-    seen. Schedulers of earlier versions write only the first two fields."""
+    """Persistent state of one schedule entry.
+
+    Until the first task is sent, `due_us` is the time at which the entry was first seen. Schedulers
+    from earlier releases write only the first two fields.
+    """
 
     due_us: int
     count: int = 0
-    next_us: int = 0  #: the due time after that; 0: not known
-    task_id: str = ""  #: of the last task
-    sent_us: int = 0  #: when that was sent
-    fault: str = ""  #: why no task was sent for the last due time
+    next_us: int = 0  #: next due time, or 0 if unknown
+    task_id: str = ""  #: id of the last task sent
+    sent_us: int = 0  #: when the last task was sent
+    fault: str = ""  #: reason that no task was sent at the last due time
 
 
 class DescribedEntry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An entry of a schedule, for people."""
+    """A schedule entry, formatted for display."""
 
     name: str
     task: str
-    schedule: str  #: in words
-    every_us: int = 0  #: of a plain interval
+    schedule: str  #: human-readable description
+    every_us: int = 0  #: the period, if the schedule is a fixed interval
 
 
 class Description(msgspec.Struct, frozen=True):
-    """The schedule of an application, as its active scheduler has it."""
+    """An application's schedule, as published by its active scheduler."""
 
-    token: int  #: of that scheduler's lock
+    token: int  #: fencing token of the scheduler's lock
     entries: list[DescribedEntry]
     left_out: int = 0
     ignores_database: bool = False  #: the application has django-celery-beat installed
@@ -76,7 +79,7 @@ def _name_key(number: int) -> str:
 
 
 def described_names(results: Results) -> dict[str, int]:
-    """Return the applications that have described their schedules, with their numbers."""
+    """Return the registration number of each application that has published its schedule."""
     counter = results.get(NAMES_KEY) or b""
     last = int(counter) if counter.isdigit() and len(counter) < 19 else 0
     numbers = range(max(1, last - NAMES_MAX + 1), last + 1)
@@ -85,7 +88,7 @@ def described_names(results: Results) -> dict[str, int]:
 
 
 def describe(results: Results, name: str, description: Description) -> None:
-    """Store the description of an application's schedule, or renew it."""
+    """Store or refresh the description of an application's schedule."""
     data = msgspec.json.encode(description)
     results.put(description_key(name), data, ttl=DESCRIBED_S, unless_final=False)
     number = described_names(results).get(name)
