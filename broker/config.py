@@ -1,6 +1,7 @@
-"""Every setting and every limit of a node, validated once.
+"""Node settings and limits, validated once at startup.
 
-Units stand at the end of the names. A limit's behaviour when it is reached is said beside it.
+A setting's unit is part of its name. The help text of a limit describes what happens when the limit
+is reached.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ PORT_MAX = 65_535
 PORTS = ("port", "peer_port", "http_port")
 NODE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 HOST_NAME = re.compile(r"[A-Za-z0-9._-]{1,253}|[0-9A-Fa-f:.]{2,45}(%[A-Za-z0-9._-]{1,15})?")
-"""A host's name or address, of IPv4 or IPv6. What is none could not even be connected to."""
+"""Matches a host name or an IPv4 or IPv6 address. Anything else cannot be connected to."""
 FRAME_OVERHEAD_BYTES = 64 << 10
-"""Room for the names and numbers beside a message's body and headers."""
+"""Allowance for the fields of a frame other than a message's body and headers."""
 MAY_BE_ZERO = (
     "grace_ms",
     "grace_pause_ms_max",
@@ -42,29 +43,29 @@ T = TypeVar("T")
 
 
 def setting(default: T, help: str, *, is_common: bool = False) -> T:
-    """A field of `Config` with what `raftmq node --help-all` says of it."""
+    """Define a `Config` field with its help text for `raftmq node --help-all`."""
     return field(default=default, metadata={"help": help, "is_common": is_common})
 
 
 def common(default: T, help: str) -> T:
-    """One of the few that `raftmq node --help` shows too."""
+    """Define a commonly used setting, which also appears in `raftmq node --help`."""
     return setting(default, help, is_common=True)
 
 
 def founding(default: int, what: str, more: str = "") -> int:
-    """A limit that the log has: this is only what a founding leader writes there."""
+    """Define a replicated limit. The setting supplies only a new cluster's initial value."""
     return setting(default, f"{what} a new cluster; later: raftmq cluster limits.{more}")
 
 
 def secret(help: str) -> str:
-    """A secret. It is nowhere shown, and `NAME_file` beside it names a file that has it."""
+    """Define a setting that is never displayed. It needs a companion `NAME_file` setting."""
     metadata = {"help": help, "is_common": False, "is_secret": True}
     return field(default="", repr=False, metadata=metadata)
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A node of the cluster, as `--cluster-nodes` names it."""
+    """A cluster member, as listed in `--cluster-nodes`."""
 
     id: str
     host: str
@@ -72,13 +73,13 @@ class Peer:
 
 
 def alone(node_id: str = "n1", peer_port: int = PEER_PORT) -> tuple[Peer, ...]:
-    """The list of nodes if nobody gives one: this node by itself."""
+    """Return the default member list: a single-node cluster on localhost."""
     return (Peer(node_id, "127.0.0.1", peer_port),)
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """A node's settings. Raise `ConfigError` for what makes no sense, naming the option."""
+    """The settings of a node. An invalid value raises a `ConfigError` that names the option."""
 
     node_id: str = common("n1", "This node's name, one of --cluster-nodes.")
     cluster_nodes: tuple[Peer, ...] = common(
@@ -142,7 +143,7 @@ class Config:
         False, "Give the user admin the password of --admin-password-file again, at this start."
     )
 
-    # --- shards and time ---------------------------------------------------------------
+    # --- shards and timing -------------------------------------------------------------
 
     shards: int = common(
         8, "Number of shards over which queues are spread. It can never be changed."
@@ -187,8 +188,9 @@ class Config:
         60_000, "Time between comparisons of a shard's copies; 0 turns them off."
     )
 
-    # --- limits on what clients send: refused, the connection lives ----------------------
-    # Those that are `founding` are part of what `apply` decides, so the log has them.
+    # --- limits on client requests ---------------------------------------------------------
+    # Exceeding one rejects the request but keeps the connection. The `founding` limits affect the
+    # outcome of `apply`, so they are stored in the replicated log.
 
     frame_bytes_max: int = setting(
         64 << 20, "Largest frame; a connection that sends a larger one is closed."
@@ -244,7 +246,7 @@ class Config:
         10_000, "Ready messages in one exclusive queue; more are dropped."
     )
 
-    # --- limits of the node ---------------------------------------------------------------
+    # --- node resource limits -------------------------------------------------------------
 
     unconfirmed_bytes_max: int = setting(
         256 << 20, "Bytes that wait to enter one shard's log; more are refused."
@@ -340,7 +342,7 @@ class Config:
                 )
 
     def _check_numbers(self) -> None:
-        """Each number by itself."""
+        """Check that each numeric setting is within its range."""
         for name in (one.name for one in fields(self) if one.type == "int"):
             value = getattr(self, name)
             least = 0 if name in MAY_BE_ZERO else 1
@@ -352,7 +354,7 @@ class Config:
             raise ConfigError(f"--shards {self.shards} is not between 2 and 65534")
 
     def _check_cluster(self) -> None:
-        """The cluster's list, and this node's place in it."""
+        """Validate the member list and this node's entry in it."""
         if not self.cluster_name:
             raise ConfigError(
                 "--cluster-name is empty: set the same name on every node of the cluster"
@@ -373,7 +375,7 @@ class Config:
             _check_name(f"--cluster-nodes: {id!r}", id)
         for peer in self.cluster_nodes:
             if peer.host in WILDCARDS or not HOST_NAME.fullmatch(peer.host):
-                # Its own address too: a node tells it to the others, who connect to it.
+                # This includes the node's own address, which its peers connect to.
                 raise ConfigError(
                     f"--cluster-nodes: {peer.host!r} of {peer.id} is not a host that other nodes "
                     "can connect to: use its host name or address. (--peer-host sets the address "
@@ -406,13 +408,13 @@ class Config:
         self._check_own_ports()
 
     def _check_join(self) -> None:
-        """A new node's name; whom it belongs to it will be told."""
+        """Validate a joining node's settings. It receives the member list from the cluster."""
         parse_addresses(self.join)
         _check_name(f"--node-id {self.node_id!r}", self.node_id)
         self._check_own_ports()
 
     def _check_own_ports(self) -> None:
-        """Nothing of this node listens where something else of it does."""
+        """Check that no two listeners of this node use the same address and port."""
         taken = {"port": self.host, "peer_port": self.peer_host, "http_port": self.http_host}
         for one, other in combinations(PORTS, 2):
             shared = {taken[one], taken[other]}
@@ -425,8 +427,8 @@ class Config:
                 )
 
     def _check_fit(self) -> None:
-        """Settings that only make sense together: the first must be below the second."""
-        # The frame of a message of the greatest size carries its headers and some names too.
+        """Check pairs of related settings, where the first sets a lower bound on the second."""
+        # A frame must hold the largest body plus its headers and routing fields.
         message_bytes = self.body_bytes_max + self.header_bytes_max + FRAME_OVERHEAD_BYTES
         bounds = "they are the lowest and the highest value allowed"
         ticks = "a follower must receive a heartbeat before it asks for an election"
@@ -449,30 +451,30 @@ class Config:
                 )
 
     def text_fault(self, field: str, text: str, limit: str) -> str:
-        """What is wrong with a text of more bytes than this limit allows; "" for nothing."""
+        """Return an error message if `text` exceeds the byte limit named `limit`, otherwise ""."""
         most: int = getattr(self, limit)
-        # Nearly none is so long that its bytes must be counted.
+        # A character takes at most 4 bytes, so most strings need not be encoded.
         if len(text) * 4 <= most or len(text.encode()) <= most:
             return ""
         return f"{field} has {len(text.encode())} bytes; the limit is {most} ({limit})"
 
     def peer(self, node: str) -> Peer:
-        """The cluster's entry for a node."""
+        """Return the entry for `node` in the member list."""
         return next(peer for peer in self.cluster_nodes if peer.id == node)
 
     def has_secret(self, name: str) -> bool:
-        """Whether this one of `SECRETS` is set, in whichever form."""
+        """Return whether the named secret is set, either directly or through a file."""
         return bool(getattr(self, name) or getattr(self, f"{name}_file"))
 
     @property
     def missing_security(self) -> tuple[str, ...]:
-        """The options without which a new cluster is open to everybody who reaches it."""
+        """The unset options that a new cluster needs in order to start with security enabled."""
         secrets = (f"{option(name)}-file" for name in SECRETS if not self.has_secret(name))
         return (*([] if self.tls_cert else ["--tls-cert"]), *secrets)
 
     @property
     def client_address(self) -> str:
-        """host:port where this node's clients are to connect."""
+        """The host:port that this node advertises to clients."""
         host = self.advertise_host or self.host
         if host in WILDCARDS:
             host = self.peer(self.node_id).host
@@ -480,25 +482,25 @@ class Config:
 
     @property
     def http_address(self) -> str:
-        """host:port of the HTTP side, as the settings say."""
+        """The host:port that the HTTP server listens on."""
         return join_address(self.http_host, self.http_port)
 
     @property
     def page_address(self) -> str:
-        """host:port at which browsers reach the HTTP side."""
+        """The host:port at which a browser can reach the dashboard."""
         if self.http_host not in WILDCARDS:
             return self.http_address
         return join_address(split_address(self.client_address)[0], self.http_port)
 
     @property
     def cluster_id(self) -> bytes:
-        """Eight bytes that differ between clusters of other names or founding nodes."""
+        """An 8-byte id derived from the cluster name and the names of the founding nodes."""
         names = ",".join(sorted(peer.id for peer in self.cluster_nodes))
         return blake2b(f"{self.cluster_name}/{names}".encode(), digest_size=8).digest()
 
 
 SECRETS = tuple(field.name for field in fields(Config) if "is_secret" in field.metadata)
-"""Fields of `Config` whose values are not shown."""
+"""Fields of `Config` whose values are never displayed."""
 
 
 OLD_NAMES = {
@@ -506,26 +508,26 @@ OLD_NAMES = {
     "move_client_uses_min": "near_uses_min",
     "move_client_uses_max": "near_uses_max",
 }
-"""Names that some fields of `Config` had in earlier releases. They remain options and variables."""
+"""Former names of renamed `Config` fields, still accepted as options and environment variables."""
 
 
 def option(field: str) -> str:
-    """How a field of `Config` is called on the command line."""
+    """Return the command-line option for a `Config` field."""
     return "--" + field.replace("_", "-")
 
 
 def options(field: str) -> list[str]:
-    """All names of a field of `Config` on the command line, first that of today."""
+    """Return all command-line options for a `Config` field, the current name first."""
     return [option(name) for name in _names(field)]
 
 
 def variable(field: str) -> str:
-    """How a field of `Config` is called in the environment."""
+    """Return the environment variable for a `Config` field."""
     return f"RAFTMQ_{field.upper()}"
 
 
 def variables(field: str) -> list[str]:
-    """All names of a field of `Config` in the environment; the first one that is set counts."""
+    """Return all environment variables for a `Config` field, in order of precedence."""
     return [variable(name) for name in _names(field)]
 
 
@@ -534,12 +536,15 @@ def _names(field: str) -> tuple[str, ...]:
 
 
 def raft_id(node: str) -> int:
-    """A node's id in Raft: 48 bits of its name's hash, for ever. A replaced node has a new name."""
+    """Return a node's Raft id, a 48-bit hash of its name.
+
+    The id is permanent, so a replacement node must have a new name.
+    """
     return int.from_bytes(blake2b(node.encode(), digest_size=6).digest(), "big") or 1
 
 
 def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:
-    """`n1:host:port,n2:host:port,...` as peers; `ConfigError` says which part is wrong."""
+    """Parse `n1:host:port,n2:host:port,...`. Raise `ConfigError` for an invalid entry."""
     if ";" in text:
         raise ConfigError(
             "--cluster-nodes: separate the nodes by commas, not by semicolons: "
@@ -547,7 +552,7 @@ def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:
         )
     _refuse_login("--cluster-nodes", text)
     peers = []
-    for part in filter(None, re.split(r"[,\s]+", text)):  # YAML may have a node in each line
+    for part in filter(None, re.split(r"[,\s]+", text)):  # YAML may list one node per line
         id, _, address = part.partition(":")
         host, _, port = address.rpartition(":")
         number = _port(port)
@@ -563,7 +568,7 @@ def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:
 
 
 def parse_addresses(text: str) -> tuple[Peer, ...]:
-    """`host:port,host:port,...` as nameless peers; `ConfigError` says which part is wrong."""
+    """Parse `host:port,...` into unnamed peers. Raise `ConfigError` for an invalid entry."""
     _refuse_login("--join", text)
     peers = []
     for part in filter(None, (part.strip() for part in text.split(","))):
@@ -587,7 +592,7 @@ def _check_name(said: str, name: str) -> None:
 
 
 def _refuse_login(option: str, text: str) -> None:
-    """Before any part is quoted in a message: it could be a password."""
+    """Reject credentials in an address list, before an error message can quote a password."""
     if "@" in text:
         raise ConfigError(
             f"{option}: remove the user and the password, because nodes do not use them"
@@ -595,22 +600,22 @@ def _refuse_login(option: str, text: str) -> None:
 
 
 def split_names(text: str) -> list[str]:
-    """The names in `name,name,...`."""
+    """Split a comma-separated list of names, dropping empty entries."""
     return [name for name in (part.strip() for part in text.split(",")) if name]
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only the machine itself reaches this host. Names are not looked up."""
+    """Return whether `host` looks like a loopback address. No DNS lookup is made."""
     return host in ("localhost", "::1") or host.startswith("127.")
 
 
 def join_address(host: str, port: int) -> str:
-    """`host:port`, with brackets around an address of IPv6 that has none."""
+    """Format `host:port`, enclosing an IPv6 address in brackets if necessary."""
     return f"[{host}]:{port}" if ":" in host and host[0] != "[" else f"{host}:{port}"
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """(host, port) of `host:port`; ("", 0) when it is no such thing."""
+    """Split `host:port` into host and port. Return ("", 0) if it is invalid."""
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     number = _port(port)
@@ -618,7 +623,7 @@ def split_address(text: str) -> tuple[str, int]:
 
 
 def is_here(host: str) -> bool:
-    """Whether a host is this machine, by its name or address."""
+    """Return whether `host` is "localhost" or parses as a loopback IP address."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -626,6 +631,9 @@ def is_here(host: str) -> bool:
 
 
 def _port(text: str) -> int:
-    """0 when it is none. Of thousands of digits `int` makes no number."""
+    """Parse a port number, or return 0 if it is invalid.
+
+    The length is checked first because `int` raises an error for thousands of digits.
+    """
     number = int(text) if text.isdecimal() and len(text) <= len(str(PORT_MAX)) else 0
     return number if number <= PORT_MAX else 0

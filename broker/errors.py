@@ -1,27 +1,27 @@
-"""Every error that a caller of RaftMQ can meet, with its code.
+"""The exceptions that RaftMQ raises, and their error codes.
 
 RaftMQError
-  ConfigError              a setting is wrong; names it
-  StateDiffers             a node's own state is not that of the others: it stops ...
-  StateDiffered            ... and is not started again
-  FormatTooNew             a checkpoint or an entry was written by a later version
-  Refused                  the broker says no: nothing was done (AMQP's codes)
+  ConfigError              a setting is invalid
+  StateDiffers             a node's state has diverged from the other replicas, so it stops
+  StateDiffered            a node that stopped for that reason was started again
+  FormatTooNew             a checkpoint or log entry was written by a newer version
+  Refused                  the broker rejected the operation, which had no effect (AMQP codes)
     AccessRefused 403 · NotFound 404 · ResourceLocked 405 · PreconditionFailed 406
     ContentTooLarge 311 · NoRoute 312 · MalformedFrame 501 · InvalidArgument 502
     CommandInvalid 503 · ResourceExhausted 506 · NotAllowed 530 · NotImplementedByBroker 540
     InternalError 541
-    StorageFull            a `ResourceExhausted`: a node is short of disk space or memory
-  Unavailable              the world failed: nothing is known, or nothing was sent
+    StorageFull            a `ResourceExhausted`: a node is low on disk space or memory
+  Unavailable              the operation was not sent, or its outcome is unknown
     ConnectFailed          no node could be reached
-    DeadlineExceeded       sent, but not confirmed in time: it may be done or not
-    SessionExpired 320     the broker gave this session up; its deliveries are elsewhere
-    ClientClosed           the client was closed meanwhile
-    CacheUnavailable       nobody can say for certain what stands under a key of a cache
-  LockError                about a lock; `name` and `domain` say which
-    LockTimeout            it was not granted within the wait; nothing of it is left
-    Deadlock               to wait would never end; `cycle` says who waits for whom
-    LockLost               it was held, and is not, or perhaps not: stop what it protects
-    NotHolder              the caller does not hold it
+    DeadlineExceeded       the operation timed out and may or may not have been applied
+    SessionExpired 320     the broker ended the session and requeued its deliveries
+    ClientClosed           the client was closed
+    CacheUnavailable       the current value of a cache key could not be determined
+  LockError                an error about the lock identified by `name` and `domain`
+    LockTimeout            the lock was not granted in time; the request was withdrawn
+    Deadlock               waiting would deadlock; `cycle` lists the owners involved
+    LockLost               the lock was or may have been lost; stop the work it protects
+    NotHolder              the caller does not hold the lock
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from enum import IntEnum
 
 
 class Code(IntEnum):
-    """Numbers of refusals on the wire; AMQP's where AMQP has one."""
+    """Error codes on the wire. They match AMQP's reply codes where one exists."""
 
     CONTENT_TOO_LARGE = 311
     NO_ROUTE = 312
@@ -50,24 +50,26 @@ class Code(IntEnum):
 
 
 NO_SPACE_FOR = "has no room for new"
-"""Follows "node NAME" in a rejection for lack of disk space or memory. The code is the same as for
-other limits, so clients recognize `StorageFull` by these words."""
+"""Text that follows "node NAME" in a rejection for lack of disk space or memory.
+
+The error code is shared with other limits, so clients detect `StorageFull` by this text.
+"""
 NO_ROOM = "no room for new messages"
-"""What clients of earlier releases search for in such a rejection."""
+"""Text by which clients from earlier releases detect a `StorageFull` rejection."""
 
 
 class RaftMQError(Exception):
-    """The root of all errors of this package."""
+    """Base class of all RaftMQ exceptions."""
 
 
 class ConfigError(RaftMQError):
-    """A setting is wrong; the message names it and says what to do."""
+    """A setting is invalid. The message names the setting and explains how to fix it."""
 
 
 class StateDiffers(RaftMQError):
-    """A majority of a shard's replicas has another state than this node, which must stop.
+    """This node's state differs from the majority of a shard's replicas, so the node must stop.
 
-    seen: who has which hash, as text.
+    `seen` lists each replica's state hash, for the error message.
     """
 
     def __init__(self, node: str, shard: int, index: int, seen: str) -> None:
@@ -82,15 +84,15 @@ class StateDiffers(RaftMQError):
 
 
 class StateDiffered(RaftMQError):
-    """The directory is that of a node which `StateDiffers` has stopped."""
+    """The data directory belongs to a node that was stopped by `StateDiffers`."""
 
 
 class FormatTooNew(RaftMQError):
-    """A checkpoint or an entry was written by a later version; nothing was changed."""
+    """A checkpoint or log entry was written by a newer version. No data was modified."""
 
 
 class Refused(RaftMQError):
-    """The broker refused an operation, which changed nothing. `code` is a `Code`."""
+    """The broker rejected an operation, which had no effect. `code` is a `Code` value."""
 
     code: int = Code.INTERNAL_ERROR
 
@@ -142,7 +144,7 @@ class ResourceExhausted(Refused):
 
 
 class StorageFull(ResourceExhausted):
-    """A node is short of disk space or memory. Nothing was stored."""
+    """A node is low on disk space or memory. Nothing was stored."""
 
 
 class NotAllowed(Refused):
@@ -158,33 +160,33 @@ class InternalError(Refused):
 
 
 class Unavailable(RaftMQError):
-    """The operation has no known outcome, because something between us failed."""
+    """The outcome of the operation is unknown because communication with the cluster failed."""
 
 
 class ConnectFailed(Unavailable):
-    """No node of the cluster could be reached, or none answered."""
+    """No node of the cluster was reachable or responded."""
 
 
 class DeadlineExceeded(Unavailable):
-    """There was no answer by the deadline; the operation may have been done or not."""
+    """The operation timed out. It may or may not have been applied."""
 
 
 class SessionExpired(Unavailable):
-    """The broker gave the session up after its grace; open a new one."""
+    """The broker ended the session after its grace period. Open a new session."""
 
     code: int = Code.SESSION_EXPIRED
 
 
 class ClientClosed(Unavailable):
-    """The client was closed before the operation ended."""
+    """The client was closed before the operation completed."""
 
 
 class CacheUnavailable(Unavailable):
-    """What stands under a key of a cache could not be said for certain in time."""
+    """The current value of a cache key could not be determined in time."""
 
 
 class LockError(RaftMQError):
-    """Something about a lock."""
+    """Base class of lock errors. `name` and `domain` identify the lock."""
 
     def __init__(self, text: str, *, name: str = "", domain: str = "") -> None:
         super().__init__(text)
@@ -193,15 +195,22 @@ class LockError(RaftMQError):
 
 
 class LockTimeout(LockError):
-    """The lock was not granted within the wait, and nothing is waited for. Nothing is held, but
-    what was to be upgraded or downgraded is held as before."""
+    """The lock was not granted within the `wait` time, and the request was withdrawn.
+
+    After a failed upgrade or downgrade, the lock is still held in its previous mode.
+    """
 
 
 class Deadlock(LockError):
-    """This wait would never have ended, and was given up. What is held is held still.
+    """Waiting for the lock would deadlock, so the request was withdrawn.
 
-    cycle: (session, agent, domain, name, mode, token) each: that owner waits for that lock in that
-    mode, and holds what the one before it waits for, with that token (0: it waits before it).
+    Locks that the caller already holds are not released.
+
+    Attributes:
+        cycle: One (session, agent, domain, name, mode, token) tuple for each owner in the
+            cycle. The owner waits for the named lock in `mode`, and holds the lock that the
+            previous owner waits for, with the fencing token `token`. A token of 0 means that it
+            does not hold that lock but is ahead in its queue.
     """
 
     def __init__(
@@ -217,9 +226,11 @@ class Deadlock(LockError):
 
 
 class LockLost(LockError):
-    """The lock is lost, or nothing has been heard of it for longer than its lease lasts.
+    """The lock was lost, or its lease ran out without a confirmed renewal.
 
-    token: the one it was held with. Somebody else may hold a higher one by now.
+    Attributes:
+        token: The fencing token that the lock was held with. Another owner may already hold the
+            lock with a higher token.
     """
 
     def __init__(self, text: str, *, name: str = "", domain: str = "", token: int = 0) -> None:
@@ -228,7 +239,10 @@ class LockLost(LockError):
 
 
 class NotHolder(LockError):
-    """The caller does not hold the lock; see `owner` of `Client.lock`. The text says who does."""
+    """The caller does not hold the lock. The message names the actual holder.
+
+    See the `owner` argument of `Client.lock`.
+    """
 
 
 _BY_CODE: dict[int, type[Refused]] = {int(kind.code): kind for kind in Refused.__subclasses__()}
@@ -239,6 +253,6 @@ def is_storage_full(code: int, text: str) -> bool:
 
 
 def refusal(code: int, text: str) -> Refused:
-    """The typed error for a refusal's code; an unknown code is a plain `Refused`."""
+    """Return the exception for an error code, or a plain `Refused` if the code is unknown."""
     kind = StorageFull if is_storage_full(code, text) else _BY_CODE.get(code)
     return kind(text) if kind is not None else Refused(text, code)

@@ -1,17 +1,18 @@
-"""What clients and nodes say to each other: frames, operations and answers.
+"""The client-node wire protocol: frames, operations and responses.
 
 A frame is one ZeroMQ message part:
 
     client -> node   0x01, msgpack [floor, [operation, ...]]
-    node -> client   0x01, msgpack [answer, ...]
+    node -> client   0x01, msgpack [response, ...]
 
-The first byte is the protocol's version. A client speaks to one node over a DEALER socket;
-its first operation on every new link is `Hello`. Every operation with a `seq` is repeated
-by the client until it is answered (`Confirmed`, `Replied`, `RefusedAnswer`, `Fetched`), and is done
-once however often it is repeated. `floor` is the lowest seq that is not answered yet.
+The first byte is the protocol version. A client connects to one node with a DEALER socket and sends
+`Hello` as the first operation on every new link. The client resends each operation that has a `seq`
+until it gets a response (`Confirmed`, `Replied`, `RefusedAnswer` or `Fetched`). The broker
+deduplicates resent operations, so each is applied once. `floor` is the lowest seq that still awaits
+a response.
 
-Numbers of operations and answers are part of the protocol: never reuse one, add fields only
-at the end and with a default. docs/internals/protocol.md has the rules.
+The numeric tags of operations and responses are part of the protocol. Never reuse a tag, and add
+fields only at the end and with a default. See docs/internals/protocol.md for the rules.
 """
 
 from __future__ import annotations
@@ -37,24 +38,29 @@ from broker.wire.tasks import *
 VERSION = 1
 _VERSION_BYTE = bytes([VERSION])
 
-# Earlier names, for programs that use them.
+# Former names, kept for backward compatibility.
 Get = FetchMessage
 Delivery = MessageDelivery
 SetWindow = CreditConsumer
 Held = AttachSession
 
 OPERATIONS_MAX: Final = 16_384
-"""What one frame may list. It is decoded in one go: meanwhile a node hears nobody, and must not be
-taken for dead."""
+"""Maximum number of operations in a frame.
+
+Decoding a frame blocks the node's event loop, and must finish before the node is presumed dead.
+"""
 
 _UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 UNENCODABLE = (TypeError, ValueError, OverflowError, RecursionError)
-"""What encoding raises for values that cannot be sent: of a wrong type, texts with half a
-surrogate pair, numbers of more than 64 bits, and what is nested too deep."""
+"""Exceptions raised when encoding an unsupported value.
+
+The causes are an unsupported type, a string with a lone surrogate, an integer wider than 64 bits,
+and excessive nesting.
+"""
 
 
 class ProtocolError(ValueError):
-    """These bytes are not a frame of this protocol version."""
+    """The data is not a valid frame in this protocol version."""
 
 
 _OnQueues: TypeAlias = QueueOperation | KeyOperation | TaskOperation
@@ -85,12 +91,12 @@ _answers: msgspec.msgpack.Decoder[list[AnyAnswer]] = msgspec.msgpack.Decoder(lis
 
 
 def encode_operations(floor: int, operations: list[AnyOperation]) -> bytes:
-    """One frame from client to node."""
+    """Encode a client-to-node frame."""
     return _VERSION_BYTE + _encoder.encode(ClientFrame(floor, operations))
 
 
 def decode_operations(frame: bytes) -> ClientFrame:
-    """Raise `ProtocolError` for anything that is not such a frame."""
+    """Decode a client-to-node frame. Raise `ProtocolError` if it is malformed."""
     try:
         return _client_frame.decode(_body(frame))
     except _UNDECODABLE as error:
@@ -98,18 +104,18 @@ def decode_operations(frame: bytes) -> ClientFrame:
 
 
 def encode_answer(answer: AnyAnswer) -> bytes:
-    """One answer; several make a frame with `join_answers`."""
+    """Encode a single response. Use `join_answers` to combine responses into a frame."""
     return _encoder.encode(answer)
 
 
 def join_answers(answers: Iterable[bytes]) -> bytes:
-    """One frame from node to client, of answers encoded before."""
+    """Build a node-to-client frame from encoded responses."""
     parts = list(answers)
     return b"".join((_VERSION_BYTE, b"\xdd", len(parts).to_bytes(4, "big"), *parts))
 
 
 def decode_answers(frame: bytes) -> list[AnyAnswer]:
-    """Raise `ProtocolError` for anything that is not such a frame."""
+    """Decode a node-to-client frame. Raise `ProtocolError` if it is malformed."""
     try:
         return _answers.decode(_body(frame))
     except _UNDECODABLE as error:
@@ -124,7 +130,7 @@ def _body(frame: bytes) -> memoryview:
 
 
 class Content(msgspec.Struct, array_like=True):
-    """A message as applications see it: the payload of `Publish`, opaque to the broker."""
+    """A message's properties, headers and body, encoded as the opaque payload of `Publish`."""
 
     properties: dict[str, Any]  #: content_type, content_encoding, correlation_id, reply_to, ...
     headers: dict[str, Any]
@@ -132,14 +138,14 @@ class Content(msgspec.Struct, array_like=True):
 
 
 class _Parts(msgspec.Struct, array_like=True):
-    """Of a `Content` all but the body, undecoded: only their sizes matter."""
+    """The undecoded properties and headers of a `Content`, used to measure their sizes."""
 
     properties: msgspec.Raw
     headers: msgspec.Raw
 
 
 class _Headed(msgspec.Struct, array_like=True):
-    """Of a `Content` the headers alone: the body is not copied."""
+    """A view of `Content` that decodes only the headers, to avoid copying the body."""
 
     properties: msgspec.Raw
     headers: dict[str, Any]
@@ -152,7 +158,7 @@ _parts = msgspec.msgpack.Decoder(_Parts)
 
 
 def encode_content(content: Content) -> bytes:
-    """Raise one of `UNENCODABLE` for values that are not plain data."""
+    """Encode a message payload. Raise one of `UNENCODABLE` for an unsupported value."""
     payload = _encoder.encode(content)
     if IS_UNLIMITED and len(payload) - len(content.body) > LEVELS_MAX:
         refuse_deep((content.properties, content.headers))
@@ -160,7 +166,7 @@ def encode_content(content: Content) -> bytes:
 
 
 def decode_content(payload: bytes) -> Content:
-    """Raise `ProtocolError` when the payload was not made by `encode_content`."""
+    """Decode a message payload. Raise `ProtocolError` if it is not an encoded `Content`."""
     try:
         return _content.decode(payload)
     except _UNDECODABLE as error:
@@ -168,13 +174,13 @@ def decode_content(payload: bytes) -> Content:
 
 
 def content_fault(payload: bytes, body_bytes_max: int, header_bytes_max: int) -> str:
-    """What of a message is too large, and which limit says so; "" for nothing.
+    """Return an error message if a payload's headers or body exceed their limit, otherwise "".
 
-    A payload that is no `Content` is all body.
+    A payload that is not an encoded `Content` counts entirely as body.
     """
     size = len(payload)
     if size <= min(body_bytes_max, header_bytes_max):
-        return ""  # nearly all
+        return ""  # the common case
     try:
         parts = _parts.decode(payload)
     except _UNDECODABLE:
@@ -187,7 +193,7 @@ def content_fault(payload: bytes, body_bytes_max: int, header_bytes_max: int) ->
                 field, length = "properties", len(parts.properties)
             limit = f"with the other fields {header_bytes_max} are allowed (header_bytes_max)"
             return f"{field} of the message have {length} bytes; {limit}"
-        # Before the fields there is a byte, before the body one and its length in 1, 2 or 4.
+        # Subtract the array marker, the body's type marker and its 1, 2 or 4 length bytes.
         rest = size - head - 2
         size = rest - (1 if rest <= 0x100 else 2 if rest <= 0x10001 else 4)
     if size > body_bytes_max:
@@ -197,7 +203,7 @@ def content_fault(payload: bytes, body_bytes_max: int, header_bytes_max: int) ->
 
 
 def headers_of(payload: bytes) -> dict[str, Any]:
-    """The headers of a payload that is a `Content`; another one has none."""
+    """Return a payload's headers, or an empty dict if it is not an encoded `Content`."""
     try:
         return _headed.decode(payload).headers
     except _UNDECODABLE:

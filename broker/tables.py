@@ -1,4 +1,4 @@
-"""Lays out cells for a terminal: rows in columns, or one to a line under its name."""
+"""Formats terminal output as aligned tables and name-value lists."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from broker.wire.status import printable
 
 Cell = str | int | float | bool | None
 Columns = Mapping[str, Callable[[Any], Cell]]
-"""Header -> what is said of an item in this column."""
+"""Maps each column header to a function that returns an item's cell in that column."""
 
 
 WHOLE = 36
-"""So much of a text is always shown: a task's id, and most names."""
-KEPT = 2  #: columns that are never left out: they say what the line is about
+"""Minimum width of a truncated cell. It fits a task id and most names."""
+KEPT = 2  #: leading columns that identify the row and are never dropped
 _NOTHING = ("-", "", "0", "0.0", "no")
 
 
@@ -30,11 +30,11 @@ def table(
     width: int | None = None,
     kept: int = KEPT,
 ) -> str:
-    """Lines with aligned columns under their headers; numbers stand at the right.
+    """Format rows as a table, with numeric columns right-aligned.
 
-    They are at most `width` long (that of the terminal, if there is one): long texts are cut, then
-    columns are left out that say nothing, then those furthest right; the last line names them.
-    The first `kept` columns always stay.
+    The table is fitted to `width`, which defaults to the terminal width, by truncating long cells,
+    then dropping columns that have only empty or zero values, and then dropping columns from the
+    right. A final line lists the dropped columns. The first `kept` columns are never dropped.
     """
     texts = [[_text(cell) for cell in row] for row in rows]
     columns = [
@@ -53,7 +53,7 @@ def table(
 
 
 def table_of(seen: Iterable[Any], columns: Columns, kept: int = KEPT) -> str:
-    """A table with a line for each. kept: see `table`."""
+    """Format a table with one row per item. See `table` for `kept`."""
     rows = [[cell(each) for cell in columns.values()] for each in seen]
     return table(tuple(columns), rows, kept=kept)
 
@@ -61,7 +61,7 @@ def table_of(seen: Iterable[Any], columns: Columns, kept: int = KEPT) -> str:
 def listed(
     seen: Sequence[Any], columns: Columns, total: int, *, numbered: bool = False
 ) -> list[str]:
-    """Return a table below an empty line, and how many more there are; [] if `seen` is empty."""
+    """Return a blank line, a table and a count of omitted items, or [] if `seen` is empty."""
     if not seen:
         return []
     if numbered:
@@ -72,7 +72,7 @@ def listed(
 
 
 def terminal_width() -> int | None:
-    """Columns of the terminal, or as COLUMNS says; None when the output goes elsewhere."""
+    """Return the terminal width, honoring `COLUMNS`, or None if stdout is not a terminal."""
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
 
@@ -96,7 +96,7 @@ class _Column:
 
 
 def _fit(columns: list[_Column], width: int, kept: int) -> list[str]:
-    """Make them narrower; the headers of those that were left out."""
+    """Truncate and drop columns to fit `width`. Return the headers of the dropped columns."""
 
     def excess() -> int:
         return sum(column.width + 2 for column in columns) - 2 - width
@@ -115,7 +115,7 @@ def _fit(columns: list[_Column], width: int, kept: int) -> list[str]:
 
 
 def fields(cells: Iterable[tuple[str, Cell]]) -> list[str]:
-    """Lines of a name and its cell, aligned; those that are None are left out."""
+    """Format name-value pairs as aligned lines, skipping values that are None."""
     known = [(name, cell) for name, cell in cells if cell is not None]
     width = max(len(name) for name, _ in known) + 2
     return [f"{name:<{width}}{_text(cell)}" for name, cell in known]
@@ -134,7 +134,7 @@ def _text(cell: Cell) -> str:
 
 
 def pairs(values: dict[str, Any]) -> str:
-    """A table of arguments or settings in one cell."""
+    """Format a dict of arguments or settings as `name=value` pairs for a single cell."""
     return ", ".join(
         f"{name}={value if isinstance(value, str) else msgspec.json.encode(value).decode()}"
         for name, value in values.items()
@@ -142,7 +142,7 @@ def pairs(values: dict[str, Any]) -> str:
 
 
 def ranges_text(numbers: list[int]) -> str:
-    """Return sorted numbers, with ranges where they are consecutive: 0-3,7."""
+    """Format sorted numbers, collapsing consecutive ones into ranges, as in "0-3,7"."""
     parts: list[list[int]] = []
     for number in numbers:
         if parts and parts[-1][-1] == number - 1:
@@ -153,6 +153,6 @@ def ranges_text(numbers: list[int]) -> str:
 
 
 def kind_text(seen: Any, *flags: str) -> str:
-    """Return which of these flags a queue or an exchange has."""
+    """List the given flags that are set on a queue or exchange, or return "transient" if none."""
     words = [flag.replace("_", "-") for flag in flags if getattr(seen, flag)]
     return ", ".join(words) or "transient"

@@ -1,8 +1,8 @@
 """The version of this distribution.
 
 0.2.0                          a release
-0.2.0.dev1278+gfee275f9        built on the way to it: how many commits there are, and the last
-0.2.0.dev0+gfee275f9           the same commit, run in its checkout or built without its history
+0.2.0.dev1278+gfee275f9        a development build: the commit count and the last commit
+0.2.0.dev0+gfee275f9           the same commit, run from a checkout or built without Git history
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from __future__ import annotations
 from pathlib import Path
 
 NUMBER = "0.2.0.dev"
-"""Of a release: without `.dev`. After it: the next number, with `.dev`."""
+"""The next version number. The `.dev` suffix is removed only for the release commit."""
 
-BUILT = ""  # setup.py writes the whole version here in what it builds
-_ARCHIVED = "$Format:%H$"  # `git archive` writes the commit here
+BUILT = ""  # setup.py substitutes the full version in built distributions
+_ARCHIVED = "$Format:%H$"  # `git archive` substitutes the commit hash
 
 
 def _commit(root: Path) -> str:
-    """The commit that is checked out there; "" if that is unknown."""
+    """Return the hash of the commit checked out at `root`, or "" if it is unknown."""
     if not _ARCHIVED.startswith("$"):
         return _ARCHIVED
     try:
         git = root / ".git"
-        if git.is_file():  # one of several work trees
+        if git.is_file():  # a linked worktree
             git = root / git.read_text().removeprefix("gitdir:").strip()
         head = (git / "HEAD").read_text().strip()
         if not head.startswith("ref: "):

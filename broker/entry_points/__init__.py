@@ -1,6 +1,6 @@
-"""The entry points of pytest and the `raftmq` command. setup.py also installs them as `_raftmq`.
+"""Entry points for pytest and the `raftmq` command, which setup.py also installs as `_raftmq`.
 
-They must load under a name other than `broker`, because an application may have its own module of
-that name. `kombu_transport` is no alternative, because importing it loads Kombu and `ssl`. So these
-modules import RaftMQ only inside functions, and never import each other.
+They must be importable under a name other than `broker`, because an application may have its own
+module with that name. `kombu_transport` is unsuitable because importing it loads Kombu and `ssl`.
+These modules therefore import RaftMQ only inside functions, and never import each other.
 """

@@ -6,7 +6,7 @@ import sys
 
 
 def main() -> None:
-    """Run the command, or exit with one error if another `broker` on `PYTHONPATH` hides it."""
+    """Run the CLI. Exit with a short error if another `broker` module shadows RaftMQ's."""
     try:
         from broker.cli import main as run
     except ImportError:

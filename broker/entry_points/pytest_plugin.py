@@ -1,10 +1,10 @@
-"""Fixtures of pytest for applications that use RaftMQ. They need no import.
+"""Pytest fixtures for applications that use RaftMQ. They are available without an import.
 
-    raftmq_url      the URL of a real node, with a virtual host of the test's own
-    raftmq_worker   a function that runs a Celery worker for an application until the test ends
+    raftmq_url      URL of a real node, with a separate virtual host for each test
+    raftmq_worker   function that runs a Celery worker for an application until the test ends
 
-The node starts with the first test that needs it, and ends with the tests. pytest loads this module
-in all projects where RaftMQ is installed, so it imports the rest as late as possible.
+The node starts with the first test that needs it and stops at the end of the test session. Pytest
+loads this module in every project that has RaftMQ installed, so all other imports are deferred.
 """
 
 from __future__ import annotations
@@ -33,23 +33,22 @@ def _raftmq_node() -> Iterator[str]:
 
 @pytest.fixture
 def raftmq_url(_raftmq_node: str) -> str:
-    """The URL of a RaftMQ node for tests, for `broker_url` and `result_backend`.
+    """The URL of a RaftMQ test node, for use as `broker_url` and `result_backend`.
 
-    Each test gets a virtual host of its own. So it finds no queue, no task, no result, no lock and
-    no cached value of another test.
+    Each test gets its own virtual host, which isolates it from the queues, tasks, results, locks
+    and cached values of other tests.
     """
     return f"raftmq://{_raftmq_node}/test-{next(_numbers)}"
 
 
 @pytest.fixture
 def raftmq_worker(raftmq_url: str) -> Iterator[Callable[..., Any]]:
-    """A function that runs a Celery worker in a thread until the test ends: `raftmq_worker(app)`.
+    """A function, `raftmq_worker(app)`, that runs a Celery worker in a thread until the test ends.
 
-    It also lets the application use the node for tests, instead of its own broker and result
-    backend. It takes the arguments of `celery.contrib.testing.worker.start_worker`, and returns the
-    worker.
+    It also points the application's broker and result backend at the test node. It accepts the
+    arguments of `celery.contrib.testing.worker.start_worker` and returns the worker.
     """
-    # Applications share their connections, so all workers end before one of them is closed.
+    # Applications share connections, so stop all workers before closing any application.
     with ExitStack() as applications, ExitStack() as workers:
 
         def run(app: Any, **options: Any) -> Any:

@@ -1,1 +1,1 @@
-"""Help for the tests of applications: a node that starts quickly, as fixtures of pytest."""
+"""Test support for applications: pytest fixtures backed by a fast-starting node."""

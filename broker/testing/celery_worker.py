@@ -1,4 +1,4 @@
-"""Runs a Celery worker in a thread of a test, at a node for tests."""
+"""Runs a Celery worker in a background thread, connected to a test node."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ VARIABLES = (
     "CELERY_BROKER_WRITE_URL",
     "CELERY_RESULT_BACKEND",
 )
-"""Celery prefers these variables of the environment to all settings."""
+"""Environment variables that override the application's settings in Celery."""
 
 _numbers = count(1)
 
 
 @contextlib.contextmanager
 def running_worker(app: Any, **options: Any) -> Iterator[Any]:
-    """Run a worker of the application in the block.
+    """Run a worker for `app` for the duration of the block.
 
-    options: arguments of Celery's `start_worker`, for example `queues` and `concurrency`.
+    `options`, such as `queues` and `concurrency`, are passed to Celery's `start_worker`.
     """
-    # Celery gives all workers of a process one name. The second would wait until the first ends.
+    # By default all workers in a process share a name, so a second would wait for the first.
     name = anon_nodename(prefix=f"test{next(_numbers)}-")
     given = {"perform_ping_check": False, "hostname": name, **options}
     with start_worker(app, **given) as worker:
         try:
             yield worker
         finally:
-            # Celery sets this too, but a worker without work reads it only every second.
+            # Celery sets this flag too, but an idle worker checks it only once a second.
             state.should_terminate = 0
             app.control.broadcast("heartbeat")
 
 
 @contextlib.contextmanager
 def using(app: Any, url: str) -> Iterator[None]:
-    """Let the application use this broker in the block, also for results, instead of its own."""
+    """Point the application's broker and result backend at `url` for the duration of the block."""
     settings = {
         "broker_url": url,
         "broker_read_url": url,
@@ -80,6 +80,6 @@ def _assign(app: Any, settings: dict[str, Any]) -> None:
 
 
 def _forget_connections(app: Any) -> None:
-    """Let the application connect anew, as it does after a fork."""
+    """Discard the application's connection pools so that it reconnects, as after a fork."""
     app._pool = None
     app.amqp._producer_pool = None

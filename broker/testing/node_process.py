@@ -1,7 +1,7 @@
-"""Starts a node for tests in a process of its own, and waits until it serves clients.
+"""Starts a test node in a subprocess and waits until it accepts clients.
 
-starting --"ready"--> serving --stop (SIGTERM), or the end of this process--> ended
-    '--another program took a port--> started again, up to `TRIES` times
+starting --"ready"--> serving --SIGTERM, or this process exits--> stopped
+    '--another process took a port--> restarted, up to `TRIES` attempts
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ START_S = 60.0
 STOP_S = 10.0
 TRIES = 3
 PORTS = 3
-"""For clients, for other nodes, and for HTTP."""
+"""Number of ports that a node needs: client, peer and HTTP."""
 LOG_CHARACTERS = 2000
 
 
 @contextlib.contextmanager
 def serving_node() -> Iterator[str]:
-    """Run a node in the block, and return the address of its port for clients as host:port.
+    """Run a node for the duration of the block, and yield its client address as host:port.
 
-    Raise `Unavailable`, with the end of the node's log, if it does not start.
+    Raises:
+        Unavailable: The node did not start. The message includes the end of its log.
     """
     with tempfile.TemporaryFile("w+", errors="replace") as log:
         for _ in range(TRIES):
@@ -48,7 +49,7 @@ def serving_node() -> Iterator[str]:
 
 
 def _free_ports() -> list[int]:
-    """Return ports on which nobody listens. Another program can take one before the node does."""
+    """Return currently unused ports. Another process may take one before the node binds it."""
     with contextlib.ExitStack() as stack:
         probes = [stack.enter_context(socket.socket()) for _ in range(PORTS)]
         for probe in probes:
@@ -57,20 +58,20 @@ def _free_ports() -> list[int]:
 
 
 def _started(ports: list[int], log: int) -> subprocess.Popen[bytes]:
-    # A setting for nodes in the environment is for another node; this program reads none.
+    # The test node ignores node settings in the environment, which are meant for other nodes.
     words = [str(number) for number in (*ports, os.getpid())]
     return subprocess.Popen(
         python_command("broker.testing.node_program", *words),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=log,
-        # In a group of its own, the node does not get Ctrl-C: tests that end may still need it.
+        # A separate process group shields the node from Ctrl-C; test teardown may still need it.
         start_new_session=True,
     )
 
 
 def _is_ready(process: subprocess.Popen[bytes]) -> bool:
-    """Wait until the node says that it is ready, or has ended."""
+    """Wait for the node to report readiness. Return False if it exits or times out first."""
     assert process.stdout is not None
     return bool(select.select([process.stdout], [], [], START_S)[0] and process.stdout.readline())
 

@@ -1,10 +1,11 @@
-"""`python -m broker.testing.node_program PORT PEER_PORT HTTP_PORT PARENT`: a node for tests.
+"""A test node, run as `python -m broker.testing.node_program PORT PEER_PORT HTTP_PORT PARENT`.
 
-It prints the line `ready` when it serves clients. It ends with SIGTERM, and also soon after the
-process PARENT, however that one ended. Its data are in a temporary directory, which it removes.
+The node prints `ready` once it accepts clients. It exits on SIGTERM, or shortly after the process
+with the id PARENT exits for any reason. It keeps its data in a temporary directory, which it
+removes on exit.
 
-This is faster than `raftmq node`, because it imports no command line, and clients need not wait
-for the HTTP port.
+It starts faster than `raftmq node` because it does not import the CLI and accepts clients before
+the HTTP server is up.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ READY = "ready"
 READY_POLL_S = 0.005
 PARENT_POLL_S = 0.25
 QUEUES_MAX = 1_000_000
-"""Each test has new queues, and they stay until the node ends."""
+"""Raised limit, because every test creates queues and they are never deleted."""
 
 
 class NodeForTests(Node):
-    """A node that opens its HTTP port only when it serves clients."""
+    """A node that delays starting its HTTP server until it accepts clients."""
 
     async def _start_web(self) -> AppRunner:
         while not self.engine.readiness()[0]:  # noqa: ASYNC110  the engine has no event for it
@@ -47,7 +48,7 @@ class NodeForTests(Node):
 
 
 def _end_after(parent: int) -> None:
-    """End this process soon after the one that started it."""
+    """Terminate this process shortly after its parent exits."""
     while os.getppid() == parent:
         time.sleep(PARENT_POLL_S)
     os.kill(os.getpid(), signal.SIGTERM)
@@ -58,7 +59,7 @@ async def _run(config: Config) -> int:
 
 
 def main() -> int:
-    """Run the node with the arguments of this process. Return its exit code."""
+    """Run the node with the command-line arguments and return its exit code."""
     port, peer_port, http_port, parent = map(int, sys.argv[1:])
     logging.basicConfig(level=logging.WARNING)
     threading.Thread(target=_end_after, args=[parent], name="parent", daemon=True).start()
@@ -71,7 +72,7 @@ def main() -> int:
             peer_port=peer_port,
             http_port=http_port,
             shards=2,
-            # There is no other node whose answer an election could wait for.
+            # A single node has no peers to wait for, so elections can be fast.
             tick_ms=10,
             heartbeat_ticks=1,
             election_ticks=2,
