@@ -66,7 +66,7 @@ class ShardQueues:
         """Return a session's consumers, without adding the session to `sessions`.
 
         A session is added only with its first consumer or fetched message. The metadata shard has
-        neither, and would never remove the entry because it receives no `SessionDown`.
+        neither, and it does not notify this state when a session closes.
         """
         return self.sessions.get(id) or SessionHolders(id)
 
