@@ -1,6 +1,6 @@
-"""Faults for as long as one likes, and a page that says what came of them: `make evidence`.
+"""Fault injection runs and their report (`make evidence`).
 
-tasks.py      Celery tasks while nodes, workers, connections and disks fail
-kinds.py      what is tried: these tasks, the locks and the cache of `tests.chaos`, the simulation
-page.py       docs/evidence.md, and the histories beside it
+tasks.py      runs Celery tasks while nodes, workers, connections and disks fail
+kinds.py      the workloads: these tasks, those of `tests.chaos`, and the simulation
+page.py       generates docs/internals/fault-injection.md and a sample history
 """

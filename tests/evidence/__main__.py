@@ -1,6 +1,6 @@
-"""Break nodes and clients for some time, judge what they were told, and write docs/evidence.md.
+"""Inject faults, check what clients observed, and write docs/internals/fault-injection.md.
 
-The exit code is 1 if something was lost or wrong. The logs of such a run stay.
+The exit code is 1 if there was a violation. The logs of such a run are kept.
 """
 
 from __future__ import annotations
@@ -14,28 +14,29 @@ import time
 from pathlib import Path
 
 from tests.evidence.kinds import KINDS, Found
-from tests.evidence.page import duration, write
-from tests.support.cluster import ROOT
+from tests.evidence.page import DEFAULT_PATH, duration, write
 
 MINUTES = 8.0
 RUN_S_MAX = 120.0
-"""Of one kind, until the next has its turn: longer histories take much longer to judge."""
+"""Maximum duration of one workload per round. Longer histories take much longer to check."""
 
 
 def main() -> int:
-    """Try all kinds in turn until the time is over; the page is written after each round."""
+    """Cycle through the workloads until time runs out, writing the page after each round."""
     parser = argparse.ArgumentParser(prog="python -m tests.evidence", description=__doc__)
-    parser.add_argument("--hours", type=float, default=0.0, help="of all kinds together")
-    parser.add_argument("--minutes", type=float, default=0.0, help=f"{MINUTES:g} if none are given")
-    parser.add_argument("--seed", type=int, default=1, help="of the first round")
-    parser.add_argument("--page", type=Path, default=ROOT / "docs" / "evidence.md")
-    parser.add_argument("--histories", type=Path, help="a folder for the histories of all keys")
+    parser.add_argument("--hours", type=float, default=0.0, help="total duration in hours")
+    parser.add_argument(
+        "--minutes", type=float, default=0.0, help=f"duration (default: {MINUTES:g})"
+    )
+    parser.add_argument("--seed", type=int, default=1, help="seed of the first round")
+    parser.add_argument("--page", type=Path, default=DEFAULT_PATH)
+    parser.add_argument("--histories", type=Path, help="directory for the histories of all keys")
     given = parser.parse_args()
     total_s = 60 * (60 * given.hours + given.minutes or MINUTES)
     run_s = min(RUN_S_MAX, total_s / len(KINDS))
     found = {name: Found() for name in KINDS}
     seed, end_s = given.seed, time.monotonic() + total_s
-    with contextlib.suppress(KeyboardInterrupt):  # the rounds before are on the page
+    with contextlib.suppress(KeyboardInterrupt):  # the page already has the completed rounds
         while seed == given.seed or time.monotonic() < end_s:
             this_round = {name: _try(name, run_s, seed) for name in KINDS}
             for name, each in this_round.items():
@@ -48,11 +49,11 @@ def main() -> int:
 
 
 def _try(name: str, seconds: float, seed: int) -> Found:
-    """One kind, with its logs in a folder that stays if something is wrong."""
+    """Run one workload, and keep its logs if it finds a violation."""
     folder = Path(tempfile.mkdtemp(prefix="raftmq-evidence-"))
     with (folder / "output").open("w") as output, contextlib.redirect_stdout(output):
         found = KINDS[name](folder / "run", seconds, seed)
-    print(f"{name}, seed {seed}: {duration(found.seconds)}, {found.judged:,} judged", flush=True)
+    print(f"{name}, seed {seed}: {duration(found.seconds)}, {found.judged:,} checked", flush=True)
     for violation in found.violations:
         print(f"  {violation}", flush=True)
     if found.violations:

@@ -1,4 +1,4 @@
-"""What is tried, one after the other: each kind runs for some seconds and says what it found."""
+"""The fault injection workloads. Each runs for a given time and returns its results."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from tests.simulation.violation import Violation
 
 @dataclass
 class Found:
-    """Of one kind, and of any number of runs together."""
+    """The accumulated results of one workload."""
 
-    seconds: float = 0.0  #: with faults
-    judged: int = 0  #: tasks or calls
+    seconds: float = 0.0  #: time during which faults were injected
+    judged: int = 0  #: number of tasks or calls checked
     unconfirmed: int = 0  #: tasks whose sender got an error
     repeated: int = 0  #: tasks that ran again, marked as redelivered
-    undecided: int = 0  #: locks for which the search for an order was given up
+    undecided: int = 0  #: locks whose linearizability check was inconclusive
     faults: Counter[str] = field(default_factory=Counter)
     violations: list[str] = field(default_factory=list)
     seeds: dict[str, list[int]] = field(default_factory=dict)  #: by level; "" for real processes
     histories: dict[str, str] = field(default_factory=dict)  #: of the last run, by key
 
     def add(self, other: Found) -> None:
-        """One more run."""
+        """Add the results of another run."""
         self.seconds += other.seconds
         self.judged += other.judged
         self.unconfirmed += other.unconfirmed
@@ -48,19 +48,19 @@ class Found:
 
 
 SEEDS_APART = 100_000
-"""With another `SEED=`, others are simulated, and none of those of `make sim`."""
+"""Spacing that keeps the simulated seeds of each `SEED=` and of `make sim` disjoint."""
 
 TASKS_PER_S = 4.0
-"""With results: each runs for a second, and workers are away half of the time."""
+"""Publish rate of the results workload. Each task takes a second, and workers are often down."""
 BEGUN_TWICE = "early, begun twice"
-"""Among the ends of tasks, but none."""
+"""A counter that the report lists with the final states, although it is not one."""
 
 Try = Callable[[Path, float, int], Found]
-"""(folder for the logs, seconds, seed)"""
+"""A workload, called with the log directory, the duration in seconds and the seed."""
 
 
 def tasks(directory: Path, seconds: float, seed: int) -> Found:
-    """Celery tasks."""
+    """Check the delivery of Celery tasks under faults."""
     report = run_tasks(directory, seconds=seconds, seed=seed)
     return Found(
         seconds,
@@ -74,7 +74,7 @@ def tasks(directory: Path, seconds: float, seed: int) -> Found:
 
 
 def results(directory: Path, seconds: float, seed: int) -> Found:
-    """Results and chords of tasks, with workers of all pools."""
+    """Check task results and chords under faults, with workers of every pool."""
     report = run_results(directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed)
     return Found(
         seconds,
@@ -86,7 +86,7 @@ def results(directory: Path, seconds: float, seed: int) -> Found:
 
 
 def locks(directory: Path, seconds: float, seed: int) -> Found:
-    """Locks, and a register that they protect."""
+    """Check locks, and a register that they protect, under faults."""
     report = run_locks(directory, seconds=seconds, processes=4, clients=16, seed=seed, think_s=0.15)
     return Found(
         seconds,
@@ -99,7 +99,7 @@ def locks(directory: Path, seconds: float, seed: int) -> Found:
 
 
 def cache(directory: Path, seconds: float, seed: int) -> Found:
-    """The cache."""
+    """Check the cache under faults."""
     report = run_cache(directory, seconds=seconds, processes=6, threads=2, seed=seed)
     return Found(
         seconds,
@@ -112,12 +112,12 @@ def cache(directory: Path, seconds: float, seed: int) -> Found:
 
 
 def _of_clients(faults: Counter[str], who: str) -> Counter[str]:
-    """Under the name that all clients have in the manual."""
+    """Return the fault counts with `who` replaced by "clients", the term in the manual."""
     return Counter({fault.replace(who, "clients"): times for fault, times in faults.items()})
 
 
 def histories(calls: list[Call]) -> dict[str, str]:
-    """In the format of Jepsen, those of keys of which everything is promised: not volatile ones."""
+    """Return the history of each key in Jepsen's format, except for volatile keys and counters."""
     by_key: dict[str, list[Call]] = {}
     for call in calls:
         by_key.setdefault(call.key, []).append(call)
@@ -129,7 +129,7 @@ def histories(calls: list[Call]) -> dict[str, str]:
 
 
 class Simulation:
-    """Simulated clusters. Each seed is run on all levels, and the next run goes on from there."""
+    """The simulation workload. It runs each seed at every level, and resumes on the next call."""
 
     def __init__(self) -> None:
         self._turns: Iterator[tuple[int, str]] | None = None

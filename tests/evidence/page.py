@@ -1,7 +1,8 @@
-"""docs/evidence.md: what was tried, and what was lost."""
+"""Generates docs/internals/fault-injection.md from the results of the workloads."""
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from itertools import groupby
 from pathlib import Path
@@ -9,28 +10,35 @@ from textwrap import shorten
 
 from broker.version import NUMBER
 from tests.evidence.kinds import Found
+from tests.support.cluster import ROOT
 
+DEFAULT_PATH = ROOT / "docs" / "internals" / "fault-injection.md"
+DEFAULT_HISTORY_FOLDER = ROOT / "docs" / "evidence"
 HISTORY = "cache-key.edn"
-"""Beside the page, in a folder of its name."""
+"""File name of the sample history."""
 
 WRONG_SHOWN = 150
-"""Characters of a violation. The output of the run has all of it."""
+"""Maximum length of a violation on the page. The output of the run has the full text."""
 REAL = ("Celery tasks", "Celery results", "locks", "cache")
 
 PAGE = Path(__file__).with_name("template.md").read_text()
 
 
 def write(path: Path, found: dict[str, Found]) -> None:
-    """The page, and a history beside it."""
-    folder = path.with_suffix("")
+    """Write the page and a sample history.
+
+    For a page outside the manual, the history goes into a directory named after the page.
+    """
+    folder = DEFAULT_HISTORY_FOLDER if path.resolve() == DEFAULT_PATH else path.with_suffix("")
     folder.mkdir(parents=True, exist_ok=True)
     history = next(iter(found["cache"].histories.values()))
     (folder / HISTORY).write_text(history)
-    path.write_text(page(found, operations=history.count(":type :invoke")))
+    link = Path(os.path.relpath(folder / HISTORY, path.parent)).as_posix()
+    path.write_text(page(found, operations=history.count(":type :invoke"), history_link=link))
 
 
-def page(found: dict[str, Found], operations: int) -> str:
-    """operations: in the history beside it."""
+def page(found: dict[str, Found], operations: int, history_link: str = HISTORY) -> str:
+    """Return the text of the page. `operations` is the number of calls in the sample history."""
     real = [found[name] for name in REAL]
     simulated = found["simulation"]
     violations = sum(len(each.violations) for each in found.values())
@@ -38,7 +46,7 @@ def page(found: dict[str, Found], operations: int) -> str:
     return PAGE.format(
         version=NUMBER.removesuffix(".dev"),
         seconds=duration(sum(each.seconds for each in real)),
-        violations=f"{violations or 'nothing'} lost or wrong",
+        violations=f"{violations or 'no'} violation{'' if violations == 1 else 's'}",
         kinds="\n".join(_row(name, each) for name, each in found.items()),
         remarks=_remarks(found),
         faults="\n".join(
@@ -53,12 +61,13 @@ def page(found: dict[str, Found], operations: int) -> str:
         simulated_seeds=_simulated(simulated.seeds),
         example=f"{seeds[0]} --level {level}",
         history=HISTORY,
+        history_link=history_link,
         operations=f"{operations:,}",
     )
 
 
 def duration(seconds: float) -> str:
-    """In words: 90 seconds, 45 minutes, 8.0 hours."""
+    """Format a duration, as in 90 seconds, 45 minutes, 8.0 hours."""
     minutes = seconds / 60
     if minutes < 2:
         return f"{seconds:.0f} seconds"
@@ -74,23 +83,23 @@ def _row(name: str, found: Found) -> str:
 def _remarks(found: dict[str, Found]) -> str:
     tasks, locks = found["Celery tasks"], found["locks"]
     said = (
-        f"Tasks that ran again after a fault, marked as redelivered: {tasks.repeated:,}. "
-        f"Calls of `delay()` that raised an error: {tasks.unconfirmed:,}."
+        f"Tasks that were redelivered and ran again: {tasks.repeated:,}. "
+        f"Calls to `delay()` that raised an error: {tasks.unconfirmed:,}."
     )
     if locks.undecided:
-        said += f" Locks for which the search for an order was given up: {locks.undecided:,}."
+        said += f" Locks whose linearizability check was inconclusive: {locks.undecided:,}."
     wrong = [violation for each in found.values() for violation in each.violations]
     if wrong:
-        said += "\n\nLost or wrong:\n"
+        said += "\n\nViolations:\n"
     return said + "".join(f"\n- {shorten(each, WRONG_SHOWN)}" for each in wrong)
 
 
 def _simulated(seeds: dict[str, list[int]]) -> str:
-    """The last round may have ended before all levels had their turns."""
+    """List the seeds by level, because the last round may not have reached every level."""
     levels: dict[str, list[str]] = {}
     for level, numbers in seeds.items():
         levels.setdefault(_seeds(numbers), []).append(f"`{level}`")
-    return "; ".join(f"{which} of levels {', '.join(names)}" for which, names in levels.items())
+    return "; ".join(f"{which} at levels {', '.join(names)}" for which, names in levels.items())
 
 
 def _seeds(numbers: list[int]) -> str:
@@ -98,7 +107,7 @@ def _seeds(numbers: list[int]) -> str:
 
 
 def _ranges(numbers: list[int]) -> str:
-    """As in 1-3, 7."""
+    """Format numbers as ranges, as in "1-3, 7"."""
     parts = []
     for _, group in groupby(enumerate(sorted(numbers)), lambda each: each[1] - each[0]):
         run = [number for _, number in group]

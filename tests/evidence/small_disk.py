@@ -1,4 +1,4 @@
-"""A small file system of its own for a node's data, which can be filled up."""
+"""A small, separate file system for a node's data, which tests can fill."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHUNK = bytes(1 << 20)
 
 
 class SmallDisk:
-    """Mounted in memory until the end of the `stack`. Needs root: see `mounted`."""
+    """A tmpfs that stays mounted until `stack` closes. Without root, `mounted` is false."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         folder.mkdir(parents=True)
@@ -27,7 +27,7 @@ class SmallDisk:
         self._filler = folder / "filler"
 
     def fill(self) -> None:
-        """Leave no byte free."""
+        """Use up all free space."""
         with self._filler.open("wb", buffering=0) as file:
             for chunk in (CHUNK, CHUNK[:4096]):
                 try:
@@ -38,5 +38,5 @@ class SmallDisk:
                         raise
 
     def free(self) -> None:
-        """Give back what `fill` has taken."""
+        """Release the space that `fill` used."""
         self._filler.unlink(missing_ok=True)

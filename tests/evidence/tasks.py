@@ -1,9 +1,9 @@
-"""Celery tasks of a real cluster while its nodes, workers, connections and disks fail.
+"""Runs Celery tasks on a real cluster while its nodes, workers, connections and disks fail.
 
-    sender --links--> three nodes --links--> two workers, whose tasks write down each run
+    sender --links--> three nodes --links--> two workers, whose tasks record each run
 
-A task whose sender got no error has run at the end. It may run more than once, if a worker or its
-session was lost; then each run but one knows that it is a redelivery.
+Every confirmed task must eventually run. It may run more than once if a worker or its session was
+lost, but then all runs but one must be marked as redelivered.
 """
 
 from __future__ import annotations
@@ -32,29 +32,29 @@ from tests.support.link import Link
 
 APPLICATION = "tests.kombu_transport.application"
 LINKS_HOST = "127.0.0.2"
-"""Nodes name this address to clients, and links listen there on the nodes' own ports."""
+"""The address that nodes advertise. The links listen there, on the nodes' port numbers."""
 WORKERS = 2
 PACE_S = 0.01
 CUT_S = (0.2, 8.0)
-"""Longer than a session outlives its connection, at times."""
+"""Range of durations for a cut connection, which can exceed the grace period."""
 FULL_S = 20.0
-"""A node stops when it next writes."""
+"""Time to wait for a node with a full disk to stop at its next write."""
 GRACE_S = 90.0
-"""After the end: all tasks must have run by then."""
+"""Time after the last fault within which all tasks must have run."""
 
 
 class TaskReport(NamedTuple):
-    """Of one run. All is well when `violations` is empty."""
+    """The results of one run, which passed if `violations` is empty."""
 
     confirmed: int
-    unconfirmed: int  #: their sender got an error: they may have run or not
+    unconfirmed: int  #: tasks whose publish raised an error; they may have run
     repeated: int  #: runs of tasks that had run before
     faults: Counter[str]
     violations: list[str]
 
 
 def run(directory: Path, *, seconds: float, seed: int) -> TaskReport:
-    """`directory` keeps the logs."""
+    """Run the workload for `seconds`, and write its logs to `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
     seen = directory / "seen"
     with ExitStack() as stack:
@@ -98,7 +98,7 @@ def run(directory: Path, *, seconds: float, seed: int) -> TaskReport:
 
 
 def judged(confirmed: Iterable[int], runs: Iterable[tuple[int, bool]]) -> list[str]:
-    """What is wrong. runs: the number of a task, and whether it knew that it was a redelivery."""
+    """Return the violations. Each of `runs` is a task's number and its redelivered flag."""
     marks: defaultdict[int, list[bool]] = defaultdict(list)
     for number, redelivered in runs:
         marks[number].append(redelivered)
@@ -106,12 +106,12 @@ def judged(confirmed: Iterable[int], runs: Iterable[tuple[int, bool]]) -> list[s
     twice = [number for number, known in marks.items() if known.count(False) > 1]
     return [
         *(f"task {number} was confirmed and never ran" for number in lost),
-        *(f"task {number} ran twice as if for the first time" for number in twice),
+        *(f"task {number} ran twice without being marked as redelivered" for number in twice),
     ]
 
 
 def _left(cluster: Cluster) -> list[str]:
-    """Wait until the queue is empty; what is wrong if it does not get there."""
+    """Wait until the queue is empty; return a violation if it does not drain."""
     cluster.wait_ready()
 
     def empty() -> bool:
@@ -121,15 +121,15 @@ def _left(cluster: Cluster) -> list[str]:
     try:
         eventually(empty, GRACE_S, "an empty queue")
     except ClusterError as error:
-        return [f"tasks wait for ever: {error}: {cluster.queue('celery')}"]
+        return [f"the queue did not drain: {error}: {cluster.queue('celery')}"]
     return []
 
 
 class Sender:
-    """Sends task after task from a thread, until it is stopped."""
+    """Publishes tasks from a background thread until it is stopped."""
 
     def __init__(self, url: str, seen: Path) -> None:
-        """seen: the file in which tasks write down that they run."""
+        """Start publishing. The tasks record their runs in the file `seen`."""
         self.confirmed: list[int] = []
         self.unconfirmed = 0
         self.wrong: list[str] = []
@@ -151,20 +151,20 @@ class Sender:
                     self._send(app.amqp.Producer(connection))
             except (KombuError, AMQPError, OSError):
                 self.unconfirmed += 1
-            except Exception as error:  # noqa: BLE001  the thread would end unheard
+            except Exception as error:  # noqa: BLE001  the thread would die silently
                 self.wrong.append(f"sending a task raised {error!r}")
                 return
 
     def _send(self, producer: Producer) -> None:
         while not self._stop.wait(PACE_S):
             self._number += 1
-            # A second try would be another message.
+            # A retry would publish a duplicate.
             note.apply_async((str(self._seen), self._number), producer=producer, retry=False)
             self.confirmed.append(self._number)
 
 
 class Workers:
-    """Two workers of one process each; who was killed is started again."""
+    """Two solo workers, which are restarted after being killed."""
 
     def __init__(self, url: str, directory: Path, stack: ExitStack) -> None:
         self.wrong: list[str] = []
@@ -191,7 +191,7 @@ class Workers:
 
 
 class TaskFaults(Faults):
-    """Connections and disks fail too."""
+    """A fault injector that also cuts connections and fills a disk."""
 
     links: list[Link]
     disk: SmallDisk  #: of the last node
@@ -201,7 +201,7 @@ class TaskFaults(Faults):
         return [*of_processes, self._cut, *([self._fill_disk] if self.disk.mounted else [])]
 
     def _cut(self) -> None:
-        """Nobody reaches some of the nodes."""
+        """Cut off a random subset of the nodes from all clients."""
         links = self._random.sample(self.links, self._random.randint(1, len(self.links)))
         for link in links:
             link.cut()

@@ -1,4 +1,4 @@
-"""What the runs of `make evidence` would notice, and what their page says of it."""
+"""Tests for the violations that `make evidence` detects, and for its report."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from tests.evidence.tasks import judged, run
 from tests.histories.calls import Call, Did
 
 
-def test_lost_and_doubled_tasks_are_found() -> None:
+def test_checker_detects_lost_and_duplicated_tasks() -> None:
     assert judged([1, 2], [(1, False), (2, False), (3, False)]) == []
     assert judged([1], [(1, True), (1, False), (1, True)]) == []
     assert judged([1, 2], [(2, False)]) == ["task 1 was confirmed and never ran"]
-    assert judged([1], [(1, False), (1, False)]) == ["task 1 ran twice as if for the first time"]
+    assert judged([1], [(1, False), (1, False)]) == [
+        "task 1 ran twice without being marked as redelivered"
+    ]
 
 
 @pytest.mark.slow
@@ -43,25 +45,25 @@ def found(**changes: list[str]) -> dict[str, Found]:
     return kinds
 
 
-def test_the_page_adds_up_what_was_found() -> None:
+def test_report_sums_workload_results() -> None:
     text = page(found(), operations=77)
-    assert "**8 minutes of faults, nothing lost or wrong.**" in text
+    assert "**no violations in 8 minutes of faults.**" in text
     assert "| locks | 2 minutes | 1,234 calls | 0 |" in text
     assert "| simulation | 2.0 hours (simulated) | 89 calls | 0 |" in text
     assert "| nodes killed | 3 |" in text
     assert "slow disk 5" in text
-    assert "Real processes: seeds 1-3, 7." in text
-    assert "Simulation: seeds 8-9 of levels `raft`; seed 8 of levels `cluster`." in text
+    assert "The real processes used seeds 1-3, 7." in text
+    assert "The simulation used seeds 8-9 at levels `raft`; seed 8 at levels `cluster`." in text
 
 
-def test_the_page_names_what_was_wrong() -> None:
+def test_report_lists_violations() -> None:
     text = page(found(locks=["a token is given once: 5"]), operations=77)
-    assert "**8 minutes of faults, 1 lost or wrong.**" in text
+    assert "**1 violation in 8 minutes of faults.**" in text
     assert "| locks | 2 minutes | 1,234 calls | 1 |" in text
     assert "- a token is given once: 5" in text
 
 
-def test_durations() -> None:
+def test_duration_uses_a_readable_unit() -> None:
     assert [duration(each) for each in (90, 2700, 28_800)] == [
         "90 seconds",
         "45 minutes",
@@ -69,7 +71,7 @@ def test_durations() -> None:
     ]
 
 
-def test_histories_are_those_of_keys_that_lose_nothing() -> None:
+def test_histories_exclude_volatile_keys_and_counters() -> None:
     put = Call(Did.PUT, "kept/t0", "a", 1, 2, True, "x")
     others = [put._replace(key="volatile/t0"), Call(Did.COUNT, "kept/n0", "a", 3, 4, True, 1)]
     assert list(histories([put, *others])) == ["t0"]
