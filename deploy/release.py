@@ -5,7 +5,7 @@
 The sdist and wheel are built twice, in different directories, to verify that the build is
 reproducible. Each is then installed in a fresh virtual environment outside the checkout and tested
 by running the demo. A `.dev` version is built and tested in the same way, but only as a dry run.
-See docs/release.md.
+See docs/internals/releasing.md.
 """
 
 from __future__ import annotations
@@ -64,11 +64,11 @@ def version_to_release() -> str:
     if changed := git("status", "--porcelain"):
         sys.exit(f"commit or remove these changes first:\n{changed}")
     number: str = runpy.run_path(str(ROOT / "broker" / "version.py"))["NUMBER"]
-    heading = rf"^## {re.escape(number)} \(\d{{4}}-\d\d-\d\d\)$"
+    heading = rf"^## \[{re.escape(number)}\] - \d{{4}}-\d\d-\d\d$"
     if ".dev" not in number and not re.search(
         heading, (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE
     ):
-        sys.exit(f"CHANGELOG.md needs the heading '## {number} (YYYY-MM-DD)'")
+        sys.exit(f"CHANGELOG.md needs the heading '## [{number}] - YYYY-MM-DD'")
     return number
 
 
