@@ -1,4 +1,4 @@
-"""Random numbers for the core: the interface that it needs, and a small seeded generator."""
+"""The randomness interface of the Raft core, and a small seeded implementation."""
 
 from __future__ import annotations
 
@@ -8,16 +8,15 @@ _MASK = (1 << 64) - 1
 
 
 class Chance(Protocol):
-    """The part of `random.Random` that the core needs."""
+    """The subset of `random.Random` that the Raft core uses."""
 
     def randrange(self, stop: int, /) -> int:
-        """Return a whole number from 0 to `stop` - 1."""
+        """Return a random integer in [0, `stop`)."""
         ...
 
 
 class SeededChance:
-    """The generator SplitMix64. It repeats itself exactly from its seed, and needs no other
-    module."""
+    """A deterministic SplitMix64 generator that does not depend on the `random` module."""
 
     __slots__ = ("_state",)
 
@@ -25,7 +24,7 @@ class SeededChance:
         self._state = seed & _MASK
 
     def randrange(self, stop: int, /) -> int:
-        """Return a whole number from 0 to `stop` - 1. `stop` must be far below 2**64."""
+        """Return a random integer in [0, `stop`). `stop` must be much less than 2**64."""
         self._state = (self._state + 0x9E3779B97F4A7C15) & _MASK
         z = self._state
         z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & _MASK

@@ -1,4 +1,4 @@
-"""The settings of one Raft node, with their units and the effect of each limit."""
+"""Configuration of a Raft node: timeouts, election options and flow control limits."""
 
 from __future__ import annotations
 
@@ -10,71 +10,73 @@ from raftlog.errors import ConfigError
 
 @dataclass(slots=True, frozen=True)
 class Config:
-    """The settings that a node needs beside its storage. Raise `ConfigError` for invalid values."""
+    """The configuration of a Raft node. Invalid values raise `ConfigError`."""
 
-    #: This node; a positive number, never used again for a node whose disk was lost.
+    #: ID of this node. Must be positive, and must never be reused after a node loses its disk.
     id: int
 
-    # --- time, in ticks ------------------------------------------------------------------
+    # --- timeouts, in ticks --------------------------------------------------------------
 
-    #: A follower that gets no message from a leader starts an election after `election_tick` to
-    #: twice as many ticks. A leader that gets no answers from a majority for `election_tick` ticks
-    #: steps down. A transfer of leadership that takes longer is cancelled.
+    #: Election timeout. A follower that receives nothing from a leader starts an election after
+    #: between one and two times this many ticks. It is also the time after which a leader without a
+    #: responsive quorum steps down, and after which a leadership transfer is canceled.
     election_tick: int = 10
-    #: Ticks between two heartbeats of a leader.
+    #: Interval between a leader's heartbeats.
     heartbeat_tick: int = 2
-    #: If a follower gets a snapshot and the driver reports no progress for this many ticks, the
-    #: leader probes the follower again.
+    #: Snapshot timeout. If the driver reports no progress on a snapshot transfer for this long, the
+    #: leader resumes probing the follower.
     snapshot_tick: int = 600
 
     # --- elections -----------------------------------------------------------------------
 
-    #: Ask first whether an election could be won, so that a returning node does not disturb the
-    #: leader.
+    #: Run a pre-vote before each election, so that a rejoining node does not disrupt the leader.
     pre_vote: bool = True
-    #: Leaders without a majority step down, followers with a leader do not vote.
+    #: Make a leader step down when it loses its quorum, and make followers ignore vote requests
+    #: while they have a live leader.
     check_quorum: bool = True
-    #: A leader that is not a voter any more becomes a follower.
+    #: Make a leader step down when it is no longer a voter.
     step_down_on_removal: bool = True
 
     # --- limits --------------------------------------------------------------------------
 
-    #: Bytes of entries in one message; one entry always fits.
+    #: Maximum entry bytes per append message. A single larger entry is still sent.
     max_entry_bytes_per_message: int = 1 << 20
-    #: Messages with entries on their way to one follower; at this limit only empty ones follow.
+    #: Maximum number of unacknowledged appends per follower. At the limit, only empty appends are
+    #: sent.
     max_inflight_messages: int = 256
-    #: Bytes of entries on their way to one follower; a first message always fits.
+    #: Maximum unacknowledged entry bytes per follower. One append is always allowed.
     max_inflight_bytes: int = 16 << 20
-    #: Bytes of proposals that are not committed yet; beyond this limit `ProposalDropped` is
-    #: raised. A first proposal always fits.
+    #: Maximum total size of uncommitted proposals. Beyond it, proposing raises `ProposalDropped`.
+    #: One proposal is always allowed.
     max_uncommitted_bytes: int = 64 << 20
-    #: Bytes of committed entries in one Ready; one entry always fits, the rest comes next.
+    #: Maximum bytes of committed entries per Ready. A Ready can always hold one entry, and the
+    #: remainder follows in the next Ready.
     max_committed_bytes_per_ready: int = 4 << 20
-    #: Bytes of the log's end that are kept in memory although they are durable.
+    #: Maximum bytes of already durable entries to keep in memory at the tail of the log.
     max_cached_bytes: int = 1 << 20
-    #: Reads that wait for a round or, on a follower, for the leader. At this limit a leader raises
-    #: `ReadRefused`, and a follower forgets its oldest read.
+    #: Maximum number of pending ReadIndex requests. At the limit, a leader raises `ReadRefused` and
+    #: a follower discards its oldest forwarded read.
     max_pending_reads: int = 4096
 
     # --- latency -------------------------------------------------------------------------
 
-    #: Send a new commit index at once, if necessary in an empty append. Otherwise the next append
-    #: or heartbeat carries it.
+    #: Broadcast a new commit index immediately, in an empty append if necessary. If false, it is
+    #: piggybacked on the next append or heartbeat.
     eager_commit: bool = True
-    #: Send entries at once only to as many followers as a majority needs. The others have low
-    #: priority: they get entries when the host calls `flush`, and with heartbeats. (In Paxos this
-    #: is called thrifty.)
+    #: Send entries immediately only to as many followers as a quorum requires (the "thrifty"
+    #: optimization of Paxos). The remaining, low-priority followers receive entries when the host
+    #: calls `flush`, and at each heartbeat.
     low_priority_followers: bool = False
-    #: Reserved: several Readies on their way to the disk. Not supported.
+    #: Reserved for writing several Readies to disk concurrently. Not supported.
     async_storage_writes: bool = False
 
-    # --- start ---------------------------------------------------------------------------
+    # --- startup -------------------------------------------------------------------------
 
-    #: The last entry that the state machine has applied. The storage's membership is the one in
-    #: force after this entry.
+    #: Index of the last entry that the state machine has applied. The storage must report the
+    #: membership as of this entry.
     applied: int = 0
-    #: Random number generator. It must not repeat itself after a restart of this node, because it
-    #: also numbers the reads sent to a leader. Without one, `seed` creates one.
+    #: Random number generator; if None, one is created from `seed`. It must produce a different
+    #: sequence after each restart, because it also numbers the reads forwarded to the leader.
     rng: Chance | None = None
     seed: int = 0
 

@@ -1,4 +1,4 @@
-"""A cache of the entries that were written or read last, for all groups, with limited memory."""
+"""A size-limited cache of recently written or read log entries, shared by all groups."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ from collections import deque
 from raftlog.messages import Entry
 
 ENTRY_OVERHEAD_BYTES = 240
-"""Bytes that an entry takes beside its data: its objects, its places here, and the allocator's
-rounding. Measured on 64-bit CPython."""
+"""Memory overhead of a cached entry, measured on 64-bit CPython.
+
+Covers the entry's objects, its slots in the cache and allocator rounding.
+"""
 
 
 class EntryCache:
-    """A first-in, first-out cache. `bytes_max` limits data and overhead of all entries.
+    """A FIFO cache of log entries, limited to `bytes_max` bytes including overhead.
 
-    An entry that was replaced or forgotten still counts until it leaves the queue, because it is in
-    memory until then.
+    A replaced or removed entry counts toward the limit until it is evicted from the queue, because
+    the queue keeps it in memory until then.
     """
 
     __slots__ = ("_bytes", "_groups", "_order", "_order_groups", "bytes_max")
@@ -25,22 +27,21 @@ class EntryCache:
         self.bytes_max = bytes_max
         self._bytes = 0
         self._groups: dict[int, dict[int, Entry]] = {}
-        # No pairs: each would be one more object, and one for the garbage collector to look at.
+        # Two parallel deques avoid a tuple per entry, which the garbage collector would track.
         self._order: deque[Entry] = deque()
-        self._order_groups: deque[int] = deque()  #: the group of each entry in `_order`
+        self._order_groups: deque[int] = deque()  #: group of each entry in `_order`
 
     @property
     def bytes(self) -> int:
-        """The memory that the cache uses now."""
+        """Current memory use of the cache, in bytes."""
         return self._bytes
 
     def of_group(self, group: int) -> dict[int, Entry]:
-        """Return the group's entries by index, for reading. This is always the same dict."""
+        """Return the live dict of a group's cached entries by index. Do not modify it."""
         return self._groups.setdefault(group, {})
 
     def add(self, group: int, entry: Entry) -> None:
-        """Add an entry, or replace the one with its index. An entry that is too large is not
-        stored."""
+        """Cache an entry, replacing any at its index. Skip entries larger than the cache."""
         entries = self.of_group(group)
         size = len(entry.data) + ENTRY_OVERHEAD_BYTES
         if size > self.bytes_max:
@@ -58,7 +59,7 @@ class EntryCache:
                 del held[old.index]
 
     def forget_from(self, group: int, first: int, last: int) -> None:
-        """Remove the entries [first, last] of a group, because they are not valid any more."""
+        """Invalidate a group's entries from `first` to the end of its log, `last`."""
         entries = self.of_group(group)
         if last - first < len(entries):
             for index in range(first, last + 1):
@@ -68,5 +69,5 @@ class EntryCache:
                 del entries[index]
 
     def forget(self, group: int, index: int) -> None:
-        """Remove one entry, because its record is gone."""
+        """Remove an entry whose record has been deleted from the store."""
         self.of_group(group).pop(index, None)

@@ -1,11 +1,11 @@
-"""All errors of the Raft core.
+"""Exceptions raised by the Raft core.
 
 RaftError
-  ConfigError          a setting is wrong, or asks for what is not supported
-  ProposalDropped      nothing was appended; `reason` says why
-  ReadRefused          no read round was begun; `reason` says why
-  ChangeInvalid        a membership change that makes no sense now
-  StorageError         what a `Storage` answers instead of an entry, a term or a snapshot
+  ConfigError          a setting is invalid or unsupported
+  ProposalDropped      a proposal was not appended; see `reason`
+  ReadRefused          a read was not started; see `reason`
+  ChangeInvalid        a membership change is invalid for the current membership
+  StorageError         a `Storage` cannot provide an entry, a term or a snapshot
     Compacted · Unavailable · SnapshotUnavailable · SnapshotOutOfDate
 """
 
@@ -16,15 +16,15 @@ from typing import NoReturn
 
 
 class RaftError(Exception):
-    """Base class of all errors of the Raft core."""
+    """Base class for all exceptions raised by the Raft core."""
 
 
 class ConfigError(RaftError):
-    """A setting is wrong; the message names it."""
+    """A setting is invalid. The message names the setting."""
 
 
 class DropReason(str, Enum):
-    """Why a proposal or a read was refused."""
+    """The reason a proposal or a read was rejected."""
 
     NOT_LEADER = "not leader"
     NO_LEADER = "no leader known"
@@ -35,7 +35,7 @@ class DropReason(str, Enum):
 
 
 class ProposalDropped(RaftError):
-    """A proposal was refused; nothing was appended, and the caller may try again."""
+    """A proposal was rejected without being appended, so it is safe to retry."""
 
     def __init__(self, reason: DropReason) -> None:
         super().__init__(reason.value)
@@ -43,7 +43,7 @@ class ProposalDropped(RaftError):
 
 
 class ReadRefused(RaftError):
-    """A read was refused; the caller may try again."""
+    """A ReadIndex request was rejected. It is safe to retry."""
 
     def __init__(self, reason: DropReason) -> None:
         super().__init__(reason.value)
@@ -51,29 +51,29 @@ class ReadRefused(RaftError):
 
 
 class ChangeInvalid(RaftError):
-    """The membership change is not possible with the present membership."""
+    """A membership change cannot be applied to the current membership."""
 
 
 class StorageError(RaftError):
-    """The storage does not have what was requested."""
+    """The storage cannot provide the requested entry, term or snapshot."""
 
 
 class Compacted(StorageError):
-    """The entry lies before the log's first one, so only a snapshot has its result."""
+    """The requested entry has been compacted and is covered only by a snapshot."""
 
 
 class Unavailable(StorageError):
-    """The entry lies after the log's last one."""
+    """The requested entry is beyond the end of the log."""
 
 
 class SnapshotUnavailable(StorageError):
-    """There is no snapshot to send just now; ask again later."""
+    """No snapshot is available yet. Retry later."""
 
 
 class SnapshotOutOfDate(StorageError):
-    """The storage holds a newer snapshot, or nothing that old, already."""
+    """The storage already has a snapshot that is at least as recent."""
 
 
 def assert_never(value: NoReturn) -> NoReturn:
-    """Mark the end of a complete `match`. `typing` has this function only since Python 3.11."""
+    """Assert that a `match` is exhaustive. Backport of Python 3.11's `typing.assert_never`."""
     raise AssertionError(f"not expected here: {value!r}")

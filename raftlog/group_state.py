@@ -1,7 +1,4 @@
-"""Records of a store about a group as a whole, beside its entries, bodies and chunks.
-
-`Identity` is about the node.
-"""
+"""The store's metadata records: the state of each group and the identity of the node."""
 
 from __future__ import annotations
 
@@ -16,23 +13,24 @@ FIRST_EDITION = 1
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """The owner of a directory."""
+    """The cluster and node that own a data directory."""
 
     cluster: str
     node: str
 
 
 class GroupState(msgspec.Struct, frozen=True, array_like=True):
-    """Everything about a group that is no entry. It is written with every write to the group.
+    """A group's durable metadata, rewritten with every write to the group.
 
                before   checkpoint         last
-    k..k.k.kk.k|##########|#################|       k: a record that is kept
+    k..k.k.kk.k|##########|#################|       k: a retained record
                chain                        chain
 
-    `before` is the last entry that was compacted, (0, 0) in a new group. The log begins after it.
-    `last` is the end of the log, so that a lost end is noticed. A checkpoint with index 0 means
-    that there is none. Invariant: before <= checkpoint <= last, and before = 0 without a
-    checkpoint.
+    `before` is the last compacted entry, or (0, 0) in a new group; the log starts after it. `last`
+    records the end of the log, so that truncation can be detected. A checkpoint index of 0 means
+    that there is no checkpoint.
+
+    Invariant: before <= checkpoint <= last, and before = 0 if there is no checkpoint.
     """
 
     incarnation: int
@@ -42,16 +40,16 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     last_index: int
     last_chain: int
     hard_state: HardState
-    membership: Membership  #: in force at the checkpoint, or at the beginning without one
-    edition: int = FIRST_EDITION  #: number of this log among those that were here
+    membership: Membership  #: as of the checkpoint, or the initial one if there is none
+    edition: int = FIRST_EDITION  #: incremented when the log is replaced or dropped
     checkpoint_index: int = 0
     checkpoint_term: int = 0
     checkpoint_chunks: int = 0
-    dropped: bool = False  #: nothing is left of the group but this node's votes in it
+    dropped: bool = False  #: the group was dropped; only this node's voting state remains
 
     @property
     def checkpoint(self) -> Mark | None:
-        """The complete checkpoint, if there is one."""
+        """The latest complete checkpoint, or None."""
         if not self.checkpoint_index:
             return None
         return Mark(
@@ -60,12 +58,12 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def extent(self) -> Extent:
-        """The extent of the log, for the rules of a write."""
+        """The bounds of the log, against which writes are validated."""
         return Extent(self.before_index, self.last_index, self.hard_state, self.checkpoint_index)
 
 
 def new_state(membership: Membership) -> GroupState:
-    """Return the state of a group that has never been here."""
+    """Return the initial state of a group that this store has never hosted."""
     return GroupState(
         incarnation=FIRST_INCARNATION,
         before_index=0,
@@ -79,7 +77,7 @@ def new_state(membership: Membership) -> GroupState:
 
 
 def dropped_state(state: GroupState, last_term: int) -> GroupState:
-    """Return what stays of a dropped group: this node's votes in it, and its edition."""
+    """Return the tombstone of a dropped group: its voting state and log edition."""
     return msgspec.structs.replace(
         new_state(Membership()),
         incarnation=state.incarnation,

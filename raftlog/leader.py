@@ -1,8 +1,8 @@
-"""The work of a leader: replicate, commit, confirm reads, transfer leadership, change members.
+"""Leader logic: replication, commit, ReadIndex, leadership transfer and membership changes.
 
-A `Leader` object exists from the election to the end of the term, so no state can get into another
-term. Events in a turn only mark which messages are needed. `send` then creates them: at most one
-heartbeat and usually one append for each peer.
+A `Leader` exists only from its election until it steps down, so no leader state can leak into
+another term. Event handlers only flag the messages that are needed. `send` then creates them once
+per loop iteration: at most one heartbeat and usually one append per peer.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ from raftlog.reads import ReadRounds
 from raftlog.ready import ReadState
 
 IDLE_AFTER: Final = 3
-"""Heartbeats after which all members know that everything is committed."""
+"""Number of heartbeats that an idle leader sends to propagate its final commit index."""
 
 
 @dataclass(slots=True)
 class Uncommitted:
-    """The size of all entries that are not committed yet. This size limits new proposals."""
+    """Tracks the total size of uncommitted entries, which limits new proposals."""
 
     bytes: int = 0
-    entries: deque[tuple[int, int]] = field(default_factory=deque)  #: index, bytes
+    entries: deque[tuple[int, int]] = field(default_factory=deque)  #: (index, size in bytes)
 
     def add(self, index: int, size: int) -> None:
         if size:
@@ -60,14 +60,14 @@ class Uncommitted:
             self.bytes += size
 
     def release(self, index: int) -> None:
-        """Subtract all entries up to `index`, because they are committed."""
+        """Stop counting the entries up to `index`, which have been committed."""
         entries = self.entries
         while entries and entries[0][0] <= index:
             self.bytes -= entries.popleft()[1]
 
 
 class Node(Protocol):
-    """The parts of a `Raft` node that its leader uses."""
+    """The subset of `Raft` that `Leader` uses."""
 
     config: Config
     id: int
@@ -78,11 +78,11 @@ class Node(Protocol):
     read_states: list[ReadState]
 
     def become_follower(self, term: int, leader: int) -> None:
-        """Stop leading."""
+        """Step down and become a follower."""
 
 
 class Leader:
-    """The leader's part of a `Raft` node."""
+    """The state and logic of a `Raft` node while it is the leader."""
 
     __slots__ = (
         "_raft",
@@ -111,11 +111,12 @@ class Leader:
         self.heartbeat_wanted = False
         self.send_wanted = False
         self.may_be_idle = False  #: see `RawNode.allow_idle`
-        self.idle_heartbeats = 0  #: since the members last had anything to do
+        self.idle_heartbeats = 0  #: consecutive heartbeats with all members caught up
         self.transferee = NOBODY
         self.reads = ReadRounds()
         self.committed_in_term = False
-        #: No change is proposed before this index is applied: there may be one in the log.
+        #: The log may contain a membership change up to this index, so no new change can be
+        #: proposed until it is applied.
         self.pending_change = log.last
         self.progress = {member: self._new_progress() for member in members(raft.membership)}
         if raft.id in self.progress:
@@ -142,7 +143,7 @@ class Leader:
     # --- proposals -----------------------------------------------------------------------
 
     def append(self, kind: EntryKind, data: bytes) -> int:
-        """Append an entry without any check; return its index. The next `send` sends it."""
+        """Append an entry unconditionally and return its index. The next `send` replicates it."""
         raft = self._raft
         index = raft.log.last + 1
         raft.log.append((Entry(index, raft.term, kind, data),))
@@ -152,7 +153,7 @@ class Leader:
         return index
 
     def propose(self, data: bytes) -> int:
-        """Append an entry; return its index. Raise `ProposalDropped`."""
+        """Append a proposal and return its index, or raise `ProposalDropped`."""
         if self.transferee:
             raise ProposalDropped(DropReason.TRANSFERRING)
         waiting = self.uncommitted.bytes
@@ -161,8 +162,12 @@ class Leader:
         return self.append(EntryKind.NORMAL, data)
 
     def propose_change(self, change: Change) -> int:
-        """Append a membership change; return its index. Raise `ProposalDropped` or
-        `ChangeInvalid`."""
+        """Append a membership change and return its index.
+
+        Raises:
+            ProposalDropped: A leadership transfer or another change is in progress.
+            ChangeInvalid: The change is invalid for the current membership.
+        """
         if self.transferee:
             raise ProposalDropped(DropReason.TRANSFERRING)
         if self.pending_change > self._raft.log.applied:
@@ -172,7 +177,7 @@ class Leader:
         return self.pending_change
 
     def leave_joint_if_due(self) -> None:
-        """End a joint phase that ends by itself, once its beginning is applied."""
+        """Propose leaving an `auto_leave` joint configuration once it has been applied."""
         raft = self._raft
         if not raft.membership.auto_leave or self.transferee:
             return
@@ -199,7 +204,7 @@ class Leader:
             self._time_snapshots()
 
     def idle_ticks(self) -> int:
-        """Return how many of the next ticks only count time."""
+        """Return the number of upcoming ticks in which no timer expires."""
         config = self._raft.config
         return max(
             0,
@@ -211,7 +216,7 @@ class Leader:
         )
 
     def is_idle(self) -> bool:
-        """Whether no heartbeat is needed: all members have the whole log and know that."""
+        """Return whether heartbeats can be skipped because all members are caught up."""
         return self.may_be_idle and self.idle_heartbeats >= IDLE_AFTER
 
     def _is_level(self) -> bool:
@@ -221,7 +226,7 @@ class Leader:
         )
 
     def _check_quorum(self) -> bool:
-        """Stop leading if no majority has answered since the last check. Then nothing is sent."""
+        """Step down and return False if no quorum has responded since the last check."""
         raft = self._raft
         active = {raft.id: True}
         for member, progress in self.progress.items():
@@ -264,8 +269,8 @@ class Leader:
                 if index >= progress.match:
                     progress.become_replicate()
             case ProgressState.SNAPSHOT:
-                # Any entry may have brought the follower within reach of the log, not only the
-                # snapshot.
+                # The follower may have caught up with the log's first index through an earlier
+                # append rather than through the snapshot.
                 if progress.match + 1 >= self._raft.log.first_index():
                     progress.become_replicate()
             case _:
@@ -292,8 +297,7 @@ class Leader:
             self.send_wanted = True
 
     def _join(self, member: int, progress: Progress) -> None:
-        """Send a snapshot to a member that refuses even the log's beginning, because it has
-        nothing."""
+        """Send a snapshot to a new member, which rejects even index 0 because it has no state."""
         if progress.match == 0 and progress.state is not ProgressState.SNAPSHOT:
             self._send_snapshot(member, progress)
 
@@ -303,8 +307,8 @@ class Leader:
             return
         progress.recent_active = True
         progress.probe_sent = False
-        # The follower is alive and lacks something. If a message was lost, an empty append finds
-        # out. That also works if the window is full of messages that never arrived.
+        # The follower is alive but behind. An empty append reveals whether a message was lost, even
+        # if the in-flight window is full of lost messages.
         if progress.match < self._raft.log.last or progress.state is ProgressState.PROBE:
             progress.wants_empty = self.send_wanted = True
         if reply.read_round > progress.read_round:
@@ -312,15 +316,16 @@ class Leader:
             self.answer_reads()
 
     def durable(self, index: int) -> None:
-        """Count this node's own vote for the entries up to `index`, because they are durable
-        here."""
+        """Record that the leader's own log is durable up to `index`, and try to commit."""
         progress = self.progress.get(self._raft.id)
         if progress is not None and progress.acknowledged(index):
             self.commit()
 
     def commit(self) -> None:
-        """Commit the entries that a majority has, up to an entry of the leader's term (thesis
-        §3.6.2)."""
+        """Advance the commit index to the highest entry replicated on a quorum.
+
+        Only an entry from the leader's own term is committed this way (thesis §3.6.2).
+        """
         raft = self._raft
         log, membership = raft.log, raft.membership
         acked = {member: progress.match for member, progress in self.progress.items()}
@@ -337,7 +342,7 @@ class Leader:
     # --- reads ---------------------------------------------------------------------------
 
     def read(self, requester: int, context: bytes | int) -> None:
-        """Begin a read. Raise `ReadRefused`."""
+        """Start a ReadIndex request. Raise `ReadRefused` if too many are pending."""
         if self.reads.count() >= self._raft.config.max_pending_reads:
             raise ReadRefused(DropReason.TOO_MANY_READS)
         if self.committed_in_term:
@@ -347,7 +352,7 @@ class Leader:
             self.reads.postpone(requester, context)
 
     def answer_reads(self) -> None:
-        """Answer the reads whose round a majority has confirmed."""
+        """Complete the reads whose heartbeat round a quorum has acknowledged."""
         reads, raft = self.reads, self._raft
         if not reads.waiting:
             return
@@ -363,10 +368,10 @@ class Leader:
                     ReadIndexReply(raft.id, read.requester, raft.term, read.context, read.commit)
                 )
 
-    # --- handing over --------------------------------------------------------------------
+    # --- leadership transfer -------------------------------------------------------------
 
     def transfer(self, target: int) -> bool:
-        """Begin to transfer leadership to a voter; return False if that is not possible."""
+        """Start a leadership transfer. Return False unless `target` is another voter."""
         if target == self._raft.id or target not in self._raft.membership.voters:
             return False
         if self.transferee != target:
@@ -385,7 +390,7 @@ class Leader:
     # --- membership ----------------------------------------------------------------------
 
     def reconfigure(self) -> None:
-        """Adapt to a membership that has changed."""
+        """Update the leader's state after a membership change has been applied."""
         raft = self._raft
         present = members(raft.membership)
         for gone in self.progress.keys() - set(present):
@@ -393,8 +398,8 @@ class Leader:
         for member in present:
             if member not in self.progress:
                 progress = self.progress[member] = self._new_progress()
-                # The new member could not answer yet, so the quorum check must not count it as
-                # lost.
+                # The new member has had no time to respond, so the next quorum check must not count
+                # it as inactive.
                 progress.recent_active = True
         if self.transferee and self.transferee not in raft.membership.voters:
             self.transferee = NOBODY
@@ -409,15 +414,14 @@ class Leader:
     # --- sending -------------------------------------------------------------------------
 
     def unreachable(self, member: int) -> None:
-        """Send one message at a time to a member, because messages to it are being lost."""
+        """Fall back to probing a member because messages to it are being dropped."""
         progress = self.progress.get(member)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
             self.flush()
 
     def snapshot_progress(self, member: int) -> bool:
-        """Note that a snapshot makes progress; return False if none is on its way to this
-        member."""
+        """Reset a member's snapshot timeout. Return False if no snapshot is in flight."""
         progress = self.progress.get(member)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return False
@@ -425,8 +429,10 @@ class Leader:
         return True
 
     def snapshot_reported(self, member: int, ok: bool) -> None:
-        """Note that sending a snapshot has ended. After a success, the member's own reply says
-        more."""
+        """Record the outcome of a snapshot transfer and return the member to probing.
+
+        After a successful transfer, the member's own reply updates its match index.
+        """
         progress = self.progress.get(member)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
@@ -439,14 +445,17 @@ class Leader:
     def _snapshot_failed(self, progress: Progress) -> None:
         progress.pending_snapshot = 0
         progress.become_probe()
-        progress.probe_sent = True  # the reply to the next heartbeat begins again
+        progress.probe_sent = True  # retry after the next heartbeat reply
 
     def _measure_followers(self) -> None:
-        """Send everything to all followers from now on, until it is known which ones are quick."""
+        """Replicate to all followers until the fastest ones have been identified again."""
         self.low_priority_followers.measure(self._raft.log.last + 1)
 
     def _note_acknowledged(self, member: int, index: int) -> None:
-        """Measure how quick a member is, unless more than a simple majority counts."""
+        """Use an acknowledgment to rank followers by speed.
+
+        Skipped in a joint configuration, and if the leader is not a voter.
+        """
         raft = self._raft
         voters = raft.membership.voters
         if (
@@ -457,10 +466,7 @@ class Leader:
             self.low_priority_followers.acknowledged(member, index, voters, raft.id)
 
     def flush(self) -> None:
-        """Send the low-priority followers the entries that they lack.
-
-        If any follower lacks something that was sent, find out again which ones are quick.
-        """
+        """Send pending entries to the low-priority followers and rank all followers again."""
         last, waited = self._raft.log.last, self.low_priority_followers.members
         self.low_priority_followers.measure(last)
         self.send_wanted = True
@@ -471,14 +477,14 @@ class Leader:
                 self._note_acknowledged(member, last)
 
     def send(self) -> None:
-        """Create the messages that the events of this turn need."""
+        """Create the heartbeats and appends that the events since the last call require."""
         self.send_wanted = False
         reads = self.reads
         if self.heartbeat_wanted or reads.wanted:
             self.heartbeat_wanted = False
             reads.open_round()
             self._send_heartbeats()
-            self.answer_reads()  # a group with one voter asks nobody
+            self.answer_reads()  # a single voter is its own quorum
         own, followers = self._raft.id, self.low_priority_followers
         for member, progress in self.progress.items():
             if member == own:
@@ -507,7 +513,7 @@ class Leader:
                 )
 
     def _send_append(self, member: int, progress: Progress) -> bool:
-        """Send one append if there is a reason; return True if another one may follow."""
+        """Send one append to a member if needed. Return True if more entries remain to send."""
         raft = self._raft
         log, paused = raft.log, progress.paused()
         replicating = progress.state is ProgressState.REPLICATE
@@ -545,8 +551,10 @@ class Leader:
         )
 
     def _entries_from(self, low: int, last: int) -> tuple[tuple[Entry, ...], int]:
-        """Return the entries of the next message and their size. All followers get the same
-        tuple."""
+        """Return the entries for the next append and their size.
+
+        The result is cached so that followers at the same index share one tuple.
+        """
         shared = self._shared
         if shared[0] != low or shared[1] != last:
             limit = self._raft.config.max_entry_bytes_per_message
@@ -558,7 +566,7 @@ class Leader:
         raft = self._raft
         if progress.state is ProgressState.REPLICATE:
             progress.become_probe()
-        progress.probe_sent = True  # without a snapshot now, a heartbeat's reply asks again
+        progress.probe_sent = True  # if no snapshot is sent now, retry after a heartbeat reply
         if not progress.recent_active:
             return
         try:
@@ -570,10 +578,10 @@ class Leader:
         raft.messages.append(SnapshotRequest(raft.id, member, raft.term, snapshot))
 
     def compactable_to(self) -> int:
-        """Return the index up to which the log may be compacted without harm to active members.
+        """Return the highest index that can be compacted without stranding an active member.
 
-        Members that were silent for two quorum checks do not hold the log back, until they are
-        heard again.
+        A member that has missed two quorum checks does not hold back compaction until it responds
+        again.
         """
         index = self._raft.log.applied
         for member, progress in self.progress.items():

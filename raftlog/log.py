@@ -1,16 +1,16 @@
-"""A node's log: the durable part is in the storage, and the end of the log is in memory.
+"""The Raft log: durable entries in storage, plus an in-memory tail.
 
-                    storage
-    |####################################|
-                    tail    +------------+-------------+
-                            |  durable   |  unstable   |
-                            +------------+-------------+
-                            ^ tail_first ^ stable      ^ last
-    applied <= committed <= last
+                storage
+|####################################|
+                tail    +------------+-------------+
+                        |  durable   |  unstable   |
+                        +------------+-------------+
+                        ^ tail_first ^ stable      ^ last
+applied <= committed <= last
 
-The tail has everything that is not durable, and as much of the durable part as `cached_bytes_max`
-allows. Entries to commit or send have nearly always just been appended. Thanks to the tail they
-need not be read or decoded again.
+The tail holds all unstable entries and as many durable ones as `cached_bytes_max` allows. The
+entries to be sent or applied are nearly always recent, so the tail avoids reading and decoding them
+again.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from raftlog.messages import Entry, Snapshot
 from raftlog.storage import Storage, limited
 
 ENTRY_OVERHEAD = 64
-"""About how many bytes an entry takes in memory beside its data."""
+"""Approximate memory overhead of an entry, in bytes."""
 
 
 @dataclass(slots=True)
 class Log:
-    """The log of one node, as drawn above. Invariant: tail_first + len(tail) == last + 1."""
+    """A node's Raft log. Invariant: tail_first + len(tail) == last + 1."""
 
     storage: Storage
     cached_bytes_max: int
@@ -39,12 +39,12 @@ class Log:
     tail_first: int
     tail: list[Entry] = field(default_factory=list)
     tail_bytes: int = 0
-    snapshot: Snapshot | None = None  #: from a leader, not durable yet; the log begins after it
-    floor: tuple[int, int] = (0, 0)  #: (term, index) at the end of an earlier log that was dropped
+    snapshot: Snapshot | None = None  #: received but not yet durable; the log starts after it
+    floor: tuple[int, int] = (0, 0)  #: (term, index) of the last entry of a previously dropped log
 
     @classmethod
     def open(cls, storage: Storage, *, committed: int, applied: int, cached_bytes_max: int) -> Log:
-        """Return the log in the storage. `committed` may be behind `applied`."""
+        """Load the log from `storage`. The stored `committed` may lag behind `applied`."""
         last, before = storage.last_index(), storage.first_index() - 1
         applied = max(applied, before)
         committed = max(committed, applied)
@@ -57,7 +57,7 @@ class Log:
     # --- reading -------------------------------------------------------------------------
 
     def term(self, index: int) -> int:
-        """Return the term of an entry. Raise `Compacted` or `Unavailable`."""
+        """Return the term of the entry at `index`, or raise `Compacted` or `Unavailable`."""
         if index >= self.tail_first:
             if index > self.last:
                 raise Unavailable(f"there is no entry {index}; the log ends at entry {self.last}")
@@ -72,24 +72,24 @@ class Log:
         return self.storage.term(index)
 
     def last_term(self) -> int:
-        """Return the term of the last entry; 0 if there was never one."""
+        """Return the term of the last entry, or 0 if the log has always been empty."""
         return self.term(self.last)
 
     def has(self, index: int, term: int) -> bool:
-        """Whether the log has an entry at `index` with this term."""
+        """Return whether the log has an entry with this index and term."""
         try:
             return self.term(index) == term
         except StorageError:
             return False
 
     def first_index(self) -> int:
-        """Return the index of the first entry that is still there, or would be."""
+        """Return the first index that has not been compacted, even if the log is empty."""
         if self.snapshot is not None:
             return self.snapshot.index + 1
         return self.storage.first_index()
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries of [low, high), up to `max_bytes` of data, at least one."""
+        """Return the entries in [low, high), limited to `max_bytes` but at least one."""
         first = self.tail_first
         if low >= first:
             return limited(self.tail[low - first : high - first], max_bytes)
@@ -108,19 +108,18 @@ class Log:
         return self.tail[self.stable + 1 - self.tail_first :]
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends at this entry is at least as complete as this one (thesis
-        §3.6.1).
+        """Return whether a log with this last entry is at least as up to date (thesis §3.6.1).
 
-        If this replica has dropped an earlier log, the other log must be as complete as that one
-        too.
+        If this replica previously dropped a log, the other log must also be at least as up to date
+        as the dropped one.
         """
         return (last_term, last_index) >= max((self.last_term(), self.last), self.floor)
 
     def agree_at_most(self, index: int, term: int) -> tuple[int, int]:
-        """Return the highest index up to `index` whose term is at most `term`, and its term.
+        """Return (index, term) of the last entry up to `index` whose term is at most `term`.
 
-        Two logs whose terms at `index` differ cannot agree above the result. The term is 0 if the
-        log does not know it any more.
+        Two logs that conflict at `index` cannot match above the returned index. The returned term
+        is 0 if the entry has been compacted. Corresponds to etcd's `findConflictByTerm`.
         """
         index = min(index, self.last)
         while True:
@@ -135,7 +134,7 @@ class Log:
     # --- writing -------------------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries after the log, or replace its end by them."""
+        """Append entries, first truncating any existing entries from the same index onward."""
         first = entries[0].index
         assert self.committed < first <= self.last + 1, (self.committed, first, self.last)
         if first == self.last + 1:
@@ -154,11 +153,10 @@ class Log:
         self.tail_bytes = _memory(self.tail)
 
     def follow(self, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> bool:
-        """Make the log equal to a leader's from `prev_index` on; return False if that is
-        impossible.
+        """Append a leader's entries. Return False if the log does not match at `prev_index`.
 
-        Only entries that contradict the leader's are cut off, because an old message must not
-        shorten the log.
+        The log is truncated only at a conflicting entry, because a stale append must not shorten
+        it.
         """
         if not self.has(prev_index, prev_term):
             return False
@@ -176,24 +174,24 @@ class Log:
         return ()
 
     def commit_to(self, index: int) -> None:
-        """Note that everything up to `index` is committed. The commit index never goes back."""
+        """Advance the commit index to `index`. The commit index never decreases."""
         if index > self.committed:
             assert index <= self.last, f"commit {index} of a log up to {self.last}: entries lost"
             self.committed = index
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replace the whole log by a snapshot."""
+        """Replace the entire log with a snapshot."""
         assert snapshot.index >= self.committed
         self.snapshot = snapshot
         self.tail, self.tail_bytes, self.tail_first = [], 0, snapshot.index + 1
         self.last = self.stable = self.committed = snapshot.index
 
-    # --- what the driver has done --------------------------------------------------------
+    # --- progress reported by the driver -------------------------------------------------
 
     def stable_to(self, index: int, term: int) -> bool:
-        """Note that the entry (index, term) and all entries before it are durable.
+        """Mark the log as durable up to the entry (index, term).
 
-        If other entries have replaced them meanwhile, nothing changes, and False is returned.
+        Return False, and change nothing, if that entry has since been overwritten.
         """
         if not self.stable < index <= self.last or index < self.tail_first:
             return False
@@ -202,18 +200,18 @@ class Log:
         return self.stable == index
 
     def snapshot_stable(self, snapshot: Snapshot) -> None:
-        """Note that the snapshot is durable, and that the state machine was restored from it."""
+        """Record that a snapshot is durable and has been applied to the state machine."""
         if self.snapshot is snapshot:
             self.snapshot = None
         self.applied = max(self.applied, snapshot.index)
 
     def applied_to(self, index: int) -> None:
-        """Note that the state machine has applied everything up to `index`."""
+        """Record that the state machine has applied all entries up to `index`."""
         assert self.applied <= index <= self.committed, (self.applied, index, self.committed)
         self.applied = index
 
     def trim(self) -> None:
-        """Remove the oldest durable entries from memory until the limit is kept."""
+        """Evict the oldest durable entries from the tail until it fits `cached_bytes_max`."""
         size, count, durable = self.tail_bytes, 0, self.stable + 1 - self.tail_first
         while size > self.cached_bytes_max and count < durable:
             size -= len(self.tail[count].data) + ENTRY_OVERHEAD

@@ -1,10 +1,10 @@
-"""Low-priority followers: no majority needs them now, so they get entries later, in batches.
+"""Thrifty replication: followers that the quorum does not need receive entries in batches.
 
-    all followers get all entries --as many have acknowledged as a majority needs--> the others wait
-              ^---- `measure`: at each flush and heartbeat, and if a quick one may be slow ----'
+    replicate to all followers --a quorum has acknowledged--> defer the remaining followers
+              ^---- `measure`: on each flush and heartbeat, or if a member is unreachable ----'
 
-Ten entries in one message cost a follower about as much work as one entry. The followers that
-answer first get entries first until the next `measure`. So a slow or distant follower does not
+An append with ten entries costs a follower about as much as an append with one. The followers that
+acknowledge first keep priority until the next `measure`, so a slow or distant follower does not
 delay commits.
 """
 
@@ -16,26 +16,28 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class LowPriorityFollowers:
-    """The followers that do not get entries at once. `members` is empty until the quick ones are
-    known."""
+    """Tracks the followers whose appends are deferred.
+
+    `members` is empty until the fastest followers have been identified.
+    """
 
     members: frozenset[int] = frozenset()
-    lack_entries: bool = False  #: whether entries wait for the next flush
-    _mark: int = 0  #: followers that acknowledge this index first are quick; 0: they are known
+    lack_entries: bool = False  #: whether deferred entries are waiting for a flush
+    _mark: int = 0  #: followers are ranked by who acknowledges this index first; 0 when done
     _quick: set[int] = field(default_factory=set)
 
     def measure(self, mark: int, quick: Collection[int] = ()) -> None:
-        """Send everything to everybody until enough followers have acknowledged `mark`.
+        """Restart the ranking: replicate to all followers until a quorum acknowledges `mark`.
 
-        quick: the followers that have done so already.
+        `quick` lists the followers that have already acknowledged it.
         """
         self.members, self.lack_entries = frozenset(), False
         self._mark, self._quick = mark, set(quick)
 
     def acknowledged(self, member: int, index: int, voters: Collection[int], leader: int) -> None:
-        """Note that a member has everything up to `index`.
+        """Record that a member acknowledged `index`, and finish the ranking at a quorum.
 
-        voters: including the leader; none if every member counts.
+        `voters` includes the leader. If it is empty, no follower is deferred.
         """
         if not self._mark or index < self._mark or member not in voters:
             return

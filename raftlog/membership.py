@@ -1,11 +1,11 @@
-"""Changes of a group's membership, as a pure function from one membership to the next.
+"""Membership changes, as a pure function from one configuration to the next.
 
-    one majority --simple change of at most one voter--------------> one majority
-    one majority --joint change--> two majorities --empty change---> one majority
+    single quorum --simple change of at most one voter--------------> single quorum
+    single quorum --joint change--> joint consensus --empty change--> single quorum
 
-After a change of one voter, any old and any new majority still overlap. So such a change needs no
-joint phase (thesis §4.1). All other changes go through one (§4.3). During this phase every decision
-needs a majority of the new voters and one of the old voters.
+If only one voter changes, every old majority overlaps every new one, so joint consensus is not
+needed (thesis §4.1). All other changes use joint consensus (§4.3), in which each decision requires
+a majority of both the old and the new voters.
 """
 
 from __future__ import annotations
@@ -19,32 +19,33 @@ from raftlog.messages import Membership
 
 
 class StepKind(IntEnum):
-    """The effect of one step of a change on one node."""
+    """The operation that a step of a membership change performs on a node."""
 
-    ADD_VOTER = 0  #: a learner is promoted
-    ADD_LEARNER = 1  #: a voter is demoted
+    ADD_VOTER = 0  #: also promotes a learner
+    ADD_LEARNER = 1  #: also demotes a voter
     REMOVE = 2
 
 
 class Transition(IntEnum):
-    """The way in which a change is carried out."""
+    """Whether a change uses joint consensus, and how the joint configuration is left."""
 
-    AUTO = 0  #: simple if it has one step; otherwise joint, and ended by the leader itself
-    JOINT_AUTO = 1  #: joint, and ended by the leader itself
-    JOINT_EXPLICIT = 2  #: joint until somebody proposes an empty change
+    AUTO = 0  #: simple for a single step, otherwise like JOINT_AUTO
+    JOINT_AUTO = 1  #: joint; the leader leaves the joint configuration automatically
+    JOINT_EXPLICIT = 2  #: joint until the application proposes an empty change
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The part of a change that affects one node."""
+    """A single-node operation within a membership change."""
 
     kind: StepKind
     node: int
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
-    """A proposed change: the data of an entry of kind CHANGE.
+    """A membership change, stored as the data of a CHANGE entry.
 
-    A change without steps ends a joint phase. `context` belongs to the proposer, who gets it back.
+    A change without steps leaves the joint configuration. `context` is opaque to Raft and is passed
+    back to the application.
     """
 
     steps: tuple[Step, ...] = ()
@@ -57,12 +58,12 @@ _decoder = msgspec.msgpack.Decoder(Change)
 
 
 def encode_change(change: Change) -> bytes:
-    """Return the data of the entry with this change."""
+    """Encode a membership change as entry data."""
     return _encoder.encode(change)
 
 
 def decode_change(data: bytes) -> Change:
-    """Return the change in an entry. Raise `ChangeInvalid` if there is none."""
+    """Decode a membership change from entry data, or raise `ChangeInvalid`."""
     try:
         return _decoder.decode(data)
     except msgspec.MsgspecError as error:
@@ -70,22 +71,22 @@ def decode_change(data: bytes) -> Change:
 
 
 def is_joint(membership: Membership) -> bool:
-    """Whether two majorities are needed."""
+    """Return whether the membership is a joint configuration."""
     return bool(membership.outgoing)
 
 
 def is_voter(membership: Membership, node: int) -> bool:
-    """Whether the node's vote counts, in either majority."""
+    """Return whether a node is a voter in the incoming or the outgoing configuration."""
     return node in membership.voters or node in membership.outgoing
 
 
 def members(membership: Membership) -> tuple[int, ...]:
-    """Return all nodes to which the log is replicated, sorted."""
+    """Return the sorted IDs of all voters and learners."""
     return tuple(sorted({*membership.voters, *membership.outgoing, *membership.learners}))
 
 
 def next_membership(current: Membership, change: Change) -> Membership:
-    """Return the membership after this change. Raise `ChangeInvalid` if it is not possible now."""
+    """Return the membership that results from `change`, or raise `ChangeInvalid`."""
     if not change.steps:
         return _leave_joint(current)
     if is_joint(current):
@@ -96,7 +97,7 @@ def next_membership(current: Membership, change: Change) -> Membership:
 
 
 def validate(membership: Membership) -> None:
-    """Raise `ChangeInvalid` if the membership contradicts itself."""
+    """Raise `ChangeInvalid` if the membership is inconsistent."""
     voters, outgoing = set(membership.voters), set(membership.outgoing)
     learners, later = set(membership.learners), set(membership.learners_next)
     if not voters:
@@ -147,8 +148,8 @@ def _take_steps(current: Membership, steps: tuple[Step, ...]) -> Membership:
             case StepKind.ADD_VOTER:
                 voters.add(node)
             case StepKind.ADD_LEARNER:
-                # A node that still votes in the old majority cannot be a learner before the joint
-                # phase ends.
+                # A voter of the outgoing configuration can become a learner only after the joint
+                # configuration is left.
                 (later if node in outgoing else learners).add(node)
             case StepKind.REMOVE:
                 pass

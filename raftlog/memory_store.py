@@ -1,7 +1,8 @@
-"""A store in memory that behaves exactly like the store on disk. Its writes are atomic.
+"""An in-memory store with atomic writes that behaves exactly like the on-disk store.
 
-It replaces the disk in simulations: after a crash it has what was written, and nothing else.
-`tests/raftlog/store/test_model.py` runs both stores side by side and compares all answers.
+Simulations use it in place of the disk: after a simulated crash it contains exactly the completed
+writes. `tests/raftlog/store/test_model.py` runs both stores side by side and compares their
+results.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ FIRST_INCARNATION = 1
 
 
 class MemoryGroup:
-    """One group: a `GroupStorage` with the method `write` for its store."""
+    """An in-memory `GroupStorage`, which `MemoryStore` updates through `write`."""
 
     __slots__ = (
         "_before",
@@ -38,20 +39,20 @@ class MemoryGroup:
     incarnation = FIRST_INCARNATION
 
     def __init__(self, membership: Membership | Iterable[int] = ()) -> None:
-        """Create an empty log. `membership`, or its voters, is the first one of the group."""
+        """Create an empty log with the given initial membership or voter IDs."""
         if not isinstance(membership, Membership):
             membership = Membership(voters=tuple(sorted(membership)))
         self._hard_state = HardState()
         self._membership = membership
-        self._before = (0, 0)  # index and term of what stands before the first entry
+        self._before = (0, 0)  # (index, term) of the last compacted entry
         self._last = 0
-        self._entries: dict[int, Entry] = {}  # the log's and the kept ones
-        self._kept: list[int] = []  # sorted indices, none after _before
+        self._entries: dict[int, Entry] = {}  # log entries and retained entries
+        self._kept: list[int] = []  # sorted indices of retained entries, all <= _before
         self._log_bytes = 0
         self._bodies: dict[int, bytes] = {}
         self._body_ids: list[int] = []  # sorted keys of _bodies
         self._checkpoint: Mark | None = None
-        self._chunks: dict[int, dict[int, bytes]] = {}  # by index, by number
+        self._chunks: dict[int, dict[int, bytes]] = {}  # checkpoint index -> number -> data
 
     # --- Storage -------------------------------------------------------------------------
 
@@ -155,7 +156,7 @@ class MemoryGroup:
     # --- writing -------------------------------------------------------------------------
 
     def check(self, write: GroupWrite) -> None:
-        """Assert that `write` follows the rules. This changes nothing."""
+        """Assert that `write` is valid, without applying it."""
         checkpoint = self._checkpoint.index if self._checkpoint is not None else 0
         check_write(write, Extent(self._before[0], self._last, self._hard_state, checkpoint))
         mark = write.mark or write.install
@@ -170,7 +171,7 @@ class MemoryGroup:
             assert write.mark.term == (self.term(index) if term is None else term), write.mark
 
     def write(self, write: GroupWrite) -> None:
-        """Carry out a write that `check` has accepted."""
+        """Apply a write that has passed `check`."""
         if write.hard_state is not None:
             self._hard_state = write.hard_state
         if write.install is not None:
@@ -221,24 +222,24 @@ class MemoryGroup:
         self._kept.extend(gone)
         self._log_bytes -= sum([len(self._entries[old].data) for old in gone])
 
-    # --- being dropped -------------------------------------------------------------------
+    # --- dropping the group --------------------------------------------------------------
 
     def voted(self) -> HardState:
-        """Return what is remembered of this group after it is dropped."""
+        """Return the hard state to preserve when this group is dropped."""
         return self._hard_state.after_drop(self.term(self._last), self._last)
 
     def remember(self, hard_state: HardState) -> None:
-        """Restore what was remembered of an earlier life of this group."""
+        """Restore the hard state that was preserved when this group was dropped."""
         self._hard_state = hard_state
 
 
 class MemoryStore:
-    """All groups of a node: a `GroupStore`. Writes are atomic."""
+    """An in-memory `GroupStore` for all of a node's groups, with atomic writes."""
 
     def __init__(
         self, groups: Mapping[int, Membership | Iterable[int]], disk_id: bytes = bytes(16)
     ) -> None:
-        """groups: the membership, or the voters, of each group."""
+        """Create a store. `groups` maps each group to its membership or voter IDs."""
         self.disk_id = disk_id
         self.storages = {group: MemoryGroup(voters) for group, voters in groups.items()}
         self._dropped: dict[int, HardState] = {}
@@ -262,7 +263,7 @@ class MemoryStore:
 
 
 def _listed(numbers: list[int], low: int, limit: int, bytes_of: Callable[[int], int]) -> list[int]:
-    """Return the first of the sorted numbers from `low` on, with the limits that the disk has."""
+    """Return a page of `numbers` starting at `low`, with the on-disk store's page limits."""
     found: list[int] = []
     parts = 0
     for at in range(bisect_left(numbers, low), len(numbers)):

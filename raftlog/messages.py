@@ -1,26 +1,26 @@
-"""What Raft nodes store and send: entries, states, snapshots and messages.
+"""The data that Raft nodes store and exchange: entries, hard state, snapshots and messages.
 
-    tag  message           from -> to             says
+    tag  message           from -> to             content
      1   AppendRequest     leader -> any          entries after (prev_index, prev_term)
-     2   AppendReply       any -> leader          "my log is durable and yours up to index"
-     3   AppendReject      any -> leader          "I do not have prev"; where to look instead
-     4   HeartbeatRequest  leader -> any          "I lead"; commit index, number of a read round
-     5   HeartbeatReply    any -> leader          "you do", with the same round
-     6   PreVoteRequest    pre-candidate -> voter "would you vote for me in this term?"
+     2   AppendReply       any -> leader          the log matches and is durable up to index
+     3   AppendReject      any -> leader          log mismatch, with a hint where to retry
+     4   HeartbeatRequest  leader -> any          commit index and read round
+     5   HeartbeatReply    any -> leader          the same read round
+     6   PreVoteRequest    pre-candidate -> voter request for a non-binding vote
      7   PreVoteReply      voter -> pre-candidate
      8   VoteRequest       candidate -> voter
      9   VoteReply         voter -> candidate
-    10   SnapshotRequest   leader -> any          the log's beginning, as a snapshot
-    11   TimeoutNow        leader -> voter        "stand for election now" (thesis §3.10)
-    12   StaleTerm         any -> old leader      "the term is higher than you believe"
-    13   ReadIndexRequest  follower -> leader     "from which index may I answer a read?"
+    10   SnapshotRequest   leader -> any          a snapshot that replaces compacted entries
+    11   TimeoutNow        leader -> voter        start an election now (thesis §3.10)
+    12   StaleTerm         any -> old leader      the leader's term is out of date
+    13   ReadIndexRequest  follower -> leader     request for a read index
     14   ReadIndexReply    leader -> follower
 
-Each message has a type of its own, so no field changes its meaning. Every message has its sender,
-its target and the sender's term. Only pre-votes have the term that would begin instead.
+Each message has its own type, so no field is overloaded. All messages carry the sender, the target
+and the sender's term, except that pre-votes carry the term of the prospective election.
 
-On the wire and in the log, a struct is a msgpack array. The numbers are part of the format: never
-reuse one. Add fields only at the end, and with a default.
+Structs are encoded as msgpack arrays, both on the wire and in the log. Tags are part of the format
+and must never be reused. New fields must go at the end and have a default.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from typing import TypeAlias
 import msgspec
 
 NOBODY = 0
-"""The id that no node has. It means: no leader, no vote, no transfer."""
+"""Placeholder node ID that stands for no leader, no vote or no transfer target."""
 
 
 class EntryKind(IntEnum):
-    """The kind of an entry's data."""
+    """The type of a log entry's data."""
 
-    NORMAL = 0  #: for the state machine; empty data is the no-op at the start of a term
-    CHANGE = 1  #: an encoded `Change` of the membership
+    NORMAL = 0  #: a state machine command; empty for the no-op that starts a term
+    CHANGE = 1  #: an encoded membership `Change`
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One record of the log. `kind` is an `EntryKind`."""
+    """A Raft log entry. `kind` is an `EntryKind`."""
 
     index: int
     term: int
@@ -51,13 +51,13 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state that must be durable before a node promises anything. `commit` may lag: it is a
-    hint.
+    """The state that a node must persist before it votes or acknowledges entries.
 
-    (floor_term, floor_index) is the end of a log of this group that this disk once had and has
-    dropped. The replica votes only for logs that are at least as complete, and stands only with
-    such a log. The reason is that entries it had acknowledged may be committed, and other nodes may
-    still rely on this vote to protect them.
+    `commit` is only a hint and may lag.
+
+    (floor_term, floor_index) is the last entry of a log for this group that the node previously
+    dropped. The replica neither votes for nor campaigns with a log that is less up to date, because
+    entries it acknowledged may have been committed, and their safety may still depend on its vote.
     """
 
     term: int = 0
@@ -67,22 +67,21 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     floor_index: int = 0
 
     def after_drop(self, last_term: int, last_index: int) -> HardState:
-        """Return what must be remembered when the group's log is dropped. The log ended at this
-        entry.
+        """Return the hard state to keep after dropping a log that ends at the given entry.
 
-        Acknowledgements of this replica in this term may still be on their way. They say nothing
-        about the replica that replaces it here. So the new replica takes part only in later terms.
+        Acknowledgments from the dropped replica may still be in flight, and they must not be
+        attributed to its replacement. The new replica therefore starts in the next term.
         """
         floor = max((self.floor_term, self.floor_index), (last_term, last_index))
         return HardState(self.term + 1, NOBODY, 0, *floor)
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
-    """The members of a group: sorted ids.
+    """A group's configuration, as sorted tuples of node IDs.
 
-    `outgoing` is not empty while two majorities are needed (joint consensus, thesis §4.3).
-    `learners_next` are voters of `outgoing` that become learners when the joint phase ends. With
-    `auto_leave` the leader ends this phase by itself.
+    `outgoing` holds the old voters during joint consensus (thesis §4.3) and is otherwise empty.
+    `learners_next` are outgoing voters that become learners when the joint configuration is left.
+    If `auto_leave` is set, the leader leaves it automatically.
     """
 
     voters: tuple[int, ...] = ()
@@ -93,11 +92,11 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The state after the entry at `index`, which had the term `term`, with its `membership`.
+    """The state machine's state and the membership as of the entry (`index`, `term`).
 
-    `data` belongs to the state machine, or is what the driver needs to find the state. A driver
-    that sends snapshots in pieces keeps `data` small. It steps the message when all pieces are
-    there.
+    `data` is either the state itself or a reference that the driver uses to find it. A driver that
+    transfers snapshots in chunks keeps `data` small, and steps the message only after all chunks
+    have arrived.
     """
 
     index: int
@@ -110,7 +109,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Entries that follow (prev_index, prev_term), and the leader's commit index."""
+    """AppendEntries: the entries after (prev_index, prev_term), and the commit index."""
 
     sender: int
     target: int
@@ -122,7 +121,7 @@ class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The sender's durable log equals the leader's up to and including `index`."""
+    """Acknowledges that the sender's log is durable and matches the leader's up to `index`."""
 
     sender: int
     target: int
@@ -131,10 +130,10 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False)
 
 
 class AppendReject(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """The sender has no entry (rejected, prev_term).
+    """Rejects an append because the sender's log does not match at index `rejected`.
 
-    `hint_index` is the highest index at which the two logs may agree, as far as the sender can
-    know. Its own entry there has the term `hint_term`.
+    `hint_index` is the highest index at which the logs might match, and `hint_term` is the term of
+    the sender's entry there.
     """
 
     sender: int
@@ -146,17 +145,17 @@ class AppendReject(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False
 
 
 class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """The leader is alive. `commit` never passes what the target has acknowledged."""
+    """A leader's heartbeat. `commit` never exceeds the target's match index."""
 
     sender: int
     target: int
     term: int
     commit: int
-    read_round: int  #: the leader's counter, in this term; the reply repeats it
+    read_round: int  #: the leader's ReadIndex round in this term; echoed in the reply
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """The sender knew no higher term when the request of `read_round` arrived."""
+    """Confirms that the sender had seen no higher term when round `read_round` arrived."""
 
     sender: int
     target: int
@@ -165,8 +164,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=Fal
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """The sender asks for a pre-vote. `term` is the one in which it would stand: its own plus
-    one."""
+    """Requests a pre-vote. `term` is the prospective term: the sender's term plus one."""
 
     sender: int
     target: int
@@ -176,10 +174,10 @@ class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=Fal
 
 
 class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The answer to a pre-vote: `term` is the requested one if granted, otherwise the sender's own.
+    """Grants or rejects a pre-vote.
 
-    A refusal names an entry that the sender knows to be committed. The refusal of a vote does so
-    too.
+    `term` is the requested term if granted, and the sender's own term otherwise. A rejection
+    carries the index and term of the sender's last committed entry.
     """
 
     sender: int
@@ -191,7 +189,7 @@ class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """The sender stands for election in `term`. `transfer`: the old leader has asked it to."""
+    """Requests a vote in `term`. `transfer` is set during a leadership transfer."""
 
     sender: int
     target: int
@@ -202,7 +200,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False)
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The sender's durable vote for `term`. For the commit fields see `PreVoteReply`."""
+    """Grants or rejects a vote, durably. The commit fields are as in `PreVoteReply`."""
 
     sender: int
     target: int
@@ -213,7 +211,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """A snapshot, because the target needs entries that lie before the leader's first one."""
+    """InstallSnapshot: sent when the target needs entries that the leader has compacted."""
 
     sender: int
     target: int
@@ -222,7 +220,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """The leader asks the target to stand for election at once."""
+    """Instructs the target of a leadership transfer to start an election immediately."""
 
     sender: int
     target: int
@@ -230,7 +228,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False)
 
 
 class StaleTerm(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """The sender has heard a leader of an older term, and is already in `term`."""
+    """Notifies a leader from an older term that the sender has moved on to `term`."""
 
     sender: int
     target: int
@@ -238,9 +236,9 @@ class StaleTerm(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """Ask from which index a read may be answered.
+    """Requests a read index from the leader.
 
-    `context` is the sender's own number, never the caller's request id.
+    `context` is generated by the sending node. It is never the caller's request ID.
     """
 
     sender: int
@@ -250,7 +248,7 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=
 
 
 class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """A read may be answered once the entry at `index` is applied."""
+    """Carries the read index: the read can be served once `index` has been applied."""
 
     sender: int
     target: int
@@ -281,16 +279,16 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 class MessageInvalid(ValueError):
-    """These bytes are not a message."""
+    """The data cannot be decoded as a Raft message."""
 
 
 def encode_message(message: Message) -> bytes:
-    """Return the bytes of a message, for the wire."""
+    """Encode a message for the wire."""
     return _encoder.encode(message)
 
 
 def decode_message(data: bytes | memoryview) -> Message:
-    """Return the message in these bytes. Raise `MessageInvalid` if there is none."""
+    """Decode a message, or raise `MessageInvalid`."""
     try:
         return _decoder.decode(data)
     except msgspec.MsgspecError as error:

@@ -1,4 +1,4 @@
-"""The interface of one Raft node: events go in, and a `Ready` comes out.
+"""`RawNode`, the sans-I/O interface to a Raft node: it takes events and returns a `Ready`.
 
 node.tick(); node.step(message); node.propose(data); ...
 while node.has_ready():
@@ -6,7 +6,7 @@ while node.has_ready():
     ...                       # send, write, send, apply
     node.advance(ready)
 
-See `ready.Ready` for what the driver does in a turn.
+See `ready.Ready` for the steps that the driver must perform.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from raftlog.ready import ProgressStatus, ReadState, Ready, Role, SoftState, Sta
 from raftlog.storage import Storage
 
 VOUCHED_MAX: Final = 4
-"""Signs of life in a row that count for a message. An idle leader sends one after two of them."""
+"""Maximum number of consecutive liveness signals that a follower accepts as heartbeats.
+
+An idle leader sends a real heartbeat after every two signals.
+"""
 
 __all__ = [
     "ChangeInvalid",
@@ -50,10 +53,10 @@ __all__ = [
 
 
 class RawNode:
-    """One node of one Raft group. It must not be used by several threads at once.
+    """A member of one Raft group. Not thread-safe.
 
-    Between `ready()` and `advance()`, the node takes other events too. Their results are in the
-    next Ready, or in that of `ready_without_write`.
+    The node also accepts events between `ready()` and `advance()`. Their results appear in the next
+    Ready, or in the result of `ready_without_write`.
     """
 
     __slots__ = (
@@ -72,23 +75,23 @@ class RawNode:
     )
 
     def __init__(self, config: Config, storage: Storage) -> None:
-        """Start a node, or restart it, from the content of the storage."""
+        """Start or restart a node from the contents of `storage`."""
         raft = self._raft = Raft(config, storage)
         self.id = config.id
         hard_state, _ = storage.initial_state()
         self._durable = self._emitted = hard_state
-        # The hard state and soft state in the last Ready, field by field, because `has_ready` must
-        # cost nothing.
+        # The hard and soft state of the last Ready, kept as separate fields so that `has_ready`
+        # stays cheap.
         self._term, self._vote, self._commit = hard_state.term, hard_state.vote, raft.log.committed
         self._leader, self._role = raft.leader, raft.role
         self._outstanding: Ready | None = None
-        self._applies_later = False  #: committed entries wait for `flush`
-        #: Whether `has_ready` has returned False and nothing has happened since. Hosts of many
-        #: groups use this, so that they need not ask each group in each turn. If it is True, term
-        #: and role are those of the last Ready.
+        self._applies_later = False  #: committed entries are deferred until `flush`
+        #: True if no event has occurred since `has_ready` returned False. A host with many groups
+        #: uses this to avoid polling each group in every loop iteration. While it is True, the term
+        #: and role equal those of the last Ready.
         self.quiet = False
 
-    # --- what it is ----------------------------------------------------------------------
+    # --- state ---------------------------------------------------------------------------
 
     @property
     def term(self) -> int:
@@ -96,7 +99,7 @@ class RawNode:
 
     @property
     def leader(self) -> int:
-        """The leader's id; 0 if none is known."""
+        """ID of the current leader, or 0 if unknown."""
         return self._raft.leader
 
     @property
@@ -105,11 +108,11 @@ class RawNode:
 
     @property
     def handed_over(self) -> bool:
-        """Whether this node last stood for election because the leader had asked it to."""
+        """Whether this node's last campaign was triggered by a leadership transfer."""
         return self._raft.handed_over
 
     def leads_in(self, term: int) -> bool:
-        """Whether this node is the leader of this term."""
+        """Return whether this node is currently the leader in `term`."""
         raft = self._raft
         return raft.term == term and raft.role is Role.LEADER
 
@@ -123,12 +126,12 @@ class RawNode:
 
     @property
     def stable(self) -> int:
-        """The index up to which the log is on this node's disk."""
+        """Index of the last entry that is durable on this node."""
         return self._raft.log.stable
 
     @property
     def is_term_durable(self) -> bool:
-        """Whether the present term is on this node's disk. Until then no vote of it leaves."""
+        """Whether the current term has been persisted. No vote is sent before that."""
         return self._raft.durable_term == self._raft.term
 
     @property
@@ -137,7 +140,7 @@ class RawNode:
 
     @property
     def uncommitted_bytes(self) -> int:
-        """The data of the entries that this leader has not committed; 0 if it does not lead."""
+        """Total size of the leader's uncommitted entries, or 0 on other nodes."""
         leading = self._raft.leading
         return leading.uncommitted.bytes if leading is not None else 0
 
@@ -146,15 +149,15 @@ class RawNode:
         return self._raft.membership
 
     def compactable_to(self) -> int:
-        """Return the index up to which the log may be compacted without harm to other members.
+        """Return the highest index that can be compacted without stranding other members.
 
-        A leader keeps what active members still need; see `Leader.compactable_to`.
+        A leader retains the entries that active members still need; see `Leader.compactable_to`.
         """
         leading = self._raft.leading
         return leading.compactable_to() if leading is not None else self._raft.log.applied
 
     def status(self) -> Status:
-        """Return everything worth showing. Too slow for the hot path."""
+        """Return the node's full status for monitoring. Too slow for the hot path."""
         raft, leading = self._raft, self._raft.leading
         log = raft.log
         return Status(
@@ -177,7 +180,7 @@ class RawNode:
     # --- events --------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Advance the node's time by one tick."""
+        """Advance the node's logical clock by one tick."""
         raft = self._raft
         raft.tick()
         leading = raft.leading
@@ -192,32 +195,33 @@ class RawNode:
             self.quiet = False
 
     def idle_ticks(self) -> int:
-        """Return how many of the next ticks would only count time, if no other event comes.
+        """Return the number of upcoming ticks in which no timer expires, absent other events.
 
-        A driver with virtual time may pass these ticks at once, with `pass_ticks`.
+        A driver that uses virtual time can skip these ticks with `pass_ticks`.
         """
         return self._raft.idle_ticks()
 
     def pass_ticks(self, count: int) -> None:
-        """Advance the node's time by several ticks at once, at most `idle_ticks()`."""
+        """Advance the logical clock by `count` ticks, which must not exceed `idle_ticks()`."""
         self._raft.pass_ticks(count)
 
     def set_election_timeout(self, ticks: int) -> None:
-        """Set the present random timeout, for tests. It applies until the next one is chosen."""
+        """Override the randomized election timeout until it is next reset. For tests."""
         assert ticks > 0
         self._raft.election_timeout = ticks
 
     def align_heartbeats(self, ticks: int) -> None:
-        """Continue as if the last heartbeat was so many ticks ago, below `heartbeat_tick`.
+        """Set the heartbeat timer as if the last heartbeat had been sent `ticks` ticks ago.
 
-        Groups whose leaders send heartbeats in the same tick share frames and turns.
+        `ticks` must be less than `heartbeat_tick`. Groups that send heartbeats in the same tick
+        share network frames and loop iterations.
         """
         assert 0 <= ticks < self._raft.config.heartbeat_tick
         if self._raft.leading is not None:
             self._raft.leading.heartbeat_elapsed = ticks
 
     def campaign(self) -> None:
-        """Stand for election now, if this node may."""
+        """Start an election now if this node is eligible."""
         self.quiet = False
         self._raft.campaign()
 
@@ -227,9 +231,13 @@ class RawNode:
         self._raft.step(message)
 
     def propose(self, data: bytes) -> int:
-        """Append an entry; return its index. In the end another entry may be committed there.
+        """Append a proposal to the log and return its index.
 
-        Raise `ProposalDropped` (not leader, transferring, too many uncommitted bytes).
+        A different entry may end up committed at that index if leadership changes.
+
+        Raises:
+            ProposalDropped: The node is not the leader, is transferring leadership, or has
+                too many uncommitted bytes.
         """
         self.quiet = False
         leading = self._raft.leading
@@ -238,9 +246,12 @@ class RawNode:
         return leading.propose(data)
 
     def propose_conf_change(self, change: Change) -> int:
-        """Append a membership change; return its index.
+        """Append a membership change to the log and return its index.
 
-        Raise `ProposalDropped` (also while another change is not applied) or `ChangeInvalid`.
+        Raises:
+            ProposalDropped: The node is not the leader, is transferring leadership, or has
+                not yet applied the previous change.
+            ChangeInvalid: The change is invalid for the current membership.
         """
         self.quiet = False
         leading = self._raft.leading
@@ -249,24 +260,30 @@ class RawNode:
         return leading.propose_change(change)
 
     def apply_conf_change(self, change: Change) -> Membership:
-        """Apply a committed change from a Ready, before its `advance`. Return the new
-        membership."""
+        """Apply a committed membership change and return the new membership.
+
+        Call this before `advance` on the Ready that contained the change.
+        """
         self.quiet = False
         return self._raft.apply_change(change)
 
     def read_index(self, context: bytes | int) -> None:
-        """Ask from which index a read may be answered. A `ReadState` has the answer later.
+        """Request a read index for a linearizable read. A later Ready has the `ReadState`.
 
-        A follower asks its leader. The answer may never come. So ask again if the leader or the
-        term changes, and after a deadline. Raise `ReadRefused`.
+        A follower forwards the request to its leader. The request may be lost, so retry it after a
+        timeout, or when the leader or term changes.
+
+        Raises:
+            ReadRefused: No leader is known, or too many reads are pending.
         """
         self.quiet = False
         self._raft.read_index(context)
 
     def transfer_leader(self, target: int) -> bool:
-        """Transfer leadership to a voter; return False if this node cannot.
+        """Start transferring leadership to a voter. Return False if that is not possible.
 
-        Proposals are refused until the transfer is done, or is given up after an election timeout.
+        Proposals are rejected until the transfer completes or is abandoned after an election
+        timeout.
         """
         self.quiet = False
         leading = self._raft.leading
@@ -274,13 +291,16 @@ class RawNode:
 
     @property
     def low_priority(self) -> bool:
-        """Whether followers lack entries that no majority needs: call `flush` soon."""
+        """Whether entries for low-priority followers are waiting for a call to `flush`."""
         leading = self._raft.leading
         return leading is not None and leading.low_priority_followers.lack_entries
 
     def flush(self) -> None:
-        """Do what nobody waits for: send low-priority followers the entries that they lack, and
-        give the next Ready the committed entries that were to be applied later."""
+        """Release deferred work.
+
+        Send pending entries to low-priority followers, and include deferred committed entries in
+        the next Ready.
+        """
         if self._applies_later:
             self._applies_later = self.quiet = False
         leading = self._raft.leading
@@ -289,7 +309,7 @@ class RawNode:
             leading.flush()
 
     def report_alive(self, member: int) -> None:
-        """Do not count a silent member as lost, because it is known to be alive."""
+        """Treat a member as active although it has sent no Raft messages recently."""
         raft = self._raft
         if raft.leading is None:
             if raft.leader == member:
@@ -298,18 +318,19 @@ class RawNode:
             raft.leading.progress[member].recent_active = True
 
     def allow_idle(self, may_be_idle: bool) -> None:
-        """Send no heartbeats while nothing happens, if this node leads.
+        """Allow or forbid this leader to skip heartbeats while the group is idle.
 
-        may_be_idle: the host tells all members often that this node leads, and they call `hear`.
-        Let the leader send a heartbeat now and then, because a member may have lost what it knew.
+        Allow this only if the host regularly announces this node's leadership to all members, which
+        then call `hear`. The leader should still send an occasional heartbeat, because a member may
+        have lost track of the leader.
         """
         if self._raft.leading is not None:
             self._raft.leading.may_be_idle = may_be_idle
 
     def hear(self, member: int, *, leads_in: int) -> None:
-        """Take a sign of life from a member's host in place of a heartbeat or its answer.
+        """Accept a liveness signal from a member's host in place of a heartbeat or its reply.
 
-        leads_in: the term in which the member leads this group; 0 if it follows.
+        `leads_in` is the term in which the member leads this group, or 0 if it is a follower.
         """
         raft = self._raft
         if raft.leading is not None:
@@ -321,49 +342,53 @@ class RawNode:
             raft.election_elapsed = 0
 
     def report_unreachable(self, member: int) -> None:
-        """Note that messages to this member were dropped."""
+        """Report that messages to a member were dropped."""
         self.quiet = False
         if self._raft.leading is not None:
             self._raft.leading.unreachable(member)
 
     def lacks(self, snapshot: Snapshot) -> bool:
-        """Whether `step` with a leader's snapshot would replace the log.
+        """Return whether stepping this snapshot would replace the local log.
 
-        If so, the driver calls `step` only when all data of the snapshot is on the disk. If not,
-        the driver calls `step` at once, and the leader hears that this node needs no snapshot.
+        If True, the driver must write all of the snapshot's data to disk before it calls `step`. If
+        False, it calls `step` immediately, and the reply informs the leader that no snapshot is
+        needed.
         """
         return self._raft.lacks(snapshot)
 
     def snapshot_progress(self, member: int) -> bool:
-        """Note that a part of the snapshot was sent to this member, so that it is not probed
-        meanwhile.
+        """Report progress on a snapshot transfer, so that the transfer does not time out.
 
-        Return False if this node has sent it no snapshot, does not lead any more, or has given up.
+        Return False if no snapshot was sent to the member, the transfer was abandoned, or this node
+        is no longer the leader.
         """
         self.quiet = False
         leading = self._raft.leading
         return leading is not None and leading.snapshot_progress(member)
 
     def is_sent_snapshot(self, member: int) -> bool:
-        """Whether, as this leader knows, a snapshot is on its way to this member."""
+        """Return whether this node is the leader and is sending the member a snapshot."""
         leading = self._raft.leading
         progress = leading.progress.get(member) if leading is not None else None
         return progress is not None and progress.state is ProgressState.SNAPSHOT
 
     def report_snapshot(self, member: int, ok: bool) -> None:
-        """Note whether the snapshot for this member has arrived or has failed."""
+        """Report whether the snapshot transfer to a member succeeded."""
         self.quiet = False
         if self._raft.leading is not None:
             self._raft.leading.snapshot_reported(member, ok)
 
     def peer_lost(self, member: int, wait: int | None = None) -> None:
-        """Note that the link to this member's process was reset, so it has most likely died.
+        """Report that the connection to a member was reset, so its process has probably died.
 
-        This is only a hint. The member's followers ask for pre-votes within a few ticks, and may
-        vote for others. If the member is alive, its next message ends the doubt.
+        This is only a hint. If the member is the leader, this node starts a pre-vote within a few
+        ticks and may vote for other candidates. The next message from the leader clears the
+        suspicion.
 
-        wait: ticks until this node asks, at least 1, if the caller knows an order in which the
-        members should stand. Without it the number is random.
+        Args:
+            member: ID of the disconnected member.
+            wait: Ticks (at least 1) before the pre-vote, which lets the caller order the
+                candidates. Random by default.
         """
         self.quiet = False
         raft = self._raft
@@ -372,10 +397,10 @@ class RawNode:
         elif raft.leader == member and member != NOBODY:
             raft.doubt_leader(wait)
 
-    # --- the turn ------------------------------------------------------------------------
+    # --- the Ready cycle -----------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether `ready` has anything to return; False until the last Ready has advanced."""
+        """Return whether `ready` has work. Always False while a Ready awaits `advance`."""
         if self.quiet or self._outstanding is not None:
             return False
         self.quiet = not self._has_news()
@@ -399,9 +424,10 @@ class RawNode:
         )
 
     def ready(self, *, applies_later: bool = False) -> Ready:
-        """Return the work of this turn. `advance` must follow before the next call.
+        """Return the pending work. The caller must call `advance` before calling this again.
 
-        applies_later: committed entries wait until `flush` is called. A follower may do this.
+        With `applies_later`, committed entries are withheld until `flush` is called. Followers can
+        use this to apply entries in batches.
         """
         self._applies_later = applies_later
         assert self._outstanding is None, "the last Ready has not advanced"
@@ -418,8 +444,9 @@ class RawNode:
             or snapshot is not None
             or raft.term != durable.term
             or raft.vote != durable.vote
-            # The nodes that a change removes may be gone for good once it is applied. After a
-            # restart, only the commit index on the disk says that their votes are not needed.
+            # Nodes removed by a membership change may disappear permanently once it is applied.
+            # After a restart, only the persisted commit index shows that their votes are no longer
+            # required.
             or (
                 log.committed > durable.commit
                 and any(entry.kind == EntryKind.CHANGE for entry in committed)
@@ -440,17 +467,17 @@ class RawNode:
         return ready
 
     def has_messages(self) -> bool:
-        """Whether `ready_without_write` may have messages or reads."""
+        """Return whether `ready_without_write` may have messages or read states."""
         raft = self._raft
         wanted = raft.leading is not None and raft.leading.send_wanted
         return not self.quiet and (wanted or bool(raft.messages or raft.read_states))
 
     def ready_without_write(self) -> Ready:
-        """Return the work that need not wait while the disk is busy. No `advance` follows.
+        """Return the work that can proceed while a disk write is in progress.
 
-        That is `messages`, `read_states`, and the `committed` entries that are on this disk, up to
-        a membership change. The driver does it at once. A Ready that has not advanced may have
-        these entries too.
+        The result contains `messages`, `read_states` and the `committed` entries that are already
+        durable locally, up to the first membership change. The driver processes it immediately and
+        does not call `advance`. The outstanding Ready may contain the same committed entries.
         """
         raft = self._raft
         leading, log = raft.leading, raft.log
@@ -464,11 +491,10 @@ class RawNode:
         return ready
 
     def _hard_state(self, must_sync: bool) -> HardState | None:
-        """Return the hard state if it has changed. With a write, also return an unwritten commit
-        index.
+        """Return the hard state if it changed, or if a write can carry an unsaved commit index.
 
-        So a node that has an entry on disk also has the commit index that was known when the entry
-        came. After a restart it cannot overlook a committed membership change.
+        Every durable entry is thus stored with the commit index known when it arrived, so a
+        restarted node cannot overlook a committed membership change.
         """
         raft = self._raft
         term, vote, commit = raft.term, raft.vote, raft.log.committed
@@ -493,7 +519,7 @@ class RawNode:
         return log.entries(log.applied + 1, last + 1, limit)
 
     def advance(self, ready: Ready) -> None:
-        """Note that everything in `ready` is done: written, sent and applied."""
+        """Report that everything in `ready` has been written, sent and applied."""
         assert ready is self._outstanding, "this Ready is not the last one"
         self._outstanding, self.quiet = None, False
         raft, log = self._raft, self._raft.log
@@ -510,7 +536,7 @@ class RawNode:
         log = self._raft.log
         if ready.snapshot is not None:
             self._raft.snapshot_applied(ready.snapshot)
-        for entry in reversed(ready.entries):  # a new leader may have replaced the last ones
+        for entry in reversed(ready.entries):  # a new leader may have overwritten the last ones
             if log.stable_to(entry.index, entry.term):
                 break
         if ready.hard_state is not None:

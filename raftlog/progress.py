@@ -1,16 +1,16 @@
-"""What a leader knows of one follower, and how much it may send to this follower.
+"""The leader's replication progress and flow control for each follower.
 
                  AppendReply                        the window may fill
       +-> PROBE ------------------------> REPLICATE ----------------+
       |     | ^        reject, unreachable    |                     | AppendReply
       |     | +-------------------------------+<--------------------+
-      |     | what it needs is compacted      |
+      |     | next entry is compacted         |
       |     v                                 |
       +- SNAPSHOT <---------------------------+
          reported, timed out, or acknowledged
 
-PROBE: one message per heartbeat, to find where the logs agree. REPLICATE: the leader expects
-success, and sends as many messages as the window allows. SNAPSHOT: only heartbeats are sent.
+In PROBE, the leader sends one append per heartbeat to find where the logs match. In REPLICATE, it
+optimistically pipelines appends up to the in-flight window. In SNAPSHOT, it sends only heartbeats.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from enum import Enum
 
 
 class ProgressState(str, Enum):
-    """The way in which the leader sends entries to a follower."""
+    """The mode in which the leader replicates to a follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -30,7 +30,7 @@ class ProgressState(str, Enum):
 
 @dataclass(slots=True)
 class Inflights:
-    """The messages with entries that are not acknowledged yet: last index and size of each."""
+    """The window of unacknowledged appends, with the last index and size of each."""
 
     messages_max: int
     bytes_max: int
@@ -49,7 +49,7 @@ class Inflights:
         self.bytes += size
 
     def free_to(self, index: int) -> None:
-        """Remove the messages that end at or before `index`, because they have arrived."""
+        """Release the appends that end at or before the acknowledged `index`."""
         sent = self.sent
         while sent and sent[0][0] <= index:
             self.bytes -= sent.popleft()[1]
@@ -61,23 +61,23 @@ class Inflights:
 
 @dataclass(slots=True)
 class Progress:
-    """The state of one follower, as its leader knows it. Invariant: match < next."""
+    """The leader's view of one follower. Invariant: match < next."""
 
     inflights: Inflights
-    next: int  #: the next entry to send
-    match: int = 0  #: the last entry that is durable there and equal to the leader's
+    next: int  #: index of the next entry to send
+    match: int = 0  #: highest index known to be durably replicated on the follower
     state: ProgressState = ProgressState.PROBE
-    pending_snapshot: int = 0  #: in SNAPSHOT: the index of the snapshot on its way
-    snapshot_ticks: int = 0  #: in SNAPSHOT: for how long
-    probe_sent: bool = False  #: in PROBE: wait for a reply to the message or to a heartbeat
-    recent_active: bool = False  #: heard since the last quorum check
-    silent_periods: int = 0  #: quorum checks in a row without a message from the follower
+    pending_snapshot: int = 0  #: in SNAPSHOT: index of the snapshot in flight
+    snapshot_ticks: int = 0  #: in SNAPSHOT: ticks since progress was last reported
+    probe_sent: bool = False  #: in PROBE: paused until an append or heartbeat reply
+    recent_active: bool = False  #: responded since the last quorum check
+    silent_periods: int = 0  #: consecutive quorum checks without a response
     wants_empty: bool = False  #: send the next append even if it has no entries
-    sent_commit: int = 0  #: the last commit index that was sent
-    read_round: int = 0  #: the last read round that the follower answered
+    sent_commit: int = 0  #: last commit index sent
+    read_round: int = 0  #: last read round that the follower acknowledged
 
     def become_probe(self) -> None:
-        """Search again where the logs agree, after what is known to have arrived."""
+        """Switch to PROBE, resuming after the match index or the pending snapshot."""
         after = max(self.match, self.pending_snapshot)
         self._become(ProgressState.PROBE)
         self.next = after + 1
@@ -98,19 +98,19 @@ class Progress:
         self.inflights.clear()
 
     def paused(self) -> bool:
-        """Whether no entry may be sent now."""
+        """Return whether flow control currently blocks sending entries."""
         if self.state is ProgressState.REPLICATE:
             return self.inflights.full()
         return self.state is ProgressState.SNAPSHOT or self.probe_sent
 
     def sent(self, last_index: int, size: int) -> None:
-        """Note that entries up to `last_index`, with `size` bytes, were sent."""
+        """Record that an append of `size` bytes, ending at `last_index`, was sent."""
         if self.state is ProgressState.REPLICATE:
             self.next = last_index + 1
             self.inflights.add(last_index, size)
 
     def acknowledged(self, index: int) -> bool:
-        """Note that everything up to `index` is durable there; return False if that was known."""
+        """Advance the match index to `index`. Return False if the acknowledgment is stale."""
         if index <= self.match:
             return False
         self.match = index
@@ -119,15 +119,14 @@ class Progress:
         return True
 
     def rejected(self, index: int, agree_at_most: int) -> bool:
-        """Note that the follower does not have the entry at `index`; return False if this is
-        outdated.
+        """Back off after a rejected append at `index`. Return False if the rejection is stale.
 
-        agree_at_most: the highest index at which the two logs may agree, by their terms.
+        `agree_at_most` is the highest index at which the logs can match, judging by their terms.
         """
         if self.state is ProgressState.SNAPSHOT or index <= self.match:
             return False
         if self.state is ProgressState.REPLICATE:
-            # A message was lost, so everything after the last acknowledgement is sent again.
+            # An append was lost, so resend everything after the match index.
             self.become_probe()
             return True
         if index != self.next - 1:

@@ -1,7 +1,7 @@
-"""Functions that compute majorities, also two majorities at once, from plain values.
+"""Pure functions for majority and joint quorums.
 
-An empty set of voters agrees to everything. So a joint configuration with an empty second half is
-an ordinary one.
+An empty voter set accepts everything, so a joint configuration with no outgoing voters behaves like
+a simple majority.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from enum import Enum
 
 INDEX_MAX = (1 << 63) - 1
-"""An index above every log. An empty majority has acknowledged it."""
+"""An index larger than any log's, which an empty voter set is deemed to have acknowledged."""
 
 
 class VoteResult(Enum):
-    """The state of an election."""
+    """The outcome of a vote so far."""
 
     PENDING = "pending"
     LOST = "lost"
@@ -22,7 +22,7 @@ class VoteResult(Enum):
 
 
 def majority_index(voters: Sequence[int], acked: Mapping[int, int]) -> int:
-    """Return the highest index that a majority has acknowledged. Missing voters count as 0."""
+    """Return the highest index acknowledged by a majority. Absent voters count as 0."""
     count = len(voters)
     if count == 0:
         return INDEX_MAX
@@ -31,13 +31,13 @@ def majority_index(voters: Sequence[int], acked: Mapping[int, int]) -> int:
 
 
 def joint_index(voters: Sequence[int], outgoing: Sequence[int], acked: Mapping[int, int]) -> int:
-    """Return the highest index that both majorities have acknowledged."""
+    """Return the highest index acknowledged by a majority of both voter sets."""
     index = majority_index(voters, acked)
     return min(index, majority_index(outgoing, acked)) if outgoing else index
 
 
 def majority_vote(voters: Sequence[int], votes: Mapping[int, bool]) -> VoteResult:
-    """Return the result of a vote with one majority. Missing voters have not answered."""
+    """Return the outcome of a majority vote. Voters absent from `votes` are undecided."""
     count = len(voters)
     need = (count >> 1) + 1 if count else 0
     granted = sum(votes.get(voter, False) for voter in voters)
@@ -50,7 +50,7 @@ def majority_vote(voters: Sequence[int], votes: Mapping[int, bool]) -> VoteResul
 def joint_vote(
     voters: Sequence[int], outgoing: Sequence[int], votes: Mapping[int, bool]
 ) -> VoteResult:
-    """Return the result of a vote that needs both majorities. If one is lost, the vote is lost."""
+    """Return the outcome of a joint vote, which is lost if it is lost in either voter set."""
     results = (majority_vote(voters, votes), majority_vote(outgoing, votes))
     if VoteResult.LOST in results:
         return VoteResult.LOST

@@ -1,18 +1,18 @@
-"""One Raft node as a state machine: terms, elections, and what a follower does.
+"""The Raft state machine of a node: terms, elections and follower logic.
 
                        timeout                  pre-votes won
        +----------+ ------------> +---------------+ ------> +-----------+
        | FOLLOWER |               | PRE_CANDIDATE |         | CANDIDATE |
        +----------+ <------------ +---------------+         +-----------+
-         ^   ^  ^    lost, or a leader speaks                 |       |
+         ^   ^  ^    lost, or message from a leader           |       |
          |   |  +---------------------------------------------+       | won
-         |   |       higher term, no majority, removed                v
+         |   |       higher term, quorum lost, removed                v
          |   +--------------------------------------------------- +--------+
          |                                                        | LEADER |
          +-- any message of a higher term, except pre-votes       +--------+
 
-The state machine reads no clock, uses no random source of its own and waits for nothing. Messages
-that promise durable state are collected in `messages_after`, all others in `messages`.
+The state machine never reads a clock or blocks, and its randomness is injected. Messages that may
+be sent only after a durable write are collected in `messages_after`, and all others in `messages`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from raftlog.storage import Storage
 
 
 class Raft:
-    """The state machine of one node. Its driver uses it through `RawNode`."""
+    """The Raft state machine of one node. Drivers access it through `RawNode`."""
 
     __slots__ = (
         "_candidacies",
@@ -97,27 +97,28 @@ class Raft:
         self.durable_term = hard_state.term
         self.role = Role.FOLLOWER
         self.leader = NOBODY
-        self.leading: Leader | None = None  #: exists while the role is LEADER
+        self.leading: Leader | None = None  #: set only while the role is LEADER
         self.messages: list[Message] = []
         self.messages_after: list[Message] = []
         self.read_states: list[ReadState] = []
         self.election_elapsed = 0
         self.election_timeout = 0
-        self.vouched = 0  #: signs of life since the leader's last message
-        self.handed_over = False  #: the leader has asked this node for its last candidacy
+        self.vouched = 0  #: liveness signals accepted since the leader's last message
+        self.handed_over = False  #: the last campaign was triggered by a leadership transfer
         self._chance: Chance = config.rng or SeededChance(config.seed ^ config.id << 32)
         self._votes: dict[int, bool] = {}
-        self._leader_doubted = False  #: the leader's process seems dead: vote for others
-        self._candidacies = 0  #: elections of this node since it last knew a leader
-        self._forwarded: dict[int, bytes | int] = {}  #: reads sent to the leader
-        # Replies to an earlier run of this node must not be taken for answers to this one.
+        self._leader_doubted = False  #: the leader is suspected dead, so votes may be granted
+        self._candidacies = 0  #: campaigns since this node last had a leader
+        self._forwarded: dict[int, bytes | int] = {}  #: reads forwarded to the leader
+        # Start at a random value, so that replies to reads sent before a restart cannot match new
+        # reads.
         self._read_context = self._chance.randrange(1 << 48) << 14
         self._restart_election_timer()
 
     # --- time ----------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Advance the node's time by one tick."""
+        """Advance the node's logical clock by one tick."""
         if self.leading is not None:
             self.leading.tick()
             return
@@ -126,13 +127,13 @@ class Raft:
             self._time_out()
 
     def idle_ticks(self) -> int:
-        """Return how many of the next ticks only count time."""
+        """Return the number of upcoming ticks in which no timer expires."""
         if self.leading is not None:
             return self.leading.idle_ticks()
         return max(0, self.election_timeout - self.election_elapsed - 1)
 
     def pass_ticks(self, count: int) -> None:
-        """Count time for ticks that do nothing else."""
+        """Advance the timers by `count` ticks in which none of them expires."""
         assert 0 <= count <= self.idle_ticks(), (count, self.idle_ticks())
         if self.leading is not None:
             self.leading.election_elapsed += count
@@ -144,8 +145,8 @@ class Raft:
         if self._may_stand():
             self.campaign()
             return
-        # The elapsed time is not reset. A learner must not stay with a leader that is gone, because
-        # the learner may have become a voter without knowing.
+        # A learner must forget an unresponsive leader, because it may have been promoted to voter
+        # without having learned of it. The elapsed time is deliberately not reset.
         self.leader = NOBODY
         self.election_timeout = self.election_elapsed + self.config.election_tick
 
@@ -153,24 +154,24 @@ class Raft:
         self.election_elapsed = 0
         self._leader_doubted = False
         base = self.config.election_tick
-        # After a split vote, a node that stands again uses a wider range than the first time.
+        # Widen the range after repeated campaigns to make another split vote less likely.
         spread = 2 * base if self._candidacies > 1 else base
         self.election_timeout = base + self._chance.randrange(spread)
 
     def doubt_leader(self, wait: int | None) -> None:
-        """Ask for pre-votes soon, because the leader's process seems dead.
+        """Mark the leader as suspected dead and schedule an early pre-vote.
 
-        wait: ticks until then; without it a few ticks are chosen at random.
+        `wait` is the delay in ticks. If it is None, a short random delay is used.
         """
         self._leader_doubted = True
         if self.config.pre_vote:
             stagger = wait or 1 + self._chance.randrange(1 + self.config.election_tick // 4)
             self.election_timeout = min(self.election_timeout, self.election_elapsed + stagger)
 
-    # --- becoming ------------------------------------------------------------------------
+    # --- role transitions ----------------------------------------------------------------
 
     def become_follower(self, term: int, leader: int) -> None:
-        """Follow `leader` in `term`. `NOBODY` means that no leader is known yet."""
+        """Become a follower of `leader` in `term`. Pass `NOBODY` if the leader is unknown."""
         self._begin(Role.FOLLOWER, term)
         self.leader = leader
 
@@ -179,8 +180,8 @@ class Raft:
         if term > self.term:
             self.term = term
             self.vote = NOBODY
-            # Promises of the old term are of no use any more. The log may also be cut before they
-            # would leave.
+            # Unsent votes and acknowledgments from the old term are obsolete, and the log may be
+            # truncated before they would be sent.
             self.messages_after = []
         self.role = role
         self.leader = NOBODY
@@ -195,13 +196,14 @@ class Raft:
         self._begin(Role.LEADER, self.term)
         self.leader = self.id
         self.leading = Leader(self)
-        # No entry of an older term is committed before an entry of this one (thesis §3.6.2).
+        # Entries from earlier terms can be committed only together with an entry from this term
+        # (thesis §3.6.2), so append a no-op.
         self.leading.append(EntryKind.NORMAL, b"")
 
     # --- elections -----------------------------------------------------------------------
 
     def campaign(self) -> None:
-        """Stand for election, if this node may. With `pre_vote`, ask for pre-votes first."""
+        """Start an election, or a pre-vote if `pre_vote` is set, if this node is eligible."""
         if not self._may_stand():
             return
         if self.config.pre_vote:
@@ -213,9 +215,9 @@ class Raft:
         log = self.log
         return (
             self.leading is None
-            # This replica may have dropped its log and been created again. Then it votes for no log
-            # that lacks what it had acknowledged. It does not stand with such a log of its own
-            # either, while the membership that it knows is as old as that log.
+            # A replica that was dropped and recreated never votes for a log that lacks entries it
+            # once acknowledged. It must not campaign with such a log either, since its view of the
+            # membership is as stale as that log.
             and log.is_up_to_date(log.last, log.last_term())
             and is_voter(self.membership, self.id)
             and self.log.snapshot is None
@@ -223,7 +225,7 @@ class Raft:
         )
 
     def _has_change(self, last: int) -> bool:
-        """Whether a membership change waits up to `last`: this node may not know who votes."""
+        """Return whether the unapplied entries up to `last` include a membership change."""
         log = self.log
         low = log.applied + 1
         while low <= last:
@@ -234,7 +236,7 @@ class Raft:
         return False
 
     def _ask_first(self) -> None:
-        # Neither term nor vote change, but a node that stands knows no leader.
+        # A pre-candidate keeps its term and vote, but forgets its leader.
         self._begin(Role.PRE_CANDIDATE, self.term)
         self._votes[self.id] = True
         if self._result() is VoteResult.WON:
@@ -266,7 +268,7 @@ class Raft:
         if self.role is not Role.PRE_CANDIDATE:
             return
         if reply.granted and reply.term != self.term + 1:
-            return  # an answer to an older request
+            return  # stale reply to an earlier pre-vote
         self._votes.setdefault(reply.sender, reply.granted)
         match self._result():
             case VoteResult.WON:
@@ -279,9 +281,8 @@ class Raft:
     def _count_vote(self, voter: int, granted: bool) -> None:
         self._votes.setdefault(voter, granted)
         if self.durable_term != self.term:
-            # The own vote is on disk, because otherwise no request would have left. But the driver
-            # is still busy with the rest of the turn, and has not told this node. `durable` counts
-            # the votes again.
+            # This node's own vote is on disk, or no requests would have been sent, but the driver
+            # has not called `advance` yet. `durable` tallies the votes when it does.
             return
         match self._result():
             case VoteResult.WON:
@@ -292,7 +293,7 @@ class Raft:
                 pass
 
     def durable(self, term: int) -> None:
-        """Note that term and vote of `term`, and the log up to `log.stable`, are on the disk."""
+        """Record that `term`, its vote and the log up to `log.stable` are durable."""
         self.durable_term = term
         if self.leading is not None:
             self.leading.durable(self.log.stable)
@@ -300,7 +301,7 @@ class Raft:
             self._count_vote(self.id, granted=True)
 
     def _sticks_to_leader(self) -> bool:
-        """Whether this node heard a leader so recently that it votes for no other node (§4.2.3)."""
+        """Return whether a recently active leader makes this node ignore elections (§4.2.3)."""
         return (
             self.config.check_quorum
             and self.leader != NOBODY
@@ -322,19 +323,20 @@ class Raft:
         self.messages.append(reply)
 
     def _committed(self) -> tuple[int, int]:
-        """Return index and term of the last entry known to be committed."""
+        """Return the index and term of the last entry known to be committed."""
         index = self.log.committed
         return index, self.log.term(index)
 
     def _hear_refusal(self, reply: PreVoteReply | VoteReply) -> None:
-        """Take over the commit index that a refusal names, if this log has that entry.
+        """Adopt the commit index from a vote rejection if this log contains that entry.
 
-        A removed leader may refuse its vote because its log is longer. It does not lead any more,
-        and may be the only node that knows that its removal is committed. From this refusal the
-        others learn that they do not need its vote.
+        A removed leader may reject a vote because its log is longer, and it may be the only node
+        that has seen its removal commit. The commit index in its rejection shows the other nodes
+        that its vote is no longer required.
 
-        Taking over a commit index is always safe. Voting for a shorter log never is, because a
-        leader that does not know of the removal counts this node's acknowledgements.
+        Adopting a commit index is always safe. Letting the removed node vote for a shorter log
+        would not be, because a leader that is unaware of the removal still counts that node's
+        acknowledgments.
         """
         log = self.log
         if reply.commit_index <= log.committed:
@@ -342,25 +344,24 @@ class Raft:
         if log.has(reply.commit_index, reply.commit_term):
             log.commit_to(reply.commit_index)
             if not self._may_stand():
-                self.become_follower(self.term, NOBODY)  # until it knows who votes
+                self.become_follower(self.term, NOBODY)  # until the membership change is applied
 
     def _stand_instead(self, request: PreVoteRequest) -> None:
-        """Stand for election if a node asks after the leader died, but lacks entries that this node
-        has.
+        """Campaign immediately if the leader seems dead and the requester's log is behind.
 
-        That happens to a low-priority follower. Its request is refused, so there is no reason to
-        wait for this node's own timeout.
+        The requester is typically a low-priority follower. Its pre-vote was rejected, so there is
+        no reason to wait for this node's own election timeout.
         """
         asked, own = (request.last_term, request.last_index), (self.log.last_term(), self.log.last)
         if self._leader_doubted and self.config.pre_vote and asked < own:
             self.campaign()
 
     def _stands_before(self, request: PreVoteRequest) -> bool:
-        """Whether this node has just asked for pre-votes with an equal log, and has the lower id.
+        """Return whether this node wins the tie-break against a simultaneous pre-candidate.
 
-        Followers that lose their leader at the same time ask at the same time. If they voted for
-        each other, the votes would be split and a whole timeout lost. After two ticks this
-        precedence ends.
+        Followers that lose their leader together also start pre-votes together. Granting each
+        other's requests would split the vote and waste an election timeout, so with equal logs the
+        lower ID takes precedence for two ticks.
         """
         return (
             self.role is Role.PRE_CANDIDATE
@@ -383,7 +384,7 @@ class Raft:
     # --- messages ------------------------------------------------------------------------
 
     def step(self, message: Message) -> None:
-        """Process a message from another node. A message for another target is ignored."""
+        """Process a message from another node, ignoring it if it is addressed elsewhere."""
         if message.target != self.id:
             return
         if message.term > self.term:
@@ -399,12 +400,12 @@ class Raft:
             self._step_candidate(message)
 
     def _meet_higher_term(self, message: Message) -> bool:
-        """Take over a higher term; return False if the message has to be ignored."""
+        """Handle a message from a higher term. Return False if it must be ignored."""
         match message:
             case PreVoteRequest():
                 return not self._sticks_to_leader()
             case PreVoteReply(granted=True):
-                return True  # its term is the one that would begin
+                return True  # carries the prospective term, not a real one
             case VoteRequest():
                 if self._sticks_to_leader() and not message.transfer:
                     return False
@@ -416,11 +417,11 @@ class Raft:
         return True
 
     def _meet_lower_term(self, message: Message) -> bool:
-        """Tell the sender that its term is old; return True if the message still has a meaning."""
+        """Reply to a message from a lower term. Return True if it must still be processed."""
         match message:
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
-                # Because of pre-votes and voters that stay with their leader, that leader would
-                # never hear of this node's higher term. This node would never be heard either.
+                # With pre-vote and leader stickiness, this node's higher term would otherwise never
+                # reach the leader, and the node could never rejoin.
                 self.messages.append(StaleTerm(self.id, message.sender, self.term))
             case PreVoteRequest():
                 self._answer_pre_vote(message)
@@ -429,7 +430,7 @@ class Raft:
                     VoteReply(self.id, message.sender, self.term, granted=False)
                 )
             case PreVoteReply():
-                return not message.granted  # refused by a node with an older term and a longer log
+                return not message.granted  # rejected by a node with a lower term but a longer log
             case _:
                 pass
         return False
@@ -451,7 +452,7 @@ class Raft:
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 raise AssertionError(f"there are two leaders in term {self.term}: {message}")
             case PreVoteReply() | VoteReply() | StaleTerm() | TimeoutNow() | ReadIndexReply():
-                pass  # too late
+                pass  # stale
             case _:
                 assert_never(message)
 
@@ -485,7 +486,7 @@ class Raft:
                 | StaleTerm()
                 | ReadIndexRequest()
             ):
-                pass  # for a leader or a candidate, which this node is not any more
+                pass  # addressed to a role that this node no longer has
             case _:
                 assert_never(message)
 
@@ -518,7 +519,7 @@ class Raft:
             case _:
                 assert_never(message)
 
-    # --- following -----------------------------------------------------------------------
+    # --- follower ------------------------------------------------------------------------
 
     def _hear_leader(self, leader: int) -> None:
         assert self.leader in (NOBODY, leader), f"{leader} and {self.leader} in term {self.term}"
@@ -530,9 +531,9 @@ class Raft:
     def _follow(self, request: AppendRequest) -> None:
         log, prev = self.log, request.prev_index
         if not self.membership.voters and log.snapshot is None:
-            # A node that joins with an empty log does not know the membership on which the log's
-            # changes build. It refuses even prev_index 0. So the leader sends a snapshot, which has
-            # the membership.
+            # A node that joins with an empty log lacks the initial membership to which the log's
+            # changes apply. Rejecting even prev_index 0 makes the leader send a snapshot, which
+            # includes the membership.
             self.messages_after.append(AppendReject(self.id, request.sender, self.term, prev, 0, 0))
         elif prev < log.committed:
             self._acknowledge(request.sender, log.committed)
@@ -551,8 +552,8 @@ class Raft:
 
     def _answer_heartbeat(self, request: HeartbeatRequest) -> None:
         self.log.commit_to(request.commit)
-        # This reply promises only the term. If the term is durable already, a read need not wait
-        # for entries to be written.
+        # The reply depends only on the term. If the term is already durable, send the reply
+        # immediately so that reads do not wait for entries to be written.
         durable = self.durable_term == self.term
         messages = self.messages if durable else self.messages_after
         messages.append(HeartbeatReply(self.id, request.sender, self.term, request.read_round))
@@ -562,20 +563,20 @@ class Raft:
         if self.lacks(snapshot):
             log.restore(snapshot)
         elif snapshot.index > log.committed:
-            log.commit_to(snapshot.index)  # all of the snapshot is here, and perhaps more
+            log.commit_to(snapshot.index)  # the log already covers the snapshot
         self._acknowledge(request.sender, log.committed)
 
     def lacks(self, snapshot: Snapshot) -> bool:
-        """Whether a leader's snapshot would replace this log."""
+        """Return whether restoring a leader's snapshot would replace this log."""
         log = self.log
         if not self.membership.voters and log.snapshot is None:
             return True
         return snapshot.index > log.committed and not log.has(snapshot.index, snapshot.term)
 
     def snapshot_applied(self, snapshot: Snapshot) -> None:
-        """Take over the membership of a leader's snapshot that is durable and applied.
+        """Adopt the membership of a snapshot that has been persisted and applied.
 
-        This must not happen earlier, because changes from an earlier Ready build on the old
+        It must not be adopted earlier, because changes in a previous Ready apply to the old
         membership.
         """
         self.log.snapshot_stable(snapshot)
@@ -584,21 +585,21 @@ class Raft:
     # --- reads ---------------------------------------------------------------------------
 
     def read_index(self, context: bytes | int) -> None:
-        """Begin a read here, or ask the leader. Raise `ReadRefused` if neither is possible."""
+        """Start a read on the leader or forward it there. Raise `ReadRefused` on failure."""
         if self.leading is not None:
             self.leading.read(self.id, context)
             return
         if self.leader == NOBODY:
             raise ReadRefused(DropReason.NO_LEADER)
         if len(self._forwarded) >= self.config.max_pending_reads:
-            # The oldest read has most likely been lost on its way. Nobody would ever report that.
+            # The oldest read was probably lost in transit, which is never reported.
             del self._forwarded[next(iter(self._forwarded))]
         self._read_context += 1
         self._forwarded[self._read_context] = context
         self.messages.append(ReadIndexRequest(self.id, self.leader, self.term, self._read_context))
 
     def _read_for_other(self, leading: Leader, request: ReadIndexRequest) -> None:
-        with suppress(ReadRefused):  # the requester has its own deadline
+        with suppress(ReadRefused):  # the requester has its own timeout
             leading.read(request.sender, request.context)
 
     def _finish_read(self, reply: ReadIndexReply) -> None:
@@ -609,7 +610,7 @@ class Raft:
     # --- membership ----------------------------------------------------------------------
 
     def apply_change(self, change: Change) -> Membership:
-        """Apply a committed change; return the membership from now on."""
+        """Apply a committed membership change and return the new membership."""
         self.membership = next_membership(self.membership, change)
         if self.leading is not None:
             self.leading.reconfigure()

@@ -1,9 +1,9 @@
-"""Reads that wait until a leader has made sure that it still leads (thesis §6.4).
+"""ReadIndex requests that wait for the leader to confirm its leadership (thesis §6.4).
 
-    add --> waiting for round n+1 --open_round--> heartbeats n+1 leave --majority--> answered
+    add --> waiting for round n+1 --open_round--> heartbeats n+1 sent --quorum--> confirmed
 
-The leader numbers the rounds, from 1 in each term. All reads of a turn share one round. A reply to
-a later round confirms all earlier ones.
+Heartbeat rounds are numbered from 1 in each term. All reads in one loop iteration share a round,
+and a reply to a round also confirms all earlier rounds.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ from typing import NamedTuple
 
 
 class PendingRead(NamedTuple):
-    """A read: the requester, its name for the read, the commit index, and the round that answers
-    it."""
+    """A read that waits for a quorum to acknowledge heartbeat round `round`."""
 
     requester: int
     context: bytes | int
@@ -25,19 +24,19 @@ class PendingRead(NamedTuple):
 
 @dataclass(slots=True)
 class ReadRounds:
-    """A leader's pending reads. `round` is the last round whose heartbeats were sent."""
+    """A leader's pending reads. `round` is the latest heartbeat round that was sent."""
 
     round: int = 0
-    wanted: bool = False  #: whether a read waits for a round that has not begun
+    wanted: bool = False  #: whether a read is waiting for a new round to start
     waiting: deque[PendingRead] = field(default_factory=deque)
-    #: reads from before the first commit of the term, because the commit index may be old then
+    #: reads received before the term's first commit, while the commit index may be stale
     postponed: list[tuple[int, bytes | int]] = field(default_factory=list)
 
     def count(self) -> int:
         return len(self.waiting) + len(self.postponed)
 
     def add(self, requester: int, context: bytes | int, index: int) -> None:
-        """Add a read at this commit index. It waits for the next round, which begins later."""
+        """Queue a read at commit index `index` for the next heartbeat round."""
         self.waiting.append(PendingRead(requester, context, index, self.round + 1))
         self.wanted = True
 
@@ -45,7 +44,7 @@ class ReadRounds:
         self.postponed.append((requester, context))
 
     def resume(self, index: int) -> None:
-        """Begin the postponed reads, because the first commit of the term is there."""
+        """Queue the postponed reads now that an entry of this term has been committed."""
         for requester, context in self.postponed:
             self.add(requester, context, index)
         self.postponed.clear()
@@ -56,7 +55,7 @@ class ReadRounds:
             self.wanted = False
 
     def confirm(self, round: int) -> list[PendingRead]:
-        """Return the reads that are done, because a majority has answered this round."""
+        """Remove and return the reads confirmed by a quorum's acknowledgment of `round`."""
         done = []
         while self.waiting and self.waiting[0].round <= round:
             done.append(self.waiting.popleft())

@@ -1,4 +1,4 @@
-"""The work that a Raft node gives to its driver in each turn, and the status that it shows."""
+"""The values that a Raft node returns to its driver: `Ready` and `Status`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftlog.progress import ProgressState
 
 
 class Role(str, Enum):
-    """The role of a node in its term."""
+    """A node's role in the current term."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -21,35 +21,36 @@ class Role(str, Enum):
 
 
 class SoftState(msgspec.Struct, frozen=True, array_like=True):
-    """The leader (0 if none is known) and this node's role. Neither is durable."""
+    """Volatile state: the current leader (0 if unknown) and this node's role."""
 
     leader: int
     role: Role
 
 
 class ReadState(msgspec.Struct, frozen=True, array_like=True):
-    """The read called `context` may be answered once the entry at `index` is applied."""
+    """A confirmed read index: the read `context` can be served once `index` is applied."""
 
     context: bytes | int
     index: int
 
 
 class Ready(msgspec.Struct, frozen=True):
-    """The work of one turn. The driver does it in this order:
+    """A batch of work for the driver, which must process it in this order.
 
-    1. send `messages`;
-    2. if `must_sync`: write `snapshot`, `entries` and `hard_state` in one transaction, and
-       wait until it is durable. Otherwise only the commit index has changed. It need not be
-       written, because the next Ready with a write has it again;
-    3. send `messages_after`: they promise what was written;
-    4. restore the machine from `snapshot`, apply `committed`; for each entry of kind CHANGE
-       call `apply_conf_change`, and make the membership it returns durable no later than
-       the applied index; answer `read_states`;
-    5. `advance`.
+    1. Send `messages`.
+    2. If `must_sync` is set, write `snapshot`, `entries` and `hard_state` in one transaction
+       and wait until it is durable. Otherwise only the commit index has changed, and the
+       write can be skipped because the next Ready with `must_sync` repeats it.
+    3. Send `messages_after`, which depend on that write.
+    4. Restore the state machine from `snapshot`, apply `committed` and serve `read_states`.
+       For each CHANGE entry, call `apply_conf_change` and persist the returned membership no
+       later than the applied index.
+    5. Call `advance`.
 
-    Committed entries that were durable here before this Ready (`RawNode.stable`) may be applied
-    before the write. This is not allowed for membership changes and the entries after them.
-    While it waits in step 2, the driver may go on with `RawNode.ready_without_write`.
+    Committed entries that were durable before this Ready (see `RawNode.stable`) may be applied
+    before the write, up to but excluding the first membership change.
+
+    While it waits in step 2, the driver can continue with `RawNode.ready_without_write`.
     """
 
     hard_state: HardState | None
@@ -65,7 +66,7 @@ class Ready(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True, frozen=True)
 class ProgressStatus:
-    """A follower, as its leader sees it."""
+    """A follower's replication progress, as tracked by the leader."""
 
     match: int
     next: int
@@ -79,7 +80,7 @@ class ProgressStatus:
 
 @dataclass(slots=True, frozen=True)
 class Status:
-    """A node as it sees itself, for people and metrics. Only a leader has `progress`."""
+    """A node's Raft state, for display and metrics. `progress` is empty except on a leader."""
 
     id: int
     term: int

@@ -1,17 +1,19 @@
-"""The encoding of the store's keys and records. Each record has a checksum.
+"""Encoding of the store's keys and checksummed records.
 
-    key of an entry     group u16 | edition u32 | index u64
-    key of a body       group u16 | incarnation u32 | message id u64
-    key of a chunk      group u16 | checkpoint's index u64 | number u32
-    record of an entry  format u8 = 1 | kind u8 | term u64 | previous u32 | chain u32 | data ...
-    any other record    format u8 = 1 | crc u32 | data ...
+    entry key           group u16 | edition u32 | index u64
+    body key            group u16 | incarnation u32 | message id u64
+    chunk key           group u16 | checkpoint index u64 | number u32
+    entry record        format u8 = 1 | kind u8 | term u64 | previous u32 | chain u32 | data ...
+    sealed record       format u8 = 1 | crc u32 | data ...
+    long record         key: PART_BYTES of it | key + u16 1: PART_BYTES | ... | the rest
 
-    a long record       key: PART_BYTES of it | key + u16 1: PART_BYTES | ... | the rest
+Every record other than an entry is *sealed*: prefixed with a checksum of its key and data. All
+integers are big-endian, so that keys sort by group and index.
 
-All numbers are big-endian, so that keys sort by group and index. `chain` is the CRC-32 of the
-record's key and of the whole record except `chain` itself. `previous` is the `chain` of the entry
-before. So a record proves its own bytes and its place. Its neighbours prove that no record is
-missing or from another history. docs/internals/storage.md says when each is checked.
+`chain` is the CRC-32 of the key and of all other bytes of the record, and `previous` is the `chain`
+of the preceding entry. The checksum verifies a record's content and position, and the links between
+neighbors verify that no entry is missing or comes from a divergent log. docs/internals/storage.md
+describes when each check runs.
 """
 
 from __future__ import annotations
@@ -24,33 +26,33 @@ from zlib import crc32
 from raftlog.messages import Entry
 
 DIRECTORY_FORMAT = 3
-"""The format of the directory as a whole.
+"""Format version of the data directory.
 
-Format 1 had neither checkpoints nor parts of records, format 2 had no journal.
+Format 1 had no checkpoints or multipart records, and format 2 had no journal.
 """
 
 JOURNAL_SINCE = 3
-"""The first format of a directory that has a journal."""
+"""First directory format version that includes a journal."""
 
 FORMAT = 1
-"""The format of each record."""
+"""Format version of individual records."""
 
 PART_BYTES = 4080
-"""The largest value that fits into one page of LMDB, after the page's header of 16 bytes.
+"""Size of the largest value that fits in one LMDB page after its 16-byte header.
 
-LMDB stores a longer value in several consecutive pages, and searches all of its free pages for
-them. After a large backlog was deleted here and there, each search takes a tenth of a second and
-more (docs/internals/decisions.md). A single free page is found at once.
+LMDB stores a larger value in consecutive pages and scans its entire free list to find them. When
+deleting a large backlog has fragmented the free list, each scan takes 100 ms or more
+(docs/internals/decisions.md), whereas a single free page is found immediately.
 """
 
 LISTED_PARTS_MAX = 4096
-"""A list of kept entries or bodies ends once the entries in it have so many parts.
+"""Number of record parts after which a listing of retained entries or bodies is cut off.
 
-Such lists are used to delete records, and a transaction deletes about 1000 parts in 1 ms.
+Listings are used to delete records, and a transaction deletes about 1,000 parts per millisecond.
 """
 
 NO_CHAIN = 0
-"""The `previous` of the first entry of a log."""
+"""The `previous` checksum of the first entry in a log."""
 
 GROUP_MAX = (1 << 16) - 1
 
@@ -66,42 +68,41 @@ HEAD_BYTES = _HEAD.size + _CRC.size
 SEAL_BYTES = _SEAL.size
 
 entry_key = _KEY.pack
-"""(group, edition, index) -> the key of an entry in `log`."""
+"""Pack (group, edition, index) into an entry key for the `log` database."""
 
 body_key = _KEY.pack
-"""(group, incarnation, message id) -> the key of a body in `messages`."""
+"""Pack (group, incarnation, message ID) into a body key for the `messages` database."""
 
 chunk_key = _CHUNK_KEY.pack
-"""(group, checkpoint's index, number) -> the key of a chunk in `checkpoint`."""
+"""Pack (group, checkpoint index, number) into a chunk key for the `checkpoint` database."""
 
 part_number = _PART.pack
-"""Encodes the number of a part, from 1. A part's key is the record's key with this number at its
-end."""
+"""Pack a part number (starting at 1) into the suffix that is appended to the record's key."""
 
 EDITION_BYTES = 6
-"""Length of the beginning of an entry's key, up to and including the edition."""
+"""Length of the (group, edition) prefix of an entry key."""
 
 KEY_BYTES = _KEY.size
-"""Length of the key of an entry, a body or a chunk. The key of a further part is longer."""
+"""Length of an entry, body or chunk key. The keys of continuation parts are longer."""
 
 group_key = _GROUP_KEY.pack
-"""(group) -> the key of a group in `state`."""
+"""Pack a group number into a key for the `state` database."""
 
 
 turn_bytes = _TURN.pack
-"""(number of a transaction) -> the data of the record "turn" in the main database."""
+"""Pack a transaction ID into the data of the "turn" record in the main database."""
 
 
 class RecordDamaged(ValueError):
-    """These bytes are not what was written under this key. The text says what is wrong."""
+    """A record is truncated or fails its checksum. The message gives the details."""
 
 
 class RecordTooNew(ValueError):
-    """The record is undamaged, but has a later format."""
+    """A record is intact but has a newer format than this version supports."""
 
 
 class OpenRecord(NamedTuple):
-    """A decoded record of an entry."""
+    """A decoded entry record with its chain checksums."""
 
     entry: Entry
     previous: int
@@ -109,15 +110,14 @@ class OpenRecord(NamedTuple):
 
 
 def encode_record(key: bytes, entry: Entry, previous: int) -> tuple[bytes, int]:
-    """Return the record of an entry that follows the one with chain `previous`, and its own
-    chain."""
+    """Encode an entry chained to the checksum `previous`. Return (record, chain checksum)."""
     head = _HEAD.pack(FORMAT, entry.kind, entry.term, previous)
     chain = crc32(entry.data, crc32(key + head))
     return b"".join((head, _CRC.pack(chain), entry.data)), chain
 
 
 def decode_record(key: bytes, index: int, record: bytes) -> OpenRecord:
-    """Verify and decode a record. Raise `RecordDamaged` or `RecordTooNew`."""
+    """Verify and decode an entry record, or raise `RecordDamaged` or `RecordTooNew`."""
     if len(record) < HEAD_BYTES:
         raise RecordDamaged(f"it has {len(record)} bytes, but must have at least {HEAD_BYTES}")
     format, kind, term, previous = _HEAD.unpack_from(record)
@@ -132,20 +132,19 @@ def decode_record(key: bytes, index: int, record: bytes) -> OpenRecord:
 
 
 def open_key(key: bytes) -> tuple[int, int, int]:
-    """Return (group, edition or incarnation, index or message id) from the key of an entry or
-    body."""
+    """Unpack an entry or body key into (group, edition or incarnation, index or ID)."""
     group, edition, index = _KEY.unpack_from(key)
     return group, edition, index
 
 
 def open_chunk_key(key: bytes) -> tuple[int, int, int]:
-    """Return (group, checkpoint's index, number) from the key of a chunk."""
+    """Unpack a chunk key into (group, checkpoint index, number)."""
     group, index, number = _CHUNK_KEY.unpack_from(key)
     return group, index, number
 
 
 def parts_of(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | memoryview]]:
-    """Yield the keys and values under which a record is stored."""
+    """Split a record into page-sized parts and yield the (key, value) of each."""
     yield key, record[:PART_BYTES]
     view = memoryview(record)
     for number, at in enumerate(range(PART_BYTES, len(record), PART_BYTES), 1):
@@ -153,31 +152,29 @@ def parts_of(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | memoryv
 
 
 def parts_in(record_bytes: int) -> int:
-    """Return how many parts a record of this size has."""
+    """Return the number of parts needed for a record of the given size."""
     return max(1, -(-record_bytes // PART_BYTES))
 
 
 def named_chains(record: bytes) -> tuple[int, int] | None:
-    """Return (previous, chain) as a record names them, even a damaged one; None if it is too
-    short."""
+    """Return an entry record's unverified (previous, chain), or None if it is truncated."""
     if len(record) < HEAD_BYTES:
         return None
     return _HEAD.unpack_from(record)[3], _CRC.unpack_from(record, _HEAD.size)[0]
 
 
 def named_crc(record: bytes) -> int | None:
-    """Return the checksum that a sealed record names, even a damaged one; None if it is too
-    short."""
+    """Return a sealed record's unverified checksum field, or None if it is truncated."""
     return None if len(record) < _SEAL.size else int(_SEAL.unpack_from(record)[1])
 
 
 def seal(key: bytes, data: bytes) -> bytes:
-    """Return the record of a small value under `key`."""
+    """Return `data` prefixed with the format version and a checksum that also covers `key`."""
     return _SEAL.pack(FORMAT, crc32(data, crc32(key, FORMAT))) + data
 
 
 def unseal(key: bytes, record: bytes) -> bytes:
-    """Verify and return a small value. Raise `RecordDamaged` or `RecordTooNew`."""
+    """Verify a sealed record and return its data, or raise `RecordDamaged` or `RecordTooNew`."""
     if len(record) < _SEAL.size:
         raise RecordDamaged(f"it has {len(record)} bytes, but must have at least {_SEAL.size}")
     format, crc = _SEAL.unpack_from(record)

@@ -1,16 +1,16 @@
-"""Interfaces for reading the durable part of a group's log, and an implementation in memory.
+"""Storage interfaces for a group's durable log, and a minimal in-memory implementation.
 
         snapshot           entries
     ...........|##############################|
                ^ first_index - 1              ^ last_index
 
-    Storage         what the Raft core reads
-    GroupStorage    ... and what the broker reads beyond it: kept entries, bodies, checkpoint
-    GroupStore      all groups of a node, and how they are written (write.py)
+    Storage         the log, as read by the Raft core
+    GroupStorage    adds retained entries, message bodies and checkpoints for the broker
+    GroupStore      all of a node's groups, and batched writes to them (write.py)
 
-The core only reads. The driver writes what a Ready asks for, in one transaction. A `GroupStorage`
-is on disk (store.py) or in memory (memory_store.py), and both behave alike. `MemoryStorage` is
-enough for the core alone.
+The core only reads; the driver writes the contents of each Ready in one transaction. The on-disk
+(store.py) and in-memory (memory_store.py) implementations of `GroupStorage` behave identically.
+`MemoryStorage` is sufficient for running the core on its own.
 """
 
 from __future__ import annotations
@@ -24,152 +24,151 @@ from raftlog.write import GroupWrite, Mark
 
 
 class Storage(Protocol):
-    """The storage that the core reads. All answers describe durable state only."""
+    """The log storage that the Raft core reads. It exposes only durable state."""
 
     def initial_state(self) -> tuple[HardState, Membership]:
-        """Return the hard state, and the membership in force at `Config.applied`."""
+        """Return the hard state and the membership as of `Config.applied`."""
         ...
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries of [low, high), up to `max_bytes` of data, at least one.
+        """Return the entries in [low, high), limited to `max_bytes` but at least one.
 
-        Raise `Compacted` or `Unavailable` if an end is outside the log.
+        Raise `Compacted` or `Unavailable` if the range extends beyond the log.
         """
         ...
 
     def term(self, index: int) -> int:
-        """Return the term of an entry of [first_index - 1, last_index]. Otherwise raise the same
-        errors."""
+        """Return the term of the entry at `index`.
+
+        Raise `Compacted` or `Unavailable` if `index` is outside [first_index - 1, last_index].
+        """
         ...
 
     def first_index(self) -> int:
-        """Return the index of the first entry that is still there, or would be."""
+        """Return the first index that has not been compacted, even if the log is empty."""
         ...
 
     def last_index(self) -> int:
-        """Return the index of the last entry; `first_index() - 1` if there is none."""
+        """Return the index of the last entry, or `first_index() - 1` if the log is empty."""
         ...
 
     def snapshot(self) -> Snapshot:
-        """Return the newest snapshot. Raise `SnapshotUnavailable` if there is none at the
-        moment."""
+        """Return the latest snapshot, or raise `SnapshotUnavailable` if none is ready."""
         ...
 
 
 class GroupStorage(Storage, Protocol):
-    """The durable data of one group, as the broker needs it.
+    """A group's durable data, including the records that only the broker reads.
 
                before    checkpoint            last
-    k..k.k.kk.k|############|####################|      k: an entry whose record is kept
+    k..k.k.kk.k|############|####################|      k: a compacted but retained entry
 
-    All methods that read from a disk may raise `CorruptRecord` (store_errors.py).
+    Any method that reads from disk can raise `CorruptRecord` (store_errors.py).
     """
 
     @property
     def incarnation(self) -> int:
-        """A number that tells this group from earlier groups with the same group number."""
+        """A number that distinguishes this group from earlier groups with the same ID."""
         ...
 
     def entry(self, index: int) -> Entry:
-        """Return one entry, or an entry before the log's beginning whose record is kept.
+        """Return an entry from the log, or a compacted entry whose record is retained.
 
-        Raise `Compacted` if its record is gone, and `Unavailable` if it is after the last one.
+        Raise `Compacted` if the record was deleted, or `Unavailable` if `index` is beyond the end
+        of the log.
         """
         ...
 
     def entry_bytes(self, index: int, bytes_max: int) -> bytes:
-        """Return the first `bytes_max` bytes of such an entry's data, without verifying them.
+        """Return the first `bytes_max` bytes of an entry's data, without verifying the checksum.
 
-        This is cheap, because only the necessary part is read from the disk. Raises the same
-        errors.
+        Cheaper than `entry` because it reads only the required parts. Raises the same exceptions.
         """
         ...
 
     def kept_entries(self, low: int, limit: int) -> list[int]:
-        """Return indices of kept records, from `low` to the log's beginning, ascending: at most
-        `limit`.
+        """Return up to `limit` indices of retained entries, in ascending order from `low`.
 
-        If the records are long, there are fewer (LISTED_PARTS_MAX), but at least one if one exists.
+        Large records shorten the result (see `LISTED_PARTS_MAX`), but it is empty only if no such
+        entry exists.
         """
         ...
 
     def body(self, id: int) -> bytes | None:
-        """Return the body that is stored for a message id; None if there is none."""
+        """Return the stored body of a message, or None if there is none."""
         ...
 
     def body_ids(self, low: int, limit: int) -> list[int]:
-        """Return ids of messages with stored bodies, from `low` on, ascending: `limit` or fewer."""
+        """Return up to `limit` IDs of stored message bodies, in ascending order from `low`."""
         ...
 
     @property
     def checkpoint(self) -> Mark | None:
-        """The newest complete checkpoint, at which a restart begins."""
+        """The latest complete checkpoint, from which a restart recovers."""
         ...
 
     def chunk(self, number: int, index: int | None = None) -> bytes:
-        """Return a chunk of the complete checkpoint, or of an unfinished one at `index`.
+        """Return a chunk of the complete checkpoint, or of the unfinished one at `index`.
 
-        Raise `Unavailable` if there is no chunk with this number, and `Compacted` if that
-        checkpoint is older than the complete one.
+        Raise `Unavailable` if the chunk does not exist, or `Compacted` if `index` is older than the
+        complete checkpoint.
         """
         ...
 
     def chunks_of(self, index: int) -> int:
-        """Return how many chunks of the checkpoint at `index` are there, from 0 on without a
-        gap."""
+        """Return the number of consecutive chunks, from 0, stored for the checkpoint at `index`."""
         ...
 
     @property
     def log_bytes(self) -> int:
-        """The size of the data of all entries after the log's beginning."""
+        """Total data size of the entries that have not been compacted."""
         ...
 
 
 class GroupStore(Protocol):
-    """The durable data of all groups of a node."""
+    """The durable storage for all of a node's groups."""
 
     @property
     def disk_id(self) -> bytes:
-        """16 random bytes from the creation of the directory. A lost disk and a new one always
-        differ."""
+        """16 random bytes that identify the data directory, so a replaced disk is detected."""
         ...
 
     @property
     def storages(self) -> Mapping[int, GroupStorage]:
-        """All groups, by number."""
+        """The storage of each group, by group ID."""
         ...
 
     def write(self, batch: Sequence[GroupWrite]) -> None:
-        """Make all writes durable in one transaction, with at most one write for each group."""
+        """Persist a batch in one transaction. It may contain at most one write per group."""
         ...
 
     def add_group(self, group: int, membership: Membership) -> GroupStorage:
-        """Add a new, empty group. Without members, this node joins a group that exists.
+        """Add an empty group. Pass an empty membership to join an existing group.
 
-        The vote of this disk in an earlier life of the group is remembered.
+        If the group was previously dropped from this store, its voting state is restored.
         """
         ...
 
     def drop_group(self, group: int) -> None:
-        """Stop keeping a group here. Its term and vote are remembered."""
+        """Remove a group from this store, preserving only its voting state."""
         ...
 
 
 class MemoryStorage:
-    """A `Storage` in memory, with the methods that its driver needs to write."""
+    """An in-memory `Storage`, with write methods for the driver."""
 
     def __init__(self, membership: Membership | Iterable[int] = ()) -> None:
-        """Create an empty log. `membership`, or its voters, is the first one of a static group.
+        """Create an empty log with the given initial membership or voter IDs.
 
-        Without any, the node joins a group that exists, and the group's leader sends what is
-        needed.
+        With an empty membership, the node joins an existing group and receives its state from the
+        leader.
         """
         if not isinstance(membership, Membership):
             membership = Membership(voters=tuple(sorted(membership)))
         self._hard_state = HardState()
         self._membership = membership
         self._snapshot = Snapshot(index=0, term=0, membership=membership)
-        self._before = (0, 0)  # index and term of what stands before the first entry
+        self._before = (0, 0)  # (index, term) of the last compacted entry
         self._entries: list[Entry] = []
 
     # --- Storage -------------------------------------------------------------------------
@@ -216,11 +215,11 @@ class MemoryStorage:
         self._hard_state = hard_state
 
     def set_membership(self, membership: Membership) -> None:
-        """Replace the membership with which a restart begins: the one at the driver's `applied`."""
+        """Set the membership to restart with, which must be the one at the applied index."""
         self._membership = membership
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Write entries. They replace the log from the first one's index on."""
+        """Append entries, first truncating any existing entries from the same index onward."""
         if not entries:
             return
         first, before = entries[0].index, self._before[0]
@@ -229,9 +228,9 @@ class MemoryStorage:
         self._entries.extend(entries)
 
     def create_snapshot(self, index: int, membership: Membership, data: bytes) -> Snapshot:
-        """Create a snapshot at an applied index. The log stays as it is; see `compact`.
+        """Create a snapshot at an applied index without compacting the log (see `compact`).
 
-        Raise `SnapshotOutOfDate` if there is a snapshot with this index or a later one.
+        Raise `SnapshotOutOfDate` if a snapshot at this or a later index already exists.
         """
         if index <= self._snapshot.index:
             raise SnapshotOutOfDate(
@@ -251,9 +250,9 @@ class MemoryStorage:
         self._before, self._entries = (index, self.term(index)), self._entries[index - before :]
 
     def apply_snapshot(self, snapshot: Snapshot) -> None:
-        """Replace the whole log by a leader's snapshot.
+        """Replace the entire log with a leader's snapshot.
 
-        A node that joins may get a snapshot with index 0, which only tells who founded the group.
+        A joining node may receive a snapshot at index 0, which carries only the initial membership.
         """
         if snapshot.index <= self._snapshot.index and self._membership.voters:
             raise SnapshotOutOfDate(
@@ -264,7 +263,7 @@ class MemoryStorage:
 
 
 def limited(entries: list[Entry], max_bytes: int) -> list[Entry]:
-    """Return the first entries with at most `max_bytes` of data together, at least one entry."""
+    """Return the longest prefix of `entries` that fits in `max_bytes`, at least one entry."""
     size = 0
     for count, entry in enumerate(entries):
         size += len(entry.data)

@@ -1,17 +1,16 @@
-"""All errors of the store on disk.
+"""Exceptions raised by the on-disk store.
 
     StoreError
-      StoreLocked          another process works in this directory
-      StoreOfOtherCluster  the directory belongs to a node of another cluster
+      StoreLocked          another process is using the directory
+      StoreOfOtherCluster  the directory belongs to another cluster
       StoreOfOtherNode     the directory belongs to another node
-      StoreTooNew          a later version wrote it
-      StoreCorrupt         what is on disk is not what was written
-        CorruptRecord      the same, of one record; `place` says which
-      RepairRefused        what should take a damaged record's place is not proved
-      StoreFailed          a write or a read failed; the store refuses every later write
+      StoreTooNew          a newer version wrote the directory
+      StoreCorrupt         the data on disk is corrupt
+        CorruptRecord      a specific record is corrupt; see `place`
+      RepairRefused        the replacement for a corrupt record cannot be verified
+      StoreFailed          a read or write failed; the store rejects all further writes
 
-Except for `StoreFailed` and the two kinds of corruption, they are raised before anything is
-changed.
+Except for `StoreFailed` and the two corruption errors, all are raised before anything is changed.
 """
 
 from __future__ import annotations
@@ -37,35 +36,35 @@ BRING_BACK = (
 
 
 class StoreError(RaftError):
-    """Base class of all errors of the store."""
+    """Base class for all exceptions raised by the store."""
 
 
 class StoreLocked(StoreError):
-    """Another process has the directory open."""
+    """Another process holds the lock on the data directory."""
 
 
 class StoreOfOtherCluster(StoreError):
-    """The directory was made for a node of another cluster."""
+    """The data directory belongs to a different cluster."""
 
 
 class StoreOfOtherNode(StoreError):
-    """The directory was made for another node of this cluster."""
+    """The data directory belongs to a different node of this cluster."""
 
 
 class StoreTooNew(StoreError):
-    """The directory, or a record in it, has a format this version does not know."""
+    """The data directory or one of its records has an unsupported, newer format."""
 
 
 class StoreCorrupt(StoreError):
-    """The directory does not hold what was written to it."""
+    """The contents of the data directory are corrupt."""
 
 
 class Place(NamedTuple):
-    """The place of a record: its database, and what its key says.
+    """The location of a record: its database and its decoded key.
 
-    number: an entry's index in `log`, a message id in `messages`, or a chunk's number in
-    `checkpoint`. In the last case `checkpoint` is the index of the checkpoint. name: the key of a
-    record of the node.
+    `number` is an entry index in `log`, a message ID in `messages`, or a chunk number in
+    `checkpoint`. For a chunk, the `checkpoint` field is the checkpoint's index. `name` is the key
+    of a node metadata record.
     """
 
     database: str
@@ -88,10 +87,9 @@ class Place(NamedTuple):
 
 
 class CorruptRecord(StoreCorrupt):
-    """A record is damaged or missing. `place` says which one, and `wrong` what is wrong with it.
+    """A record is corrupt or missing. `place` locates it and `wrong` describes the problem.
 
-    `group` is None for a record of the whole node. `index` is None for a record that is no log
-    entry.
+    `group` is None for node metadata, and `index` is None unless the record is a log entry.
     """
 
     def __init__(self, path: object, place: Place, wrong: str) -> None:
@@ -105,15 +103,15 @@ class CorruptRecord(StoreCorrupt):
 
 
 class RepairRefused(StoreError):
-    """The replacement for a damaged record is not proved to be what was written."""
+    """The replacement for a corrupt record cannot be verified against local checksums."""
 
 
 class StoreUnusable(StoreError):
-    """The directory cannot be created, read or written. Nothing was changed."""
+    """The data directory cannot be created, read or written. Nothing was changed."""
 
 
 class StoreFailed(StoreError):
-    """The disk failed or is full, so this node must stop.
+    """The disk failed or is full, so the node must stop.
 
-    A failed fsync cannot be repeated, because the data that it should have written may be gone.
+    A failed fsync cannot be retried, because the unwritten data may already have been discarded.
     """

@@ -1,16 +1,16 @@
-"""One turn's durable changes of a group, and the rules that they must follow.
+"""`GroupWrite`, a group's durable changes in one loop iteration, and its validation.
 
-    checkpoint                        chunks of index X, a few per write ... then `mark`: X is whole
-    compaction                        compact_to: the log begins later; records stay until dropped
-    sweep                             drop_entries, bodies, drop_bodies
-    snapshot from a leader            chunks and bodies, a few per write ... then `install`
+    checkpoint                a few `chunks` per write, then `mark` to complete it
+    compaction                `compact_to` moves the log's start; records stay until dropped
+    sweep                     `drop_entries`, `bodies`, `drop_bodies`
+    snapshot from a leader    a few `chunks` and `bodies` per write, then `install`
 
                  before    checkpoint            last
-      k..k.k.kk.k|############|####################|      k: a record that is kept
-                 begins here  a restart begins here
+      k..k.k.kk.k|############|####################|      k: a retained record
+                 log starts   recovery starts here
 
-A write is atomic for all of its groups. Within the write of one group the order is: install,
-entries, mark, compact_to, and the rest.
+A batch is atomic across all of its groups. Within a group, the fields are applied in this order:
+install, entries, mark, compact_to, then the rest.
 """
 
 from __future__ import annotations
@@ -23,54 +23,54 @@ import msgspec
 from raftlog.messages import Entry, HardState, Membership
 
 CHUNK_BYTES_MAX = 1 << 20
-"""Most bytes in one chunk of a checkpoint. Checkpoints are stored and sent in chunks."""
+"""Maximum size of a chunk, the unit in which checkpoints are stored and transferred."""
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """A checkpoint: the machine's state after the entry at `index`, in `chunks` pieces."""
+    """Metadata of a checkpoint of the state machine at `index`, stored in `chunks` chunks."""
 
     index: int
     term: int
-    membership: Membership  #: in force after that entry
+    membership: Membership  #: as of the entry at `index`
     chunks: int
 
 
 class GroupWrite(NamedTuple):
-    """The changes of one group that one turn makes durable. Omitted fields change nothing."""
+    """The changes to persist for one group. Omitted fields leave the store unchanged."""
 
     group: int
     hard_state: HardState | None = None
-    #: consecutive; they replace the log from the first one's index on
+    #: consecutive entries, which replace the log from the first entry's index onward
     entries: Sequence[Entry] = ()
-    #: the log begins after this index, which the checkpoint covers; its records stay
+    #: compact the log up to this index, which the checkpoint must cover; records are retained
     compact_to: int | None = None
-    #: indices, none after the log's beginning, whose records are deleted
+    #: indices of compacted entries whose records are deleted
     drop_entries: Sequence[int] = ()
-    #: (message id, body)
+    #: (message ID, body)
     bodies: Sequence[tuple[int, bytes]] = ()
-    #: message ids whose bodies are deleted
+    #: IDs of the messages whose bodies are deleted
     drop_bodies: Sequence[int] = ()
-    #: (checkpoint's index, number from 0, data of at most CHUNK_BYTES_MAX)
+    #: (checkpoint index, chunk number from 0, data of at most CHUNK_BYTES_MAX)
     chunks: Sequence[tuple[int, int, bytes]] = ()
-    #: this checkpoint is complete: a restart begins here, and chunks of lower indices are gone
+    #: marks a checkpoint as complete: recovery starts from it, and older chunks are discarded
     mark: Mark | None = None
-    #: a snapshot replaces log and checkpoint: the log is empty and begins here, all kept entries
-    #: are gone, bodies stay. The snapshot's chunks were written before, or are in this write.
-    #: With index 0 and no chunks, it only says who founded the group.
+    #: Installs a snapshot in place of the log and checkpoint. Retained entries are discarded, but
+    #: bodies are kept. The snapshot's chunks must be in this or an earlier write. A snapshot with
+    #: index 0 and no chunks only sets the initial membership.
     install: Mark | None = None
 
 
 class Extent(NamedTuple):
-    """Where a group's log begins and ends, for the rules of a write."""
+    """The bounds and hard state of a group's log, against which a write is validated."""
 
-    before: int  #: the log begins after this index
+    before: int  #: index of the last compacted entry
     last: int
     hard_state: HardState
-    checkpoint: int  #: index of the whole checkpoint, 0 without one
+    checkpoint: int  #: index of the complete checkpoint, or 0 if there is none
 
 
 def check_write(write: GroupWrite, extent: Extent) -> None:
-    """Assert all rules of a write that depend only on where the log begins and ends."""
+    """Assert that a write is valid for a log with the given bounds and hard state."""
     before, last, old, checkpoint = extent
     hard_state = write.hard_state or old
     assert hard_state.term >= old.term, (hard_state, old)

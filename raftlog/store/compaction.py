@@ -1,13 +1,13 @@
-"""Shrink the LMDB file of a stopped node to the size of its content.
+"""Offline compaction of a node's LMDB file.
 
-LMDB reuses the pages of deleted records, but never gives them back. So its file keeps the largest
-size that it ever needed.
+LMDB reuses the pages of deleted records but never returns them to the file system, so the file
+stays at its peak size.
 
-    data.mdb --copy of the pages in use--> compacted/data.mdb --verified, synced--> renamed
+    data.mdb --copy used pages--> compacted/data.mdb --verify, fsync--> rename
 
-Before the last step, only one thing changes: LMDB absorbs the journal, and an empty journal
-replaces it. The last step is one rename, so a crash leaves either the old file or the new one. The
-next attempt removes what a failed one left.
+The only change made before the final rename is that the journal is merged into LMDB and replaced
+with an empty one. The rename is atomic, so a crash leaves either the old or the new file. The next
+attempt cleans up after a failed one.
 """
 
 from __future__ import annotations
@@ -43,24 +43,29 @@ COPY_DIRECTORY = "compacted"
 
 
 class Sizes(NamedTuple):
-    """Sizes of the file in bytes."""
+    """File size in bytes before and after compaction."""
 
     before: int
     after: int
 
 
 def compact_directory(path: Path) -> Sizes:
-    """Replace a stopped node's file by one without free pages.
+    """Replace a stopped node's LMDB file with a copy that has no free pages.
 
-    Raise `StoreLocked` or `StoreUnusable` if this is not possible now, `StoreCorrupt` if a record
-    is damaged, and `StoreTooNew`. Raise `StoreFailed` if the disk has no room for the copy or
-    refuses it. In all these cases nothing is changed.
+    The data is unchanged if an exception is raised.
+
+    Raises:
+        StoreLocked: Another process is using the directory.
+        StoreUnusable: The path is not a usable data directory.
+        StoreCorrupt: A record is corrupt.
+        StoreTooNew: A newer version wrote the directory.
+        StoreFailed: The disk is too full for the copy, or a write failed.
     """
     lock = take_lock_of_stopped(path)
     copy = path / COPY_DIRECTORY
     try:
         report = _whole(path)
-        absorb_directory(path)  # the copy's transactions are numbered from 1 again
+        absorb_directory(path)  # transaction IDs restart at 1 in the copy
         before = (path / DATA_FILE).stat().st_size
         shutil.rmtree(copy, ignore_errors=True)
         copy.mkdir(DIRECTORY_MODE)
@@ -74,8 +79,8 @@ def compact_directory(path: Path) -> Sizes:
         after = (copy / DATA_FILE).stat().st_size
         _sync_file(copy / DATA_FILE)
         if (copy / JOURNAL_FILE).exists():
-            # The old file has everything from the old journal, and an empty journal fits the old
-            # file too.
+            # The old journal has been merged into the old file, so an empty journal is valid for
+            # either file.
             os.replace(copy / JOURNAL_FILE, path / JOURNAL_FILE)
             sync_directory(path)
         os.replace(copy / DATA_FILE, path / DATA_FILE)
@@ -90,8 +95,7 @@ def compact_directory(path: Path) -> Sizes:
 
 
 def _whole(path: Path) -> Report:
-    """Verify everything in a directory; return what it has. Raise `StoreCorrupt` if it is
-    damaged."""
+    """Verify a directory and return the report. Raise `StoreCorrupt` on any corruption."""
     report = verify_locked(path)
     if report.damages:
         raise StoreCorrupt(
@@ -104,7 +108,7 @@ def _copy(path: Path, copy: Path) -> None:
     with open_readonly(path) as env:
         records = Records(path)
         records.open_existing(env)
-        journal = path / JOURNAL_FILE  # the copy gets a new one
+        journal = path / JOURNAL_FILE  # the copy needs space for its own journal
         needed = used_bytes(env, records) + FULL_BELOW_BYTES
         needed += journal.stat().st_size if journal.exists() else 0
         if free_bytes(path) < needed:
@@ -115,8 +119,8 @@ def _copy(path: Path, copy: Path) -> None:
         env.copy(str(copy), compact=True)
     size = (copy / DATA_FILE).stat().st_size
     with open_environment(copy, size + OFFLINE_SPARE_BYTES) as env:
-        # The copy numbers its transactions from 1 again. Each of its two meta pages must name a
-        # page with its own number (meta.py). Each of these two transactions writes one of them.
+        # Transaction IDs restart at 1 in the copy, and each meta page must refer to a root page
+        # with its own ID (see meta.py). Two commits rewrite both meta pages.
         for _ in range(2):
             commit(env, lambda txn: None)
     check_meta_pages_of(copy / DATA_FILE)

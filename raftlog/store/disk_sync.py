@@ -1,11 +1,12 @@
-"""Syncs that return when the data is on the disk, as each system does it.
+"""Portable fsync functions that return only once the data is on stable storage.
 
-            Linux         a Mac                     Windows, where only backups are written
-data        fdatasync     fcntl F_FULLFSYNC         fsync
-files       fsync         fcntl F_FULLFSYNC         fsync
-names       fsync         fcntl F_FULLFSYNC         nothing: directories cannot be synced
+             Linux         macOS                     Windows (backups only)
+data         fdatasync     fcntl F_FULLFSYNC         fsync
+files        fsync         fcntl F_FULLFSYNC         fsync
+directories  fsync         fcntl F_FULLFSYNC         not supported
 
-On a Mac, `fsync` leaves the data in the disk's own memory, which a power failure empties.
+On macOS, plain `fsync` leaves data in the drive's volatile cache, where a power failure can lose
+it.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from pathlib import Path
 
 try:
     from fcntl import F_FULLFSYNC, fcntl  # type: ignore[attr-defined,unused-ignore]
-except ImportError:  # not a Mac
+except ImportError:  # not macOS
     F_FULLFSYNC = 0
 
 _NOT_SUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
-"""What file systems answer that have no F_FULLFSYNC, such as those of other machines."""
+"""Errors from file systems that do not support F_FULLFSYNC, such as network file systems."""
 
 
 def _sync_fully(file: int) -> None:
@@ -33,14 +34,14 @@ def _sync_fully(file: int) -> None:
 
 
 sync_file = _sync_fully if F_FULLFSYNC else os.fsync
-"""Write an open file to the disk. Raise `OSError`."""
+"""Flush an open file to stable storage. Raises `OSError` on failure."""
 
 sync_data = getattr(os, "fdatasync", sync_file)
-"""The same for a file whose size has not changed. (Hot path.)"""
+"""Like `sync_file`, for a file whose size has not changed. Used on the hot path."""
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable."""
+    """Fsync a directory to make its entries durable."""
     if not hasattr(os, "O_DIRECTORY"):  # Windows
         return
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

@@ -1,10 +1,10 @@
-"""A node's directory: its lock, its LMDB file, and how a transaction is committed.
+"""Locking a data directory, opening its LMDB environment and committing transactions.
 
-data.mdb       LMDB's file
-lock.mdb       LMDB's own table of readers, which has no value while no process runs
-node.lock      locked by the process that works in the directory
-journal        small turns that LMDB may not have yet: see journal.py
-commit.failed  the turn of a commit that the disk refused: see meta.py
+data.mdb       the LMDB data file
+lock.mdb       LMDB's reader table, which is meaningless once the process has exited
+node.lock      locked by the process that uses the directory
+journal        small writes that may not be in LMDB yet; see journal.py
+commit.failed  ID of a transaction whose commit failed; see meta.py
 """
 
 from __future__ import annotations
@@ -41,22 +41,24 @@ FILE_MODE = 0o600
 DATABASES_MAX = 8
 
 FULL_BELOW_BYTES = 1 << 20
-"""If there is less room than this, a failed write is explained by a full disk."""
+"""Free space below which a failed write is attributed to a full disk."""
 
 _ENGINE: Any = {"lib_version": 0} if hasattr(lmdb.Environment, "lib_version") else {}
-"""Use the data format of LMDB 0.9, whatever the environment variables say: meta.py knows its files.
+"""Options that force the LMDB 0.9 data format, regardless of environment variables.
 
-Older versions of the package support no other format.
+meta.py can parse only this format, and older versions of the `lmdb` package support no other.
 """
 
 OFFLINE_SPARE_BYTES = 64 << 20
-"""How much the file of a stopped node may grow while it is repaired or compacted."""
+"""Maximum growth of the data file during an offline repair or compaction."""
 
 
 def take_lock(path: Path, *, create: bool = True) -> int:
-    """Lock the directory. LMDB itself would admit many processes, and two nodes would destroy the
-    data."""
-    import fcntl  # late: Windows has none, and backups are read and written there too
+    """Lock a data directory exclusively and return the lock's file descriptor.
+
+    LMDB itself allows multiple processes, but two nodes sharing a directory would corrupt it.
+    """
+    import fcntl  # imported lazily because backups must also work on Windows
 
     flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
     lock = os.open(path / LOCK_FILE, flags, FILE_MODE)
@@ -74,8 +76,7 @@ def take_lock(path: Path, *, create: bool = True) -> int:
 
 
 def take_lock_of_stopped(path: Path) -> int:
-    """Lock a directory that a node has used before. Raise `StoreUnusable` for any other
-    directory."""
+    """Lock an existing data directory. Raise `StoreUnusable` if `path` is not one."""
     try:
         if not (path / DATA_FILE).is_file():
             raise StoreUnusable(f"{path} is not a node's data directory: it has no {DATA_FILE}")
@@ -85,9 +86,9 @@ def take_lock_of_stopped(path: Path) -> int:
 
 
 def check_meta_pages_of(file: Path) -> bool:
-    """Check both meta pages before LMDB chooses one of them and hides the other.
+    """Verify both meta pages before LMDB selects one and ignores the other.
 
-    Return whether a failed commit has left a page that must be overwritten.
+    Return True if a failed commit left a meta page that must be overwritten.
     """
     try:
         with file.open("rb") as opened:
@@ -96,7 +97,7 @@ def check_meta_pages_of(file: Path) -> bool:
                 lambda offset, count: os.pread(opened.fileno(), count, offset), failed
             )
     except FileNotFoundError:
-        return False  # a new directory
+        return False  # new directory
     except OSError as error:
         raise StoreFailed(f"cannot read {file}: {error}") from error
     except OtherFormat as error:
@@ -110,7 +111,7 @@ def check_meta_pages_of(file: Path) -> bool:
 
 
 def open_environment(path: Path, map_bytes: int) -> lmdb.Environment:
-    """Open LMDB with its default durability: never nosync, nometasync, map_async or writemap."""
+    """Open LMDB with full durability: without nosync, nometasync, map_async or writemap."""
     return _opened(
         path,
         lambda: lmdb.open(
@@ -129,8 +130,10 @@ def open_environment(path: Path, map_bytes: int) -> lmdb.Environment:
 
 
 def open_readonly(path: Path) -> lmdb.Environment:
-    """Open the files of a stopped node whose lock we hold. Nothing is written, not even LMDB's
-    lock."""
+    """Open a stopped node's LMDB environment without writing anything, even LMDB's lock file.
+
+    The caller must hold the directory lock.
+    """
     return _opened(
         path,
         lambda: lmdb.open(
@@ -157,7 +160,10 @@ def _opened(path: Path, opening: Callable[[], lmdb.Environment]) -> lmdb.Environ
 
 
 def commit(env: lmdb.Environment, fill: Callable[[lmdb.Transaction[bytes]], None]) -> int:
-    """Commit one write transaction, which records its own number (meta.py). Return this number."""
+    """Run `fill` in a write transaction, commit it and return the transaction ID.
+
+    The ID is also stored in the main database; see meta.py.
+    """
     with env.begin(write=True) as txn:
         turn = txn.id()
         fill(txn)
@@ -166,10 +172,10 @@ def commit(env: lmdb.Environment, fill: Callable[[lmdb.Transaction[bytes]], None
 
 
 def note_failed_commit(env: lmdb.Environment, path: Path) -> None:
-    """Record which commit has failed, if the disk still accepts that.
+    """Record the ID of a failed commit, on a best-effort basis.
 
-    If the disk does not, the next start may have to refuse the directory. The reason is that LMDB
-    changes a meta page that it could not write, and this change looks like damage.
+    Without this record the next startup may reject the directory, because a failed meta page write
+    leaves the page in a state that looks like corruption.
     """
     with suppress(OSError, lmdb.Error):
         turn = env.info()["last_txnid"] + 1
@@ -181,7 +187,7 @@ def note_failed_commit(env: lmdb.Environment, path: Path) -> None:
 
 
 def forget_failed_commit(path: Path) -> None:
-    """Delete the record of a failed commit, because a later commit has overwritten what it left."""
+    """Delete the failed-commit marker after a later commit has overwritten the meta page."""
     if (path / FAILED_FILE).exists():
         (path / FAILED_FILE).unlink()
         sync_directory(path)
@@ -197,14 +203,14 @@ def _failed_turn(file: Path) -> int:
 
 @contextmanager
 def reading(env: lmdb.Environment, path: Path) -> Iterator[lmdb.Transaction[bytes]]:
-    """Begin a read transaction, and replace LMDB's errors by ours."""
+    """Open a read transaction, translating LMDB errors into store errors."""
     with complaining(path), env.begin() as txn:
         yield txn
 
 
 @contextmanager
 def complaining(path: Path) -> Iterator[None]:
-    """Replace LMDB's errors while reading by `StoreCorrupt` or `StoreFailed`."""
+    """Translate LMDB read errors into `StoreCorrupt` or `StoreFailed`."""
     try:
         yield
     except (lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
@@ -214,14 +220,14 @@ def complaining(path: Path) -> Iterator[None]:
 
 
 def explained(env: lmdb.Environment, path: Path, error: Exception) -> str:
-    """Explain a failed write, and say what to do."""
+    """Return a message that gives the cause of a failed write and the remedy."""
     if isinstance(error, lmdb.MapFullError):
         size = env.info()["map_size"]
         return (
             f"the store in {path} is full ({size} bytes): raise store_bytes_max and start this "
             "node again. Acknowledged data is safe."
         )
-    # If only the first part of a write found room, LMDB reports an I/O error.
+    # LMDB reports a partial write to a full disk as a generic I/O error.
     if isinstance(error, lmdb.DiskError) or free_bytes(path) < FULL_BELOW_BYTES:
         return (
             f"the disk under {path} is full: free some space and start this node again. "
@@ -231,12 +237,12 @@ def explained(env: lmdb.Environment, path: Path, error: Exception) -> str:
 
 
 def room_in_map(env: lmdb.Environment) -> int:
-    """Return the size of the map after the last page that was ever used."""
+    """Return the bytes left in LMDB's memory map beyond the highest page ever used."""
     info = env.info()
     return int(info["map_size"] - (info["last_pgno"] + 1) * env.stat()["psize"])
 
 
 def free_bytes(path: Path) -> int:
-    """Return how much room is left on the disk under `path`."""
+    """Return the free space, in bytes, on the file system that contains `path`."""
     disk = os.statvfs(path)
     return disk.f_bavail * disk.f_frsize

@@ -1,11 +1,11 @@
-"""Delete records that nothing refers to any more: a few of them in each later write.
+"""Incremental deletion of unreferenced records, a small batch with each write.
 
-    log          of an edition that is not the group's own     a snapshot has replaced it
-    checkpoint   of an index below the complete checkpoint's   a newer one has replaced it
-    all three    of a group that was dropped
+    log          records of an old edition          replaced by a snapshot
+    checkpoint   chunks of an older checkpoint      replaced by a newer checkpoint
+    all three    records of a dropped group
 
-These records are never read again, whether they are deleted or not. After a restart the same rules
-find them again. So no transaction has to delete an unlimited number of records.
+These records are never read again, and the same rules find them after a restart, so no single
+transaction has to delete an unbounded number of them.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from raftlog.record import body_key, chunk_key, entry_key, group_key
 from raftlog.store.records import Records, Txn
 
 PORTION = 256
-"""Most records, or parts of records, that one write deletes: about 0.3 ms, 1 MiB."""
+"""Maximum number of records or parts deleted per write (about 0.3 ms, or 1 MiB)."""
 
 
 def collect(txn: Txn, records: Records, group: int, state: GroupState, portion: int) -> int:
-    """Delete some of a group's garbage; return how many records or parts, 0 if there is none."""
+    """Delete up to `portion` unreferenced records or parts of a group; return the count."""
     low = group_key(group)
     ranges: list[tuple[lmdb._Database | None, bytes | None]] = [
         (records.log, entry_key(group, state.edition, 0)),
@@ -37,7 +37,7 @@ def collect(txn: Txn, records: Records, group: int, state: GroupState, portion: 
 
 
 def _delete(txn: Txn, db: lmdb._Database, low: bytes, high: bytes | None, limit: int) -> int:
-    """Delete the keys in [low, high), or those that begin with `low`: `limit` of them at most."""
+    """Delete up to `limit` keys in [low, high), or with the prefix `low` if `high` is None."""
     count = 0
     with txn.cursor(db=db) as cursor:
         more = cursor.set_range(low)
@@ -51,7 +51,7 @@ def _delete(txn: Txn, db: lmdb._Database, low: bytes, high: bytes | None, limit:
 
 
 def has_garbage(txn: Txn, records: Records, group: int, state: GroupState) -> bool:
-    """Whether `collect` would find something. This changes nothing."""
+    """Return whether a group has unreferenced records for `collect` to delete."""
     low = group_key(group)
     for db, high in (
         (records.log, entry_key(group, state.edition, 0)),

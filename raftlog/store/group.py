@@ -1,4 +1,4 @@
-"""The data of one group in the store on disk, as its Raft core and the broker read it."""
+"""The on-disk storage of a single group, as read by the Raft core and the broker."""
 
 from __future__ import annotations
 
@@ -34,44 +34,44 @@ _encode = msgspec.msgpack.encode
 
 
 class Reader(Protocol):
-    """The parts of the store that one of its groups uses."""
+    """The subset of the store that `LmdbGroup` uses."""
 
     @property
     def records(self) -> Records:
-        """The databases."""
+        """The store's LMDB databases."""
 
     @property
     def tail(self) -> EntryCache:
-        """The entries written last."""
+        """Cache of recently written entries."""
 
     @property
     def reads(self) -> EntryCache:
-        """The entries read last."""
+        """Cache of recently read entries."""
 
     @property
     def journal(self) -> Journal:
-        """Has the entries that LMDB does not have yet, and no other data that is read here."""
+        """The journal, from which only the entries not yet merged into LMDB are read."""
 
     def begin_behind(self) -> AbstractContextManager[Txn]:
-        """Begin a read transaction on what LMDB has already."""
+        """Open an LMDB read transaction that excludes unmerged journal writes."""
 
 
 class Plan(NamedTuple):
-    """A checked and encoded `GroupWrite`. Only the records have to be put."""
+    """A validated and encoded `GroupWrite` that is ready to be stored."""
 
     group: LmdbGroup
     write: GroupWrite
     state: GroupState
     records: list[tuple[bytes, bytes]]
-    gone: range  #: indices in the old end of the log, whose records have to be deleted
+    gone: range  #: indices of truncated entries whose records must be deleted
 
     @property
     def only_appends(self) -> bool:
-        """Whether the plan only brings a hard state, and entries after the last one."""
+        """Whether the write contains only a hard state and entries appended at the end."""
         return not self.gone and not any(self.write[3:])
 
     def puts(self) -> list[Put]:
-        """Return everything that such a plan puts: the entries and the group's state."""
+        """Return the records of an append-only write: its entries and the group state."""
         puts = [Put(LOG, key, record) for key, record in self.records]
         key = group_key(self.group.number)
         puts.append(Put(STATE, key, seal(key, _encode(self.state))))
@@ -79,7 +79,7 @@ class Plan(NamedTuple):
 
 
 class LmdbGroup:
-    """One group: a `GroupStorage`. `LmdbStore` writes it with `plan`, `put` and `remember`."""
+    """The LMDB-backed `GroupStorage`. `LmdbStore` writes it via `plan`, `put` and `remember`."""
 
     __slots__ = (
         "_linked",
@@ -94,14 +94,14 @@ class LmdbGroup:
     )
 
     def __init__(self, store: Reader, number: int, state: GroupState, sizes: Sequence[int]) -> None:
-        """Use `LmdbStore.group` instead. sizes: data bytes of each entry after the beginning."""
+        """Internal; use `LmdbStore.group`. `sizes` is the data size of each log entry."""
         self.number = number
-        self.state = state  #: what is durable now
-        self.absorbed = state.last_index  #: entries after this one are only in the journal
-        self.log_bytes = sum(sizes)  #: total data of the entries after the log's beginning
-        self._sizes = array("I", sizes)  # of each of them
+        self.state = state  #: the current durable state
+        self.absorbed = state.last_index  #: later entries are only in the journal
+        self.log_bytes = sum(sizes)  #: total data size of the uncompacted entries
+        self._sizes = array("I", sizes)  # data size of each uncompacted entry
         self._store = store
-        self._linked = (0, 0)  # index and chain of the record read last: the next must follow it
+        self._linked = (0, 0)  # (index, chain) of the last record read, to verify the next
         self._tail = store.tail.of_group(number)
         self._read = store.reads.of_group(number)
 
@@ -239,7 +239,7 @@ class LmdbGroup:
                 count += 1
             return count
 
-    # --- reading from the disk -----------------------------------------------------------
+    # --- disk reads ----------------------------------------------------------------------
 
     def _from_journal(self, index: int) -> OpenRecord:
         key = entry_key(self.number, self.state.edition, index)
@@ -247,10 +247,10 @@ class LmdbGroup:
         return self._store.records.opened(key, self.number, index, record)
 
     def _from_disk(self, indices: range, bytes_max: int) -> list[OpenRecord]:
-        """Return the log's records of `indices`, until `bytes_max` is exceeded.
+        """Read the log records at `indices`, stopping once `bytes_max` is exceeded.
 
-        A record that is read after the one before it must follow that record. So everything that a
-        restart replays is proved to be one history.
+        Consecutively read records must be linked by their chain checksums, which verifies that all
+        entries replayed at startup belong to the same log.
         """
         found: list[OpenRecord] = []
         size = 0
@@ -280,8 +280,7 @@ class LmdbGroup:
         self._linked = (index, record.chain)
 
     def _is_kept(self, index: int) -> bool:
-        """Whether `index` lies before the log's beginning. Raise `Unavailable` if it is after the
-        end."""
+        """Return whether `index` is compacted. Raise `Unavailable` if it is beyond the log."""
         if index > self.state.last_index:
             raise Unavailable(
                 f"there is no entry {index}; the log ends at entry {self.state.last_index}"
@@ -311,7 +310,7 @@ class LmdbGroup:
     # --- for the store -------------------------------------------------------------------
 
     def plan(self, write: GroupWrite) -> Plan:
-        """Check and encode a write. A fault in it is a bug of the caller."""
+        """Validate and encode a write. An invalid write is a bug and fails an assertion."""
         old = self.state
         check_write(write, old.extent)
         state = msgspec.structs.replace(old, hard_state=write.hard_state or old.hard_state)
@@ -339,8 +338,11 @@ class LmdbGroup:
     def _append(
         self, state: GroupState, entries: Sequence[Entry]
     ) -> tuple[GroupState, list[tuple[bytes, bytes]], dict[int, tuple[int, int]], range]:
-        """Return the state after `entries`, their records, their terms and chains, and what they
-        replace."""
+        """Encode appended entries.
+
+        Return the new state, the records, the (term, chain) of each entry by index, and the range
+        of truncated indices.
+        """
         records: list[tuple[bytes, bytes]] = []
         chains: dict[int, tuple[int, int]] = {}
         if not entries:
@@ -375,7 +377,7 @@ class LmdbGroup:
             assert mark.term == (self.term(mark.index) if term is None else term), mark
 
     def put(self, txn: Txn, plan: Plan) -> None:
-        """Put the records of a plan for this group."""
+        """Write the records of `plan` in the transaction `txn`."""
         number, write, state = self.number, plan.write, plan.state
         store = self._store.records
         for index in plan.gone:
@@ -395,12 +397,12 @@ class LmdbGroup:
         store.put_state(txn, number, _encode(state))
 
     def remember(self, plan: Plan) -> None:
-        """Update the data in memory, because the plan is durable."""
+        """Update the in-memory state and caches after `plan` has become durable."""
         old, write, entries = self.state, plan.write, plan.write.entries
         tail, reads, number = self._store.tail, self._store.reads, self.number
         self.state = plan.state
         if write.install is not None or plan.gone:
-            self._linked = (0, 0)  # records read before may belong to another history
+            self._linked = (0, 0)  # previously read records may have been overwritten
         before = old.before_index
         if write.install is not None:
             tail.forget_from(number, 0, old.last_index)
@@ -428,7 +430,7 @@ class LmdbGroup:
 
 
 def installed(state: GroupState, mark: Mark) -> GroupState:
-    """Return the state of a log that begins after a snapshot. The log gets a new edition."""
+    """Return the group state after installing a snapshot, with a new log edition."""
     return msgspec.structs.replace(
         state,
         before_index=mark.index,

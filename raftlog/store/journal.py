@@ -1,16 +1,15 @@
-"""The journal beside LMDB. Small turns become durable here first, with one short write and one
-sync.
+"""A write-ahead journal that makes a small batch durable with one write and one fsync.
 
-    append  append  append ...  absorb: all of it in ONE transaction of LMDB's, synced
-    |--1--|---2---|--3--|                 then the journal begins again at its first page
-    ^ after LMDB's transaction `base`
+    append  append  append ...  absorb: merge all batches in ONE synced LMDB transaction,
+    |--1--|---2---|--3--|               then restart the journal at its first page
+    ^ after LMDB transaction `base`
 
-Turns that LMDB does not have yet are also in memory until they are absorbed. They take at most as
-much memory as the journal's file has bytes.
+Batches also stay in memory until they are merged. Their total size is bounded by the size of the
+journal file.
 
-At any moment, LMDB alone has the whole store as it was after some turn. The journal has the turns
-after that one. So nothing may be written to LMDB without absorbing the journal. Such a transaction
-would make it look as if LMDB had everything in the journal.
+LMDB always contains a consistent state of the store as of some batch, and the journal contains the
+later batches. Every LMDB transaction must therefore merge the journal, because a new transaction ID
+marks the journal's contents as already merged.
 """
 
 from __future__ import annotations
@@ -41,33 +40,31 @@ from raftlog.store_errors import BRING_BACK, StoreCorrupt, StoreFailed, StoreToo
 JOURNAL_FILE = "journal"
 NEW_FILE = "journal.new"
 JOURNAL_BYTES = 1 << 20
-"""The default size of the journal's file."""
+"""Default size of the journal file."""
 
 TURNS_MIN = 32
-"""A turn that needs more than this part of the file is written to LMDB directly.
+"""A batch larger than 1/`TURNS_MIN` of the journal file is written directly to LMDB.
 
-LMDB has to write the turn in any case. Writing twice takes half the time for turns up to 32 KiB,
-and the same time at 60 KiB.
+Every batch is written to LMDB eventually. Journaling it first takes half the time for batches up to
+32 KiB, and breaks even at 60 KiB.
 """
 
 ABSORBED_TIMES = 4
-"""How much LMDB's file may grow by absorbing the journal, as a multiple of the journal's size.
+"""Worst-case growth of the LMDB file from merging the journal, as a multiple of its size.
 
-A record may need a page of its own, and LMDB also writes all pages between the root and this page
-anew.
+Each record may need its own page, and LMDB also copies every page on the path from the root.
 """
 
 
 class Journal:
-    """The open journal of one directory."""
+    """The open journal of a data directory."""
 
     __slots__ = ("_at", "_base", "_fd", "_log", "_number", "_seed", "_states", "size", "written")
 
     def __init__(self, fd: int, size: int, disk_id: bytes, base: int) -> None:
-        """Use `open_journal` or `make_journal` instead. Everything in the file must be absorbed
-        already."""
+        """Internal; use `open_journal` or `make_journal`. The file must be fully merged."""
         self.size = size
-        self.written = 0  #: bytes since the journal was opened
+        self.written = 0  #: bytes written since the journal was opened
         self._fd = fd
         self._seed = seed_of(disk_id)
         self._log: dict[bytes, bytes] = {}
@@ -76,40 +73,42 @@ class Journal:
 
     @property
     def ahead(self) -> bool:
-        """Whether the journal has anything that LMDB does not have."""
+        """Whether the journal contains batches that have not been merged into LMDB."""
         return self._number > 0
 
     @property
     def groups_ahead(self) -> list[int]:
-        """The groups of which the journal has something that LMDB does not have."""
+        """The groups that have unmerged writes in the journal."""
         return [int.from_bytes(key, "big") for key in self._states]
 
     def has_room(self, puts: Sequence[Put]) -> bool:
-        """Whether a turn with these puts is small enough for the journal, and has room there
-        now."""
+        """Return whether a batch is small enough to journal and fits in the remaining space."""
         size = bytes_of(puts)
         most = max(self.size // TURNS_MIN, PAGE_BYTES)
         return size <= most and self._at + size <= self.size
 
     def append(self, puts: Sequence[Put]) -> None:
-        """Make a turn durable, by the next three steps."""
+        """Encode a batch, write it durably and record it in memory."""
         turn = self.encoded(puts)
         self.sync(turn)
         self.appended(turn, puts)
 
     def encoded(self, puts: Sequence[Put]) -> bytes:
-        """Return the next turn, for `sync` and then for `appended`."""
+        """Encode the next batch, to be passed to `sync` and then to `appended`."""
         return encode_turn(self._seed, self._base, self._number + 1, puts)
 
     def sync(self, turn: bytes) -> None:
-        """Make a turn durable, in any thread. After an `OSError` it is not known whether it is."""
+        """Write and fsync an encoded batch. May be called from any thread.
+
+        After an `OSError`, the batch may or may not be durable.
+        """
         written = os.pwrite(self._fd, turn, self._at)
-        if written != len(turn):  # the file has its full size, so a full disk is not the reason
+        if written != len(turn):  # the file is preallocated, so the disk is not full
             raise OSError(f"only {written} of {len(turn)} bytes were written to the journal")
         sync_data(self._fd)
 
     def appended(self, turn: bytes, puts: Sequence[Put]) -> None:
-        """Note that a turn with these puts is durable."""
+        """Record a durable batch in memory and advance the write position."""
         self._number += 1
         self._at += len(turn)
         self.written += len(turn)
@@ -120,38 +119,38 @@ class Journal:
                 self._states[key] = record
 
     def entry_record(self, key: bytes) -> bytes:
-        """Return the record of an entry that LMDB does not have."""
+        """Return the record of an entry that has not been merged into LMDB."""
         return self._log[key]
 
     def put(self, txn: Txn, records: Records) -> None:
-        """Put into LMDB what it does not have. The journal keeps it until `begin_again`."""
+        """Write all unmerged records to `txn`. They stay in the journal until `begin_again`."""
         if self._log:
             put_records(txn, records.log, list(self._log.items()))
         for key, record in self._states.items():
             txn.put(key, record, db=records.state)
 
     def begin_again(self, base: int) -> None:
-        """Start from the first page again, because LMDB has everything since its transaction
-        `base`."""
+        """Reset the journal after LMDB transaction `base` has merged all of its contents."""
         self._base, self._number, self._at = base, 0, PAGE_BYTES
         self._log.clear()
         self._states.clear()
 
     def close(self) -> None:
-        """Close the file. This absorbs nothing."""
+        """Close the journal file without merging it."""
         os.close(self._fd)
 
 
 def put_all(txn: Txn, records: Records, puts: Iterable[Put]) -> None:
-    """Put into LMDB what was read from a journal."""
+    """Write records recovered from a journal file to an LMDB transaction."""
     for database, key, record in puts:
         put_record(txn, records.log if database == LOG else records.state, key, record)
 
 
 def make_journal(path: Path, disk_id: bytes, size: int, base: int) -> Journal:
-    """Create an empty journal in the directory, durably. It may replace one that is not needed.
+    """Durably create an empty journal, replacing any existing, fully merged one.
 
-    Its pages are written, not only reserved, so that a later sync writes only the data.
+    The file is filled with zeros rather than only allocated, so that later fsyncs have no metadata
+    to write.
     """
     size = whole_pages(size)
     new = path / NEW_FILE
@@ -170,9 +169,9 @@ def make_journal(path: Path, disk_id: bytes, size: int, base: int) -> Journal:
 
 
 def read_journal(path: Path, disk_id: bytes, base: int) -> list[Put]:
-    """Return what a directory's journal has after LMDB's transaction `base`.
+    """Return the journaled records that were written after LMDB transaction `base`.
 
-    Raise `StoreCorrupt`, `StoreTooNew`, or `StoreFailed` if the journal cannot be read.
+    Raise `StoreCorrupt`, `StoreTooNew` or `StoreFailed` if the journal cannot be read.
     """
     file = path / JOURNAL_FILE
     try:
@@ -196,7 +195,7 @@ def read_journal(path: Path, disk_id: bytes, base: int) -> list[Put]:
 
 
 def open_journal(path: Path, disk_id: bytes, base: int) -> Journal:
-    """Open the journal of a directory, after `read_journal`. Raise `StoreFailed`."""
+    """Open the journal for writing, after `read_journal`. Raise `StoreFailed` on error."""
     file = path / JOURNAL_FILE
     try:
         fd = os.open(file, os.O_RDWR | os.O_CLOEXEC)

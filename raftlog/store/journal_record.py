@@ -1,21 +1,20 @@
-"""The encoding of a node's journal, in which turns are durable before LMDB has them.
+"""The file format of the write-ahead journal.
 
-    page 0      the sealed record "journal": format u8 | bytes of the file u64 | disk's id
-    page 1 ...  turn 1 after LMDB's transaction `base`, up to the end of a page
-    ...         turn 2 after it
-    ...         what is left of the turns after an earlier `base`, or zeros
+    page 0      sealed record "journal": format u8 | file size u64 | disk ID
+    page 1 ...  batch 1 after LMDB transaction `base`, padded to a page boundary
+    ...         batch 2
+    ...         leftover batches from an earlier `base`, or zeros
 
-    a turn      magic u32 | sum u32 | base u64 | number u32 | bytes u32 | put ... | zeros
-    a put       database u8 | bytes of the key u8 | bytes of the record u32 | key | record
+    batch       magic u32 | sum u32 | base u64 | number u32 | size u32 | put ... | zeros
+    put         database u8 | key size u8 | record size u32 | key | record
 
-All numbers are big-endian. `sum` is the CRC-32 of what follows it, without the zeros, and starts
-with that of the disk's id. So data from a client cannot look like a turn. Each turn begins on a new
-page, so that writing a turn never touches another one that is durable.
+All integers are big-endian. `sum` is the CRC-32 of the rest of the batch, excluding padding. It is
+seeded with the disk ID so that client data cannot pass as a batch. Each batch starts on a new page,
+so writing one never touches a batch that is already durable.
 
-Only the turns after LMDB's present transaction count, in the order of their numbers. The journal
-ends at the first turn that is missing or incomplete, because this turn was being written when the
-node stopped. But if a later turn is complete, the journal is damaged, because turns are written one
-after the other.
+Recovery replays, in order, only the batches whose `base` is LMDB's current transaction. The first
+missing or incomplete batch ends the journal, because it is a torn write from when the node stopped.
+Batches are written sequentially, so a complete batch after that point indicates corruption.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ JOURNAL_FORMAT = 1
 HEAD_KEY = b"journal"
 
 STATE, LOG = 1, 2
-"""The databases that a put may name."""
+"""Identifiers of the databases that a `Put` can target."""
 
 _HEAD = Struct(">BQ16s")
 _MAGIC = 0x7A4A524E
@@ -44,15 +43,15 @@ PUT_BYTES = _PUT.size
 
 
 class JournalDamaged(ValueError):
-    """The journal is not what was written. The text says what is wrong."""
+    """The journal is corrupt. The message gives the details."""
 
 
 class JournalTooNew(ValueError):
-    """A later version has written the journal."""
+    """The journal was written by a newer version."""
 
 
 class Put(NamedTuple):
-    """A record for a database. It replaces a record with the same key."""
+    """A record to write to a database, replacing any record with the same key."""
 
     database: int
     key: bytes
@@ -60,21 +59,21 @@ class Put(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """One turn in the journal, with everything that it puts."""
+    """A batch of records decoded from the journal."""
 
-    base: int  #: LMDB's transaction after which the turn comes
-    number: int  #: counts the turns after that transaction, from 1
+    base: int  #: ID of the LMDB transaction that the batch follows
+    number: int  #: sequence number after that transaction, starting at 1
     puts: list[Put]
-    end: int  #: where the next turn begins
+    end: int  #: file offset of the next batch
 
 
 def encode_head(disk_id: bytes, size: int) -> bytes:
-    """Return the first page of a journal with this size."""
+    """Return the header page for a journal of `size` bytes."""
     return seal(HEAD_KEY, _HEAD.pack(JOURNAL_FORMAT, size, disk_id)).ljust(PAGE_BYTES, b"\0")
 
 
 def check_head(data: bytes, disk_id: bytes) -> None:
-    """Raise `JournalDamaged` or `JournalTooNew` if this is not the journal of that disk."""
+    """Verify the journal's header and disk ID, or raise `JournalDamaged` or `JournalTooNew`."""
     end = len(seal(HEAD_KEY, b"")) + _HEAD.size
     try:
         format, size, owner = _HEAD.unpack(unseal(HEAD_KEY, data[:end]))
@@ -91,18 +90,18 @@ def check_head(data: bytes, disk_id: bytes) -> None:
 
 
 def bytes_of(puts: Sequence[Put]) -> int:
-    """Return how much room a turn with these puts takes."""
+    """Return the encoded size of a batch, including padding."""
     size = TURN_BYTES + sum([PUT_BYTES + len(key) + len(record) for _, key, record in puts])
     return whole_pages(size)
 
 
 def whole_pages(size: int) -> int:
-    """Return the size of the pages that hold this many bytes, at least one page."""
+    """Round `size` up to a whole number of pages, at least one, and return it in bytes."""
     return max(1, -(-size // PAGE_BYTES)) * PAGE_BYTES
 
 
 def encode_turn(seed: int, base: int, number: int, puts: Sequence[Put]) -> bytes:
-    """Return a turn as whole pages. seed: from `seed_of`."""
+    """Encode a batch, padded to whole pages. `seed` comes from `seed_of`."""
     parts = [b""]
     for database, key, record in puts:
         parts += (_PUT.pack(database, len(key), len(record)), key, record)
@@ -113,12 +112,12 @@ def encode_turn(seed: int, base: int, number: int, puts: Sequence[Put]) -> bytes
 
 
 def seed_of(disk_id: bytes) -> int:
-    """Return the value with which the checksums of a disk's turns start."""
+    """Return the initial checksum value for the batches in a disk's journal."""
     return crc32(disk_id)
 
 
 def turns_behind(data: bytes, seed: int, base: int) -> list[Turn]:
-    """Return the turns after LMDB's transaction `base`, in order. Raise `JournalDamaged`."""
+    """Decode the batches that follow LMDB transaction `base`, or raise `JournalDamaged`."""
     turns: list[Turn] = []
     at = PAGE_BYTES
     while (turn := _turn_at(data, at, seed)) is not None:
@@ -141,7 +140,7 @@ def turns_behind(data: bytes, seed: int, base: int) -> list[Turn]:
 
 
 def _turn_at(data: bytes, at: int, seed: int) -> Turn | None:
-    """Return the complete turn that begins here; None if there is none."""
+    """Decode the batch at offset `at`, or return None if it is missing or incomplete."""
     if at + TURN_BYTES > len(data):
         return None
     magic, expected = _FIRST.unpack_from(data, at)

@@ -1,23 +1,22 @@
-"""Check that the newest of an LMDB file's two meta pages is still what was written.
+"""Corruption check for the two meta pages of an LMDB file.
 
     page 0, page 1    @16 magic u32 | version u32 | ... | @40 page size u32 | ...
-                      @128 root of the main database u64 | ... | @144 turn u64
-    the page at root  ... "turn" | the sealed record of the same turn | ...
+                      @128 root of the main database u64 | ... | @144 transaction ID u64
+    root page         ... "turn" | sealed record of the same transaction ID | ...
 
-Each commit overwrites the older of the two meta pages with the number of its transaction, which we
-call its turn. The turn is even on page 0 and odd on page 1, and LMDB uses the page with the higher
-one. So one damaged bit could make LMDB silently return to the transaction before. Acknowledged
-entries and votes would be lost.
+Each commit overwrites the older meta page. The transaction ID is even on page 0 and odd on page 1,
+and LMDB uses the page with the higher ID. A single flipped bit could therefore make LMDB silently
+roll back one transaction and lose acknowledged entries and votes.
 
-This check prevents that. Each of our transactions also writes its turn into the main database,
-which has only one page. The meta page names this page, and LMDB does not reuse pages of its last
-two transactions. So each meta page can be compared with the page that it names.
+To detect this, every transaction also stores its ID in the main database, which fits in a single
+page. The meta page points to that page, and LMDB does not reuse the pages of its last two
+transactions, so each meta page can be checked against its root page.
 
-In one case LMDB itself makes such a difference. If it cannot write a meta page, it restores the
-page's old turn, but not its old root, and the commit fails. This looks like a damaged turn. So it
-is accepted only for a transaction whose commit has failed according to the store's own record.
+LMDB itself creates a mismatch in one case: when writing a meta page fails, it restores the page's
+old transaction ID but not its old root. Since that looks like corruption, it is accepted only if
+the store recorded that the commit failed.
 
-Numbers are in the machine's own byte order, as LMDB writes them.
+LMDB writes integers in native byte order.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from struct import Struct, calcsize
 from raftlog.record import seal, turn_bytes
 
 TURN_KEY = b"turn"
-"""The key of the record in the main database that each transaction writes."""
+"""Key in the main database under which each transaction stores its ID."""
 
 MAGIC = 0xBEEFC0DE
 DATA_FORMAT = 1
-"""The data format of LMDB 0.9, the only one that this module knows."""
+"""Data format version of LMDB 0.9, the only one that this module supports."""
 
 META_BYTES = 152
 
@@ -45,28 +44,34 @@ _NO_ROOT = (1 << 64) - 1
 
 
 class OtherFormat(ValueError):
-    """The file belongs to LMDB, but has another data format. The text says which one."""
+    """An LMDB file has an unsupported data format. The message names the format."""
 
 
 class MetaDamaged(ValueError):
-    """The meta pages contradict each other, or the pages that they name. The text says how."""
+    """The meta pages are inconsistent with each other or with their root pages."""
 
 
 def sealed_turn(turn: int) -> bytes:
-    """Return the record that the transaction with this number writes under `TURN_KEY`."""
+    """Return the record that transaction `turn` stores under `TURN_KEY`."""
     return seal(TURN_KEY, turn_bytes(turn))
 
 
 def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) -> bool:
-    """Raise `MetaDamaged` if a file's two meta pages are not what was written.
+    """Verify the two meta pages of an LMDB file.
 
-    Raise `OtherFormat` for the meta pages of another version of LMDB.
+    A file that is not an LMDB file passes this check; LMDB rejects it later.
 
-    Return whether the failed commit of `failed_turn` has changed the older page. LMDB will not use
-    this page, and the next commit must overwrite it.
+    Args:
+        read: Function that takes (offset, count) and returns that part of the file.
+        failed_turn: ID of a transaction whose commit is known to have failed, or 0.
 
-    read: (offset, count) -> that many bytes of the file, fewer at its end. If the file is no LMDB
-    file at all, this function accepts it, and LMDB refuses it later.
+    Returns:
+        True if the failed commit modified the older page. LMDB ignores that page, and the
+        next commit must overwrite it.
+
+    Raises:
+        MetaDamaged: The meta pages are corrupt.
+        OtherFormat: The file was written by an incompatible version of LMDB.
     """
     first = read(0, META_BYTES)
     if _format_of(first) not in (0, DATA_FORMAT):
@@ -105,8 +110,7 @@ def _is_known(meta: bytes) -> bool:
 
 
 def _format_of(beginning: bytes) -> int:
-    """Return the data format of an LMDB file; 0 for other files. Its place depends on the
-    format."""
+    """Return an LMDB file's format version (whose offset varies), or 0 for other files."""
     for at in range(0, min(len(beginning), _FORMAT_WITHIN) - _MAGIC_VERSION.size + 1, 4):
         magic, version = _MAGIC_VERSION.unpack_from(beginning, at)
         if magic == MAGIC:
@@ -121,5 +125,5 @@ def _turn_of(meta: bytes) -> int:
 
 def _page(read: Callable[[int, int], bytes], number: int, page_bytes: int) -> bytes:
     offset = number * page_bytes
-    # A damaged number may be far beyond the largest possible file offset.
+    # A corrupt page number can exceed the largest valid file offset.
     return read(offset, page_bytes) if offset < 1 << 62 else b""

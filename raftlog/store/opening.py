@@ -1,4 +1,4 @@
-"""Verify a group when its store opens, and load the data that is then kept in memory."""
+"""Startup verification and loading of the groups in a store."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from raftlog.store.records import Records, Txn
 from raftlog.store_errors import CorruptRecord, Place, StoreOfOtherCluster, StoreOfOtherNode
 
 TAIL_ENTRIES = 64
-"""Number of last entries of each group that are verified, one by one, when the store opens."""
+"""Number of entries at the end of each log that are fully verified at startup."""
 TAIL_BYTES = 8 << 20
-"""... but at most this much data of each group."""
+"""Maximum bytes of each log that are fully verified at startup."""
 
 
 def load_group(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> tuple[list[int], list[Entry]]:
-    """Return the data size of each entry of the log, and the log's last entries, oldest first.
+    """Verify a group and return the data size of each log entry, and the log's tail.
 
-    Raise `CorruptRecord` if the state contradicts itself, or if a chunk of the checkpoint or an
-    entry is missing. Raise it also if there is an entry too many, or if one of the last entries is
-    not what was written.
+    The tail is ordered oldest first. Raise `CorruptRecord` if the state is inconsistent, a
+    checkpoint chunk or entry is missing, an entry exists beyond the end of the log, or an entry in
+    the tail is corrupt.
     """
     check_bounds(records, group, state)
     missing = missing_chunk(txn, records, group, state)
@@ -33,7 +33,7 @@ def load_group(
 
 
 def check_owner(path: Path, owner: Identity, identity: Identity) -> None:
-    """Raise `StoreOfOtherCluster` or `StoreOfOtherNode` if the directory is not this node's."""
+    """Raise `StoreOfOtherCluster` or `StoreOfOtherNode` if `owner` is not this node."""
     if owner.cluster != identity.cluster:
         raise StoreOfOtherCluster(
             f"{path} belongs to cluster {owner.cluster!r}, but this node belongs to "
@@ -47,7 +47,7 @@ def check_owner(path: Path, owner: Identity, identity: Identity) -> None:
 
 
 def check_bounds(records: Records, group: int, state: GroupState) -> None:
-    """Check that the checkpoint is neither before the log's beginning nor after its end."""
+    """Raise `CorruptRecord` if the checkpoint lies outside the bounds of the log."""
     before, mark, last = state.before_index, state.checkpoint_index, state.last_index
     if not (before <= mark <= last or before == mark == 0):
         raise CorruptRecord(
@@ -60,8 +60,7 @@ def check_bounds(records: Records, group: int, state: GroupState) -> None:
 def missing_chunk(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> CorruptRecord | None:
-    """Return the error for the first missing chunk of the complete checkpoint; None if all are
-    there."""
+    """Return an error for the first missing chunk of the complete checkpoint, or None."""
     expected = 0
     for number in records.chunk_numbers(txn, group, state.checkpoint_index):
         if number != expected or expected == state.checkpoint_chunks:
@@ -74,7 +73,7 @@ def missing_chunk(
 
 
 def _verified_tail(txn: Txn, records: Records, group: int, state: GroupState) -> list[Entry]:
-    """Return the group's last entries. Each is proved to follow the one before."""
+    """Return the last entries of a group's log after verifying their checksum chain."""
     entries: list[Entry] = []
     chain, index, size = state.last_chain, state.last_index, 0
     while index > state.before_index and len(entries) < TAIL_ENTRIES and size <= TAIL_BYTES:

@@ -1,4 +1,4 @@
-"""Find out who owns a directory before it is opened. A node needs this to open it correctly."""
+"""Read-only inspection of a data directory, which a node needs before it opens the store."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from raftlog.store.records import VALUE_PREFIX, Records
 
 
 def peek(path: Path, name: str) -> tuple[Identity, bytes | None] | None:
-    """Return the directory's owner, and the small value with this name from `write_meta`.
+    """Return a directory's owner and the value that `write_meta` stored under `name`.
 
-    Return None for a new directory, and for one with a fault that `LmdbStore.open` will report.
-    Nothing is written, and another process may work in the directory.
+    Return None if the directory is new or has a problem that `LmdbStore.open` will report. Nothing
+    is written, so another process may be using the directory.
     """
     if not (path / DATA_FILE).is_file():
         return None
@@ -33,7 +33,7 @@ def peek(path: Path, name: str) -> tuple[Identity, bytes | None] | None:
         if records.meta is None:
             return None
         with env.begin() as txn:
-            records.format(txn)  # a later format may mean anything
+            records.format(txn)  # a newer format cannot be interpreted safely
             return records.identity(txn), records.meta_value(txn, VALUE_PREFIX + name.encode())
     except (RaftError, lmdb.Error, msgspec.DecodeError):
         return None
@@ -42,9 +42,10 @@ def peek(path: Path, name: str) -> tuple[Identity, bytes | None] | None:
 
 
 def refuse_foreign(path: Path, owner: Identity | None, identity: Identity) -> None:
-    """Raise the `StoreError` with which `LmdbStore.open` would refuse the directory.
+    """Raise a `StoreError` if the directory is locked or belongs to another node.
 
-    owner: what `peek` found there. Nothing is written.
+    The error is the one that `LmdbStore.open` would raise. `owner` is the identity returned by
+    `peek`. Nothing is written.
     """
     if (path / LOCK_FILE).exists():
         os.close(take_lock(path, create=False))

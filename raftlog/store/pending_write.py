@@ -1,11 +1,11 @@
-"""A write in steps, so that another thread can wait for the disk.
+"""A write split into phases, so that a background thread can wait for the disk.
 
-    the store's thread    start ............. reads the store as it was before .......... end
-    any one thread              sync: fills LMDB's transaction | waits for the disk
-                                                               ^ `filled`
+    store thread          start ............. reads see the previous state ............. end
+    any one thread              sync: fills the LMDB transaction | waits for the disk
+                                                                 ^ `filled`
 
-Until `filled` is called, the store's thread must not use the store. It starts no other write before
-`end`.
+The store thread must not use the store until `filled` is called, and must not start another write
+before `end`.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ def _nothing() -> None: ...
 
 
 class PendingWrite(NamedTuple):
-    """A write that is checked and encoded, and not yet on the disk."""
+    """A write that has been validated and encoded but is not yet durable."""
 
     sync: Callable[[Callable[[], None]], None]
-    """Make it durable, or raise `StoreFailed`. The argument is `filled`."""
+    """Make the write durable, or raise `StoreFailed`. Takes the `filled` callback."""
     end: Callable[[], None]
-    """Let the store show it. Call this only if `sync` has returned."""
+    """Make the write visible in the store. Call this only after `sync` has succeeded."""
     fills: bool
-    """Whether `sync` uses the store at first. If not, it does not call `filled`."""
+    """Whether `sync` starts by using the store. If False, it never calls `filled`."""
 
     def run(self) -> None:
-        """Do all steps in this thread."""
+        """Perform the whole write in the calling thread."""
         self.sync(_nothing)
         self.end()

@@ -1,9 +1,9 @@
-"""Access rights of a node's directory. Only the node's own user may read the messages in it.
+"""File permissions of the data directory, which keep messages private to the node's user.
 
-    others have rights to the directory   not on purpose: only the owner keeps his rights
-    the group has, and others have none   an operator's decision, for example for backups: it stays
+    other users have access         assumed accidental: restricted to the owner
+    only the group has access       assumed deliberate, for example for backups: left as is
 
-Files have the same rights as the directory.
+The files follow the permissions of the directory.
 """
 
 from __future__ import annotations
@@ -24,16 +24,15 @@ _OTHERS: Final = ("journal.new", "compacted", "lost+found", "audit.log", "audit.
 
 
 def close_to_others(path: Path) -> None:
-    """Remove the rights of other users to a node's directory and to its files.
+    """Revoke other users' access to a data directory and its files.
 
-    Files of another user stay as they are. So does a directory that has more than a node's files,
-    for example a home directory or /tmp.
+    Files owned by another user are left unchanged. So is a directory that also contains unrelated
+    files, such as a home directory or /tmp.
     """
     with suppress(OSError):
         mode = S_IMODE(path.stat().st_mode)
         if mode & S_IRWXO and not mode & S_ISVTX and _is_of_node_alone(path):
-            # With this bit new files belong to the group, so somebody wanted the group to have
-            # access.
+            # The setgid bit indicates that group access is intentional.
             mode &= ~(S_IRWXO if mode & S_ISGID else S_IRWXO | S_IRWXG)
             path.chmod(mode)
         wanted = FILE_MODE if mode & S_IRWXO else FILE_MODE | mode & READ_WRITE_GROUP
@@ -44,8 +43,8 @@ def close_to_others(path: Path) -> None:
 
 
 def _is_of_node_alone(path: Path) -> bool:
-    """Whether the directory has only a node's files.
+    """Return whether the directory contains only a node's files.
 
-    Hidden files do not count, because the directory may be the home of the node's own user.
+    Hidden files are ignored, because the directory may be the home directory of the node's user.
     """
     return all(name in _FILES or name in _OTHERS or name[0] == "." for name in os.listdir(path))

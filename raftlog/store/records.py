@@ -1,12 +1,12 @@
-"""The databases of a store, and functions that read and write their records part by part.
+"""The store's LMDB databases, and functions to read and write multipart records.
 
     meta         "format", "identity", "disk", "x/" + name      sealed
     state        group                                          sealed GroupState
     log          group | edition | index                        entries
     messages     group | incarnation | message id               sealed bodies
-    checkpoint   group | checkpoint's index | number            sealed chunks
+    checkpoint   group | checkpoint index | number              sealed chunks
 
-Everything that is read is verified. If it is not what was written, `CorruptRecord` is raised.
+Reads verify checksums and raise `CorruptRecord` on a mismatch.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ Txn: TypeAlias = "lmdb.Transaction[bytes]"
 
 
 class Records:
-    """The open databases of one directory."""
+    """The open LMDB databases of a data directory."""
 
     __slots__ = ("checkpoint", "log", "messages", "meta", "path", "state")
 
     def __init__(self, path: Path) -> None:
-        """Create the object. No database is open yet."""
+        """Initialize with no databases open. Call `open_existing` or `create` next."""
         self.path = path
         self.meta: lmdb._Database | None = None
         self.state: lmdb._Database | None = None
@@ -72,7 +72,7 @@ class Records:
     # --- the databases -------------------------------------------------------------------
 
     def open_existing(self, env: lmdb.Environment) -> None:
-        """Open the databases that exist, in transactions that write nothing."""
+        """Open the databases that already exist, without writing anything."""
         for name in DATABASES:
             try:
                 setattr(self, name, env.open_db(name.encode(), create=False))
@@ -84,15 +84,16 @@ class Records:
                 raise StoreFailed(f"cannot open {self.path}: {error}") from error
 
     def create(self, env: lmdb.Environment, txn: Txn) -> None:
-        """Create the databases that are missing."""
+        """Create any missing databases."""
         for name in DATABASES:
             if getattr(self, name) is None:
                 setattr(self, name, env.open_db(name.encode(), txn=txn))
 
     def format(self, txn: Txn) -> int:
-        """Return the format of the directory.
+        """Return the directory's format version.
 
-        Raise `StoreTooNew` if it is too new, and `StoreCorrupt` if a database is missing.
+        Raise `StoreTooNew` if the version is unsupported, or `StoreCorrupt` if a database is
+        missing.
         """
         data = self.meta_value(txn, FORMAT_KEY)
         if data is None:
@@ -109,7 +110,7 @@ class Records:
         return format
 
     def identity(self, txn: Txn) -> Identity:
-        """Return the owner of the directory."""
+        """Return the cluster and node that own the directory."""
         stored = self.meta_value(txn, IDENTITY_KEY)
         if stored is None:
             raise CorruptRecord(self.path, of_node(IDENTITY_KEY), "it is missing")
@@ -118,7 +119,7 @@ class Records:
     # --- reading -------------------------------------------------------------------------
 
     def meta_value(self, txn: Txn, key: bytes) -> bytes | None:
-        """Return a record of the node, or None."""
+        """Return a value from the node's `meta` database, or None if it is absent."""
         return self._unsealed(txn, self.meta, key, of_node(key))
 
     def state_keys(self, txn: Txn) -> list[bytes]:
@@ -126,7 +127,7 @@ class Records:
         return [bytes(key) for key in txn.cursor(db=self.state).iternext(values=False)]
 
     def group_state(self, txn: Txn, key: bytes) -> GroupState:
-        """Return the state of the group with this key."""
+        """Return the group state stored under `key`."""
         if len(key) != 2:
             raise CorruptRecord(
                 self.path, Place("state", name=key.hex()), "it is not the key of a group"
@@ -136,7 +137,7 @@ class Records:
         return decode_state(data)
 
     def stateless(self, txn: Txn) -> Iterator[CorruptRecord]:
-        """Yield an error for each group that has records, but no state."""
+        """Yield an error for each group that has records but no state record."""
         known = {key[:2] for key in self.state_keys(txn)}
         for db in (self.log, self.messages, self.checkpoint):
             if db is None:
@@ -153,13 +154,13 @@ class Records:
                     more = group < GROUP_MAX and cursor.set_range(group_key(group + 1))
 
     def entry(self, txn: Txn, group: int, edition: int, index: int) -> OpenRecord | None:
-        """Return an entry, or None."""
+        """Return a verified entry record, or None if it is absent."""
         key = entry_key(group, edition, index)
         record = joined(txn, self.log, key)
         return None if record is None else self.opened(key, group, index, record)
 
     def opened(self, key: bytes, group: int, index: int, record: bytes) -> OpenRecord:
-        """Verify and decode the record of an entry."""
+        """Verify and decode an entry record, or raise `CorruptRecord` or `StoreTooNew`."""
         place = Place("log", group, index)
         try:
             return decode_record(key, index, record)
@@ -169,7 +170,7 @@ class Records:
             raise self._too_new(place, error) from error
 
     def entry_of_log(self, txn: Txn, group: int, edition: int, index: int) -> OpenRecord:
-        """Return an entry that must be there."""
+        """Return a verified entry record. Raise `CorruptRecord` if it is missing."""
         record = self.entry(txn, group, edition, index)
         if record is None:
             raise CorruptRecord(self.path, Place("log", group, index), "it is missing")
@@ -178,7 +179,7 @@ class Records:
     def entry_data(
         self, txn: Txn, group: int, edition: int, index: int, bytes_max: int
     ) -> bytes | None:
-        """Return the beginning of an entry's data, without verifying it."""
+        """Return up to `bytes_max` unverified bytes of an entry's data, or None if absent."""
         end = HEAD_BYTES + bytes_max
         record = joined(txn, self.log, entry_key(group, edition, index), end)
         return None if record is None else record[HEAD_BYTES:end]
@@ -186,34 +187,33 @@ class Records:
     def entry_indices(
         self, txn: Txn, group: int, edition: int, low: int, high: int, limit: int
     ) -> list[int]:
-        """Return the indices of records in [low, high], ascending: `limit`, or fewer if they are
-        long."""
+        """Return up to `limit` entry indices in [low, high], fewer if the records are large."""
         return self._numbers(txn, self.log, group, edition, low, high, limit)
 
     def body(self, txn: Txn, group: int, incarnation: int, id: int) -> bytes | None:
-        """Return a body, or None."""
+        """Return a message body, or None if it is absent."""
         place = Place("messages", group, id)
         return self._unsealed(txn, self.messages, body_key(group, incarnation, id), place)
 
     def body_ids(self, txn: Txn, group: int, incarnation: int, low: int, limit: int) -> list[int]:
-        """Return the ids of bodies from `low` on, ascending: `limit`, or fewer if they are long."""
+        """Return up to `limit` body IDs in order from `low`, fewer if the bodies are large."""
         high = (1 << 64) - 1
         return self._numbers(txn, self.messages, group, incarnation, low, high, limit)
 
     def chunk(self, txn: Txn, group: int, index: int, number: int) -> bytes | None:
-        """Return a chunk of the checkpoint at `index`, or None."""
+        """Return a chunk of the checkpoint at `index`, or None if it is absent."""
         place = Place("checkpoint", group, number, index)
         return self._unsealed(txn, self.checkpoint, chunk_key(group, index, number), place)
 
     def chunk_numbers(self, txn: Txn, group: int, index: int) -> Iterator[int]:
-        """Yield the numbers of the chunks of the checkpoint at `index`, ascending."""
+        """Yield the chunk numbers of the checkpoint at `index` in ascending order."""
         for found, number in self.chunks_from(txn, group, index):
             if found != index:
                 return
             yield number
 
     def chunks_from(self, txn: Txn, group: int, index: int) -> Iterator[tuple[int, int]]:
-        """Yield (checkpoint's index, number) of all chunks, from the checkpoint at `index` on."""
+        """Yield (checkpoint index, number) for each chunk of checkpoints at or after `index`."""
         if self.checkpoint is None:
             return
         cursor, number = txn.cursor(db=self.checkpoint), 0
@@ -225,8 +225,7 @@ class Records:
             number += 1
 
     def log_sizes(self, txn: Txn, state: GroupState, group: int) -> list[int]:
-        """Return the data size of each entry after the beginning. Checks that no entry is
-        missing."""
+        """Return the data size of each log entry, verifying that the log has no gaps."""
         sizes: list[int] = []
         edition, expected = state.edition, state.before_index + 1
         prefix = entry_key(group, edition, 0)[:EDITION_BYTES]
@@ -284,8 +283,8 @@ class Records:
                     parts += 1
                     more = cursor.next()
                     continue
-                # This record is long. Its parts are skipped, because each would be read from the
-                # disk.
+                # Seek past the remaining parts of a long record, because iterating would read each
+                # part from disk.
                 more = cursor.set_range(entry_key(group, middle, number + 1))
                 if more:
                     parts += _parts_before(cursor)
@@ -314,7 +313,7 @@ class Records:
     # --- writing -------------------------------------------------------------------------
 
     def put_meta(self, txn: Txn, key: bytes, data: bytes) -> None:
-        """Write a record of the node."""
+        """Write a value to the node's `meta` database."""
         txn.put(key, seal(key, data), db=self.meta)
 
     def put_state(self, txn: Txn, group: int, data: bytes) -> None:
@@ -324,8 +323,7 @@ class Records:
 
 
 def _parts_before(cursor: lmdb.Cursor[bytes]) -> int:
-    """Move to the last part of the record before this place; return how many follow its first
-    part."""
+    """Step back to the previous record's last part and return that part's number."""
     cursor.prev()
     key = cursor.key()
     return int.from_bytes(key[KEY_BYTES:], "big")
@@ -334,9 +332,9 @@ def _parts_before(cursor: lmdb.Cursor[bytes]) -> int:
 def joined(
     txn: Txn, db: lmdb._Database | None, key: bytes, bytes_max: int | None = None
 ) -> bytes | None:
-    """Return all consecutive parts of a record, joined; None if there is no record.
+    """Return a record reassembled from its parts, or None if it is absent.
 
-    bytes_max: how many bytes are enough.
+    If `bytes_max` is given, stop reading parts once at least that many bytes have been read.
     """
     part = txn.get(key, db=db)
     if part is None or len(part) != PART_BYTES or (bytes_max or len(part) + 1) <= len(part):
@@ -346,7 +344,7 @@ def joined(
         cursor.set_key(key)
         while len(part) == PART_BYTES and cursor.next():
             if cursor.key() != key + part_number(len(parts)):
-                break  # the end of the record; if not, its checksum is wrong
+                break  # end of the record; a missing part fails the checksum
             part = cursor.value()
             parts.append(part)
             if bytes_max is not None and len(parts) * PART_BYTES >= bytes_max:
@@ -355,7 +353,7 @@ def joined(
 
 
 def put_record(txn: Txn, db: lmdb._Database | None, key: bytes, record: bytes) -> None:
-    """Write a record in as many parts as it needs. It replaces a record with the same key."""
+    """Write a record, split into parts if necessary, replacing any with the same key."""
     if len(record) <= PART_BYTES:
         if txn.put(key, record, db=db, overwrite=False):
             return
@@ -371,7 +369,7 @@ def put_record(txn: Txn, db: lmdb._Database | None, key: bytes, record: bytes) -
 def put_records(
     txn: Txn, db: lmdb._Database | None, records: Sequence[tuple[bytes, bytes]]
 ) -> None:
-    """Write many records with different keys. This is one step if none of the keys exists."""
+    """Write records with distinct keys, in one bulk operation if all keys are new."""
     parts = [part for key, record in records for part in parts_of(key, record)]
     with txn.cursor(db=db) as cursor:
         consumed, added = cursor.putmulti(parts, overwrite=False)
@@ -390,5 +388,5 @@ def delete_record(txn: Txn, db: lmdb._Database | None, key: bytes) -> None:
 
 
 def of_node(key: bytes) -> Place:
-    """Return the place of a record of the node."""
+    """Return the `Place` of a record in the node's `meta` database."""
     return Place("meta", name=key.decode(errors="replace"))

@@ -1,18 +1,19 @@
-"""Restore damaged records of a stopped node, if the replacements are proved to be the old records.
+"""Offline repair of corrupt records, using replacements verified against local checksums.
 
-    entry i    is encoded after the entry before it. It is what was written if this gives
-               exactly the chain that the entry after it, or the group's state, names:
+    entry i    The replacement is encoded after the preceding entry. It is accepted if that
+               reproduces the checksum stored in the next entry or in the group state:
 
                chain(i-1) --> encode(entry i) --> chain(i) == previous(i+1)
 
-               If a neighbour is missing or damaged, `previous` and `chain` in the damaged record
-               itself are used instead. So several damaged neighbours can be restored together,
-               if both ends of the run prove them.
-    body,      is what was written if it has the checksum that the damaged record still names, or
-    chunk      if it equals the bytes there and only their checksum is damaged.
+               If a neighbor is missing or corrupt, the `previous` and `chain` fields of the
+               corrupt record itself are used. A range of adjacent corrupt entries can be
+               repaired together if the checksums match at both ends.
 
-A checksum has only 32 bits. But the replacement comes from a replica, so it is either the same or
-from a completely different history. The checksum need not resist forgery.
+    body,      The replacement is accepted if it matches the checksum in the corrupt record,
+    chunk      or if it equals the stored data and only the checksum is corrupt.
+
+A 32-bit checksum is sufficient because the replacement comes from a replica: it is either identical
+or from an unrelated log. The checksum does not need to resist forgery.
 """
 
 from __future__ import annotations
@@ -52,42 +53,42 @@ from raftlog.store_errors import CorruptRecord, Place, RepairRefused, StoreCorru
 
 
 class Repair:
-    """The open directory of a stopped node. Each repair is durable when its method returns."""
+    """A stopped node's data directory, opened for repair. Each repair is durable on return."""
 
     __slots__ = ("_env", "_records")
 
     def __init__(self, env: lmdb.Environment, records: Records) -> None:
-        """Use `open_repair` instead."""
+        """Internal; use `open_repair`."""
         self._env = env
         self._records = records
 
     @property
     def identity(self) -> Identity:
-        """The owner of the directory. Raise `CorruptRecord`."""
+        """The owner of the directory. Raises `CorruptRecord` if it is unreadable."""
         with self._env.begin() as txn:
             return self._records.identity(txn)
 
     @property
     def disk_id(self) -> bytes:
-        """The same as `GroupStore.disk_id`; empty if the first version created the directory."""
+        """The `GroupStore.disk_id`, or empty if the directory is still in format 1."""
         with self._env.begin() as txn:
             return self._records.meta_value(txn, DISK_KEY) or b""
 
     def incarnation(self, group: int) -> int:
-        """Return the number that tells this group from earlier ones. Raise `RepairRefused`."""
+        """Return a group's incarnation. Raise `RepairRefused` if its state is unreadable."""
         with self._env.begin() as txn:
             return self._state(txn, group).incarnation
 
     def repair_entry(self, group: int, index: int, entry: Entry) -> None:
-        """Restore one entry. Raise `RepairRefused` if it is not proved to be the old one."""
+        """Repair one entry. Raise `RepairRefused` if the replacement cannot be verified."""
         if entry.index != index:
             raise RepairRefused(f"the replacement for entry {index} is entry {entry.index}")
         self.repair_entries(group, [entry])
 
     def repair_entries(self, group: int, entries: Sequence[Entry]) -> None:
-        """Restore consecutive entries. Each of them must be damaged or missing.
+        """Repair a range of consecutive entries, all of which must be corrupt or missing.
 
-        Raise `RepairRefused` if they are not proved to be the old ones. Then nothing is changed.
+        Raise `RepairRefused`, and change nothing, if the replacements cannot be verified.
         """
         if not entries or any(
             entry.index != index for index, entry in enumerate(entries, entries[0].index)
@@ -96,7 +97,7 @@ class Repair:
         self._change(lambda txn: self._put_entries(txn, group, entries))
 
     def repair_body(self, group: int, id: int, data: bytes) -> None:
-        """Restore the body of a message. Raise `RepairRefused`."""
+        """Repair a message body. Raise `RepairRefused` if `data` cannot be verified."""
         place = Place("messages", group, id)
 
         def put(txn: Txn) -> None:
@@ -106,7 +107,7 @@ class Repair:
         self._change(put)
 
     def repair_chunk(self, group: int, index: int, number: int, data: bytes) -> None:
-        """Restore a chunk of the checkpoint at `index`. Raise `RepairRefused`."""
+        """Repair a checkpoint chunk. Raise `RepairRefused` if `data` cannot be verified."""
         place = Place("checkpoint", group, number, index)
         key = chunk_key(group, index, number)
         self._change(lambda txn: self._put_sealed(txn, self._records.checkpoint, key, data, place))
@@ -145,7 +146,7 @@ class Repair:
         )
 
     def _chains_before(self, txn: Txn, group: int, state: GroupState, index: int) -> list[int]:
-        """Return possible chains of the entry before `index`, the most reliable one first."""
+        """Return candidate chain checksums of the entry before `index`, most reliable first."""
         found = []
         if index - 1 == state.before_index:
             found.append(state.before_chain)
@@ -156,7 +157,7 @@ class Repair:
         return found or [names[0] for names in self._names(txn, group, state, index)]
 
     def _chains_of(self, txn: Txn, group: int, state: GroupState, index: int) -> list[int]:
-        """Return possible chains of the entry at `index`, the most reliable one first."""
+        """Return candidate chain checksums of the entry at `index`, most reliable first."""
         if index == state.last_index:
             return [state.last_chain]
         if index == state.before_index:
@@ -177,7 +178,7 @@ class Repair:
         names = None if record is None else named_chains(record)
         return [] if names is None else [names]
 
-    # --- what is sealed ------------------------------------------------------------------
+    # --- sealed records ------------------------------------------------------------------
 
     def _put_sealed(
         self, txn: Txn, db: lmdb._Database | None, key: bytes, data: bytes, place: Place
@@ -219,10 +220,13 @@ class Repair:
 
 @contextmanager
 def open_repair(path: Path) -> Iterator[Repair]:
-    """Open a stopped node's directory for repairs, and hold its lock meanwhile.
+    """Open a stopped node's data directory for repair, holding its lock until exit.
 
-    Raise `StoreLocked`, `StoreUnusable` or `StoreTooNew`. Raise `StoreCorrupt` if LMDB's own pages
-    are damaged, because repairing records cannot help then.
+    Raises:
+        StoreLocked: Another process is using the directory.
+        StoreUnusable: The path is not a usable data directory.
+        StoreTooNew: A newer version wrote the directory.
+        StoreCorrupt: LMDB's own pages are corrupt, which replacing records cannot fix.
     """
     lock = take_lock_of_stopped(path)
     try:

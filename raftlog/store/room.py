@@ -1,4 +1,4 @@
-"""Tells how much a store can still take before a write fails."""
+"""Measurement of the store's disk usage and remaining capacity."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from raftlog.store.records import DATABASES, Records
 
 
 class Room(NamedTuple):
-    """How many more bytes each limit allows. The lower one counts."""
+    """Remaining capacity in bytes under each limit. The smaller value applies."""
 
-    in_file: int  #: until the file has its largest size
+    in_file: int  #: until the file reaches its maximum size
     on_disk: int  #: until the disk is full
 
 
 class FileUsage(NamedTuple):
     size: int
-    free: int  #: bytes of the pages in the file that hold no records
-    commits: int  #: the number of the last transaction
+    free: int  #: total size of the file's free pages
+    commits: int  #: ID of the last transaction
 
 
 def file_usage(env: lmdb.Environment, records: Records) -> FileUsage:
@@ -31,16 +31,16 @@ def file_usage(env: lmdb.Environment, records: Records) -> FileUsage:
 
 
 def room(env: lmdb.Environment, records: Records, path: Path) -> Room:
-    """Add the size of the pages that are free in the file to what the file can grow by.
+    """Return the remaining capacity: the file's free pages plus its possible growth.
 
-    The file never shrinks: after a backlog it has much room, however full the disk is.
+    The file never shrinks, so after a backlog it can have plenty of free pages even on a full disk.
     """
     free_inside = file_usage(env, records).free
     return Room(free_inside + room_in_map(env), free_inside + free_bytes(path))
 
 
 def used_bytes(env: lmdb.Environment, records: Records) -> int:
-    """Return the size of the pages that hold records."""
+    """Return the total size of the pages that contain records."""
     with env.begin() as txn:
         trees = [getattr(records, name) for name in DATABASES]
         stats = [env.stat(), *(txn.stat(tree) for tree in trees if tree is not None)]

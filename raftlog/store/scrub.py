@@ -1,11 +1,11 @@
-"""Read the records of an open store slowly, again and again, to find damage early.
+"""Background scrubbing: rate-limited verification of an open store to find corruption early.
 
-    pass    group 0: log, messages, checkpoint, state · group 1: ... · the node's own records
-            |--portion--|--portion--|...                          each as large as time allows
+    pass    group 0: log, messages, checkpoint, state · group 1: ... · node metadata
+            |---slice---|---slice---|...                  sized by the rate limit
 
-Each damaged record is reported once, and nothing else happens. The record is not needed now,
-because otherwise reading it would have raised an error. Links between entries are checked within a
-portion.
+A corrupt record is reported once, and no other action is taken: if the record were in use, reading
+it would already have raised an error. Chain checksums between entries are verified only within a
+slice.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from raftlog.store.verify import Damage
 from raftlog.store_errors import CorruptRecord, Place
 
 PAGE = 64
-"""Keys that are read at a time."""
+"""Number of keys listed at a time."""
 PORTION_BYTES_MAX = 1 << 20
-"""Most bytes of one portion after a pause. One record is always read, however large it is."""
+"""Maximum bytes read in one slice after a pause. At least one record is always read."""
 TOLD_MAX = 1000
-"""Most damaged records that are remembered, so that later passes do not report them again."""
+"""Maximum number of corrupt records tracked to avoid reporting them again in later passes."""
 
 _SECTIONS = ("log", "messages", "checkpoint", "state")
 
 
 class ScrubbedGroup(Protocol):
-    """The parts of a group that the scrubber uses."""
+    """The subset of a group's storage that the scrubber uses."""
 
     @property
     def state(self) -> GroupState:
@@ -40,42 +40,42 @@ class ScrubbedGroup(Protocol):
 
     @property
     def absorbed(self) -> int:
-        """The last entry that LMDB has."""
+        """Index of the last entry that has been merged into LMDB."""
 
 
 class Scrubbed(Protocol):
-    """The parts of the store that the scrubber uses."""
+    """The subset of the store that the scrubber uses."""
 
     @property
     def records(self) -> Records:
-        """The databases."""
+        """The store's LMDB databases."""
 
     @property
     def storages(self) -> Mapping[int, ScrubbedGroup]:
-        """Every group there is."""
+        """The storage of each group, by group ID."""
 
     def begin_behind(self) -> AbstractContextManager[Txn]:
-        """Begin a read transaction on what LMDB has already."""
+        """Open an LMDB read transaction that excludes unmerged journal writes."""
 
 
 class Scrubber:
-    """Reads a store in passes, and remembers how far the present pass has come."""
+    """Verifies a store in repeated passes, tracking its position in the current pass."""
 
     def __init__(self, store: Scrubbed, *, bytes_per_s: int, pass_ms: int) -> None:
-        """pass_ms: the least time between the beginnings of two passes."""
+        """Create a scrubber. `pass_ms` is the minimum interval between the starts of passes."""
         self.passes = 0  #: completed passes
-        self.bytes = 0  #: bytes of data that were read, damaged or not
+        self.bytes = 0  #: total bytes read, including corrupt records
         self._store = store
         self._bytes_per_s, self._pass_ms = bytes_per_s, pass_ms
         self._now_ms: int | None = None
         self._begins_ms = 0
-        self._allowance = 0.0  # may be below 0 after a large record
-        self._left: list[tuple[int | None, str]] = []  # sections of this pass, the next one last
-        self._low = (0, 0)  # where the section goes on: its numbers, see `_section`
+        self._allowance = 0.0  # byte budget; negative after a large record
+        self._left: list[tuple[int | None, str]] = []  # sections left in this pass, as a stack
+        self._low = (0, 0)  # resume position in the current section; see `_section`
         self._told: set[Place] = set()
 
     def run(self, now_ms: int) -> list[Damage]:
-        """Read as much as the time since the last call allows; return damage that is new."""
+        """Verify as many records as the rate limit allows and return newly found corruption."""
         if self._now_ms is None:
             self._now_ms = self._begins_ms = now_ms
         allowed = self._bytes_per_s * (now_ms - self._now_ms) / 1000
@@ -103,7 +103,7 @@ class Scrubber:
         self._low = (0, 0)
 
     def _portion(self, txn: Txn) -> list[Damage]:
-        """Read a part of the present section, or all that is left of it."""
+        """Verify the current section until it ends or the byte budget is used up."""
         group, name = self._left[-1]
         found: list[Damage] = []
         for size, error in self._section(txn, group, name):
@@ -122,7 +122,7 @@ class Scrubber:
     def _section(
         self, txn: Txn, group: int | None, name: str
     ) -> Iterator[tuple[int, CorruptRecord | None]]:
-        """Yield (bytes, what is wrong) for each record. `_low` is after the record by then."""
+        """Yield (size, error or None) for each record, advancing `_low` before each yield."""
         records = self._store.records
         if group is None:
             for key in (FORMAT_KEY, DISK_KEY, IDENTITY_KEY):
@@ -130,7 +130,7 @@ class Scrubber:
             return
         storage = self._store.storages.get(group)
         if storage is None:
-            return  # dropped meanwhile
+            return  # the group was dropped during the pass
         match name:
             case "log":
                 yield from self._log(txn, group, storage)
@@ -184,7 +184,7 @@ class Scrubber:
     def _chunks(
         self, txn: Txn, group: int, state: GroupState
     ) -> Iterator[tuple[int, CorruptRecord | None]]:
-        """Read the chunks of the complete checkpoint. If a newer one replaces it, begin again."""
+        """Verify the complete checkpoint's chunks, restarting if it has been replaced."""
         records, index = self._store.records, state.checkpoint_index
         low = self._low[1] if self._low[0] == index else 0
         for number in range(low, state.checkpoint_chunks):

@@ -1,4 +1,4 @@
-"""Read the turns that only the journal of a stopped node has, for tools that open its directory."""
+"""Journal access for offline tools that open a stopped node's data directory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from raftlog.store_errors import CorruptRecord
 
 @contextmanager
 def open_stopped(path: Path) -> Iterator[tuple[lmdb.Environment, Records]]:
-    """Open the directory of a stopped node for writing. We must hold its lock."""
+    """Open a stopped node's directory for writing. The caller must hold its lock."""
     with open_environment(path, _map_bytes(path)) as env:
         records = Records(path)
         records.open_existing(env)
@@ -38,10 +38,10 @@ def open_stopped(path: Path) -> Iterator[tuple[lmdb.Environment, Records]]:
 
 
 def unabsorbed(path: Path, env: lmdb.Environment, records: Records) -> list[Put]:
-    """Return what the journal has and LMDB does not have.
+    """Return the journaled records that have not been merged into LMDB.
 
-    This is nothing if the directory has no journal yet, or if its disk id cannot be read. Raise
-    `StoreTooNew`, or `StoreCorrupt` if the journal is damaged.
+    The result is empty if the directory has no journal or its disk ID is unreadable. Raise
+    `StoreTooNew` if the journal's format is unsupported, or `StoreCorrupt` if it is corrupt.
     """
     disk_id = _disk_id(path, env, records)
     if disk_id is None:
@@ -50,9 +50,9 @@ def unabsorbed(path: Path, env: lmdb.Environment, records: Records) -> list[Put]
 
 
 def absorb_directory(path: Path) -> None:
-    """Let LMDB absorb the journal of a stopped node whose lock we hold.
+    """Merge a stopped node's journal into LMDB. The caller must hold the directory lock.
 
-    Raise the same errors as `unabsorbed`, and those of LMDB.
+    Raises the exceptions of `unabsorbed`, and LMDB's own.
     """
     with open_stopped(path) as (env, records):
         puts = unabsorbed(path, env, records)
@@ -61,7 +61,7 @@ def absorb_directory(path: Path) -> None:
 
 
 def make_journal_of_copy(path: Path, copy: Path) -> None:
-    """Create an empty journal for the copy of a directory, if the directory has a journal."""
+    """Create an empty journal in `copy` if the original directory has a journal."""
     with open_stopped(copy) as (env, records):
         disk_id = _disk_id(copy, env, records)
         if disk_id is not None:
@@ -70,14 +70,14 @@ def make_journal_of_copy(path: Path, copy: Path) -> None:
 
 
 def _map_bytes(path: Path) -> int:
-    """Return how large the file of a stopped node may grow while a tool works on it."""
+    """Return the LMDB map size for an offline tool, which allows for the file to grow."""
     size = (path / DATA_FILE).stat().st_size + OFFLINE_SPARE_BYTES
     journal = path / JOURNAL_FILE
     return size + (ABSORBED_TIMES * journal.stat().st_size if journal.is_file() else 0)
 
 
 def _disk_id(path: Path, env: lmdb.Environment, records: Records) -> bytes | None:
-    """Return the disk's id; None if there is no journal yet, or if the record is damaged."""
+    """Return the disk ID, or None if it is corrupt or the format has no journal."""
     try:
         with reading(env, path) as txn:
             if records.format(txn) < JOURNAL_SINCE:

@@ -1,24 +1,23 @@
-"""The durable data of all of a node's groups, in one LMDB environment, with one commit per turn.
+"""The on-disk store: all of a node's groups in one LMDB environment, with group commit.
 
-    (main)       "turn"                                         meta.py
-    meta         "format", "identity", "disk", "x/" + name      of the node
-    state        group                                          group_state.py
-    log          group | edition | index                        entries, kept ones too
-    messages     group | incarnation | message id               bodies without an entry
-    checkpoint   group | checkpoint's index | number            the machines' states
+    (main)       "turn"                                         transaction ID; see meta.py
+    meta         "format", "identity", "disk", "x/" + name      node metadata
+    state        group                                          see group_state.py
+    log          group | edition | index                        entries, including retained ones
+    messages     group | incarnation | message id               bodies moved out of the log
+    checkpoint   group | checkpoint index | number              state machine checkpoints
 
-    write([GroupWrite, ...]) -> all of it in ONE turn of the journal, or in ONE transaction,
-                                which is one sync; only when it returns may what depends on
-                                it leave
+`write` persists a batch of `GroupWrite` objects atomically, as one journal append or one LMDB
+transaction. Messages that depend on the batch may be sent only after it returns.
 
-A small turn that only appends to logs is written to the journal (journal.py). LMDB gets it later,
-together with many others. Any other turn is written to LMDB directly, together with everything that
-only the journal has. So LMDB gets all data in the order in which it was written.
+A small, append-only batch goes to the journal (journal.py) and is merged into LMDB later, together
+with many others. Any other batch goes directly to LMDB, in a transaction that first merges the
+journal, so LMDB receives all data in write order.
 
-docs/internals/storage.md has an overview. LMDB has its default durability: a commit returns after
-the data, and then the meta page, are on the disk. The first failed write or commit ends the store,
-because after a failed fsync nobody knows what the disk has. If a record is not what was written,
-this is reported, and the record is never skipped.
+LMDB runs with its default durability: a commit returns once the data and then the meta page are on
+disk. The first failed write or commit disables the store, because the contents of the disk are
+unknown after a failed fsync. A corrupt record is always reported and never skipped. See
+docs/internals/storage.md for an overview.
 """
 
 from __future__ import annotations
@@ -88,17 +87,19 @@ __all__ = ["Identity", "LmdbStore"]
 DISK_ID_BYTES = 16
 
 SPARE_BYTES = 1 << 20
-"""Room in the map for LMDB's own trees.
+"""Map space reserved for LMDB's internal B-trees.
 
-With less room, a turn is acknowledged only if LMDB has it.
+If less is available, batches bypass the journal and are acknowledged only once they are in LMDB.
 """
 
 _encode = msgspec.msgpack.encode
 
 
 class LmdbStore:
-    """The open directory of one node: a `GroupStore`. It must not be used by two threads at
-    once, except as `PendingWrite` says."""
+    """The on-disk `GroupStore` of a node.
+
+    Not thread-safe, except as described in `PendingWrite`.
+    """
 
     __slots__ = (
         "_before",
@@ -121,25 +122,25 @@ class LmdbStore:
     )
 
     def __init__(self, path: Path, env: lmdb.Environment, lock: int, cache_bytes: int) -> None:
-        """Use `open` instead."""
+        """Internal; use `open`."""
         self.path = path
         self.records = Records(path)
         self.storages: dict[int, LmdbGroup] = {}
-        # Reading old entries must not push out the recent ones, so reads have their own quarter.
+        # Reads get a separate quarter of the cache so that they cannot evict recent writes.
         self.tail = EntryCache(cache_bytes - cache_bytes // 4)
         self.reads = EntryCache(cache_bytes // 4)
         self._env = env
         self._lock: int | None = lock
-        self._format = 0  # of the directory; 0: it is new
+        self._format = 0  # directory format version; 0 for a new directory
         self._disk_id: bytes | None = None
         self._dropped: dict[int, GroupState] = {}
-        self._garbage: dict[int, GroupState] = {}  # groups that may have some, the next first
+        self._garbage: dict[int, GroupState] = {}  # groups to collect, in round-robin order
         self._failure: str | None = None
-        self._journal: Journal | None = None  # only until it is open
-        self._is_writing = False  # a `PendingWrite` has not ended
-        self._before: Txn | None = None  # LMDB as it was when such a write to it began
-        self._spacious = False  # whether LMDB has room for whatever the journal may hold
-        self.journaled = 0  #: turns that the journal has taken
+        self._journal: Journal | None = None  # None only while the store is being opened
+        self._is_writing = False  # a `PendingWrite` is in progress
+        self._before: Txn | None = None  # read view of LMDB from before the pending commit
+        self._spacious = False  # whether LMDB has space to merge a full journal
+        self.journaled = 0  #: number of batches written to the journal
 
     @classmethod
     def open(
@@ -151,16 +152,22 @@ class LmdbStore:
         cache_bytes: int,
         journal_bytes: int = JOURNAL_BYTES,
     ) -> LmdbStore:
-        """Open or create the directory, and add the groups that it does not have.
+        """Open or create a data directory, and add any groups that it does not contain.
 
-        groups: the voters of each group. If the directory knows a group already, its data counts,
-        even if the group was dropped. map_bytes: how large the store may grow. cache_bytes: memory
-        for recent entries. journal_bytes: size of the journal's file; with 0 all turns are written
-        to LMDB directly.
+        Args:
+            path: The data directory.
+            identity: The cluster and node that must own the directory.
+            groups: Initial voters of each group. Ignored for groups that the directory
+                already has, including dropped ones.
+            map_bytes: Maximum size of the store.
+            cache_bytes: Memory for caching recent entries.
+            journal_bytes: Size of the journal file. With 0, all writes go directly to LMDB.
 
-        Raise `StoreUnusable`, `StoreLocked`, `StoreOfOtherCluster`, `StoreOfOtherNode`,
-        `StoreTooNew` or `StoreCorrupt` before anything is changed. Raise `StoreFailed` if the disk
-        refuses.
+        Raises:
+            StoreFailed: A disk operation failed.
+            StoreError: `StoreUnusable`, `StoreLocked`, `StoreOfOtherCluster`,
+                `StoreOfOtherNode`, `StoreTooNew` or `StoreCorrupt`, all of which are raised
+                before anything is changed.
         """
         path = Path(path)
         absent = [place for place in (path, *path.parents) if not place.exists()]
@@ -177,7 +184,7 @@ class LmdbStore:
             store = cls(path, env, lock, cache_bytes)
             store._read_all(identity)
             if not store._format:
-                # LMDB syncs its file, but not the directory entries that lead to it.
+                # LMDB fsyncs its file, but not the directory entries that lead to it.
                 for place in (path, *(place.parent for place in absent)):
                     sync_directory(place)
             disk_id = store._disk_id or os.urandom(DISK_ID_BYTES)
@@ -197,11 +204,10 @@ class LmdbStore:
         return store
 
     def close(self) -> None:
-        """Close the directory and release its lock. It may be closed twice. No thread may be in a
-        sync."""
+        """Close the store and release its lock. Idempotent; no sync may be in progress."""
         if self._lock is not None:
             if self._failure is None and not self._is_writing:
-                with suppress(StoreFailed):  # the data is durable without that
+                with suppress(StoreFailed):  # the data is already durable in the journal
                     self.absorb()
             self.journal.close()
             self._env.close()
@@ -223,47 +229,49 @@ class LmdbStore:
 
     @property
     def disk_id(self) -> bytes:
-        """16 random bytes from the creation of the directory."""
+        """16 random bytes generated when the directory was created."""
         assert self._disk_id is not None
         return self._disk_id
 
     @property
     def groups(self) -> list[int]:
-        """The groups in this directory, in order."""
+        """The sorted IDs of the groups in this store."""
         return sorted(self.storages)
 
     def group(self, group: int) -> LmdbGroup:
-        """Return the `GroupStorage` of one group. Raise `KeyError` if the directory does not have
-        it."""
+        """Return a group's `GroupStorage`, or raise `KeyError` if there is no such group."""
         return self.storages[group]
 
     def entry(self, group: int, index: int) -> Entry:
-        """Return one entry. Raise `Compacted`, `Unavailable` or `CorruptRecord`."""
+        """Return a group's entry, or raise `Compacted`, `Unavailable` or `CorruptRecord`."""
         return self.storages[group].entry(index)
 
     def read_meta(self, name: str) -> bytes | None:
-        """Return the value from `write_meta`, or None. Raise `CorruptRecord`."""
+        """Return a value stored by `write_meta`, or None. May raise `CorruptRecord`."""
         with self.begin_behind() as txn:
             return self.records.meta_value(txn, VALUE_PREFIX + name.encode())
 
     def verify(self, group: int) -> int:
-        """Read and verify all records of a group; return their number.
+        """Verify all records of a group and return their count.
 
-        Raise `CorruptRecord` for the first one that is not what it should be.
+        Raise `CorruptRecord` for the first corrupt record.
         """
         with self.begin() as txn:
             return count_and_verify(txn, self.records, group, self.storages[group].state)
 
     @contextmanager
     def begin(self) -> Iterator[Txn]:
-        """Begin a read transaction on all data. Raise `StoreCorrupt` or `StoreFailed`."""
+        """Merge the journal and open a read transaction that sees all data.
+
+        May raise `StoreCorrupt` or `StoreFailed`.
+        """
         self.absorb()
         with reading(self._env, self.path) as txn:
             yield txn
 
     @contextmanager
     def begin_behind(self) -> Iterator[Txn]:
-        """Do the same without entries and group states that only the journal has."""
+        """Open an LMDB read transaction that excludes unmerged journal writes."""
         if self._before is not None:
             with complaining(self.path):
                 yield self._before
@@ -272,35 +280,36 @@ class LmdbStore:
                 yield txn
 
     def room(self) -> Room:
-        """Return about how much more the store can take.
+        """Return the store's approximate remaining capacity.
 
-        Raise `StoreCorrupt` or `StoreFailed`, and `OSError` if the disk cannot be measured.
+        May raise `StoreCorrupt` or `StoreFailed`, or `OSError` if free disk space cannot be
+        determined.
         """
         with complaining(self.path):
             return room(self._env, self.records, self.path)
 
     def file_usage(self) -> FileUsage:
-        """Raise `StoreCorrupt` or `StoreFailed`."""
+        """Return LMDB file usage statistics. May raise `StoreCorrupt` or `StoreFailed`."""
         with complaining(self.path):
             return file_usage(self._env, self.records)
 
     def room_bytes(self) -> int:
-        """Return the lower limit of `room`."""
+        """Return the remaining capacity in bytes under the tighter of the `room` limits."""
         return min(self.room())
 
     # --- writing -------------------------------------------------------------------------
 
     def write(self, batch: Sequence[GroupWrite]) -> None:
-        """Make all writes durable, or none; at most one write for each group.
+        """Persist a batch atomically. It may contain at most one write per group.
 
-        Raise `StoreFailed` if they are not durable. Then the store refuses all later writes, and
-        the node must stop.
+        Raise `StoreFailed` if the write fails. The store then rejects all further writes, and the
+        node must stop.
         """
         self._refuse_after_failure()
         if not batch:
             return
         plans = self._plan(batch)
-        if puts := self._for_journal(plans):  # the hot path does without a `PendingWrite`
+        if puts := self._for_journal(plans):  # the hot path avoids creating a `PendingWrite`
             turn = self.journal.encoded(puts)
             self._sync_journal(turn)
             self._appended(turn, puts, plans)
@@ -308,7 +317,7 @@ class LmdbStore:
             self._start_plans(plans).run()
 
     def start(self, batch: Sequence[GroupWrite]) -> PendingWrite:
-        """Start what `write` does. The batch must not be empty."""
+        """Prepare a non-empty batch like `write`, and return it as a `PendingWrite`."""
         self._refuse_after_failure()
         plans = self._plan(batch)
         puts = self._for_journal(plans)
@@ -322,14 +331,13 @@ class LmdbStore:
         )
 
     def write_meta(self, name: str, value: bytes) -> None:
-        """Make a small value of the broker durable. Raise `StoreFailed`."""
+        """Persist a small named value for the broker. Raise `StoreFailed` on error."""
         self._refuse_after_failure()
         key = VALUE_PREFIX + name.encode()
         self._commit(lambda txn: self.records.put_meta(txn, key, value))
 
     def add_group(self, group: int, membership: Membership) -> LmdbGroup:
-        """Add a new, empty group. Without members, this node joins one that exists. See
-        `GroupStore`."""
+        """Add an empty group. See `GroupStore.add_group`."""
         self._refuse_after_failure()
         assert 0 <= group <= GROUP_MAX
         assert group not in self.storages, group
@@ -345,7 +353,7 @@ class LmdbStore:
         return storage
 
     def drop_group(self, group: int) -> None:
-        """Forget a group, except for this node's votes in it. Later writes delete its records."""
+        """Drop a group, keeping only its voting state. Later writes delete its records."""
         self._refuse_after_failure()
         storage = self.storages[group]
         state = dropped_state(storage.state, storage.term(storage.last_index()))
@@ -356,30 +364,30 @@ class LmdbStore:
         self._dropped[group] = self._garbage[group] = state
 
     def absorb(self) -> bool:
-        """Bring into LMDB what only the journal has; return False if that is nothing.
+        """Merge the journal into LMDB. Return False if there was nothing to merge.
 
-        All methods that need this do it themselves. This method is for a node that has nothing else
-        to do. Raise `StoreFailed`.
+        Other methods merge it automatically when necessary, so this is only needed on an idle node.
+        Raise `StoreFailed` on error.
         """
         return _has_run(self.start_absorbing())
 
     def start_absorbing(self) -> PendingWrite | None:
-        """Start what `absorb` does; None if there is nothing to do."""
+        """Return a `PendingWrite` that performs `absorb`, or None if the journal is empty."""
         if not self.journal.ahead:
             return None
         self._refuse_after_failure()
         return self._start_commit(lambda txn: None)
 
     def collect_garbage(self) -> bool:
-        """Delete some of the records that nothing refers to any more; return False if there are
-        none.
+        """Delete a batch of unreferenced records. Return False if there are none.
 
-        Writes do this too. This method is for a node that writes nothing. Raise `StoreFailed`.
+        Regular writes also collect garbage, so this is only needed on an idle node. Raise
+        `StoreFailed` on error.
         """
         return _has_run(self.start_collecting())
 
     def start_collecting(self) -> PendingWrite | None:
-        """Start what `collect_garbage` does; None if there is nothing to do."""
+        """Return a `PendingWrite` that performs `collect_garbage`, or None if there is none."""
         if not self._garbage:
             return None
         self._refuse_after_failure()
@@ -392,7 +400,7 @@ class LmdbStore:
 
     @property
     def journal(self) -> Journal:
-        """The journal, to which most turns are written first."""
+        """The write-ahead journal, to which most batches are written first."""
         assert self._journal is not None
         return self._journal
 
@@ -402,8 +410,8 @@ class LmdbStore:
         return [self.storages[write.group].plan(write) for write in batch]
 
     def _for_journal(self, plans: list[Plan]) -> list[Put]:
-        """Return what the journal gets of a turn; [] if the turn does not belong there."""
-        # If there is garbage, each turn deletes some of it, and only LMDB can do that.
+        """Return the records to journal for a batch, or [] if it must go directly to LMDB."""
+        # While there is garbage, each batch deletes some, which requires an LMDB transaction.
         if self._garbage or not self._spacious or not all(plan.only_appends for plan in plans):
             return []
         puts = [put for plan in plans for put in plan.puts()]
@@ -417,7 +425,7 @@ class LmdbStore:
             raise StoreFailed(self._failure) from error
 
     def _appended(self, turn: bytes, puts: list[Put], plans: list[Plan]) -> None:
-        """Update the data in memory, because the journal has these plans."""
+        """Update the in-memory state after a batch has been written to the journal."""
         self._is_writing = False
         self.journal.appended(turn, puts)
         self.journaled += 1
@@ -428,7 +436,7 @@ class LmdbStore:
         return self._start_commit(lambda txn: self._put(txn, plans), lambda: self._remember(plans))
 
     def _remember(self, plans: list[Plan]) -> None:
-        """Update the data in memory, because LMDB has these plans."""
+        """Update the in-memory state after a batch has been committed to LMDB."""
         for plan in plans:
             plan.group.remember(plan)
             plan.group.absorbed = plan.state.last_index
@@ -442,14 +450,14 @@ class LmdbStore:
             self._collect(txn)
 
     def _collect(self, txn: Txn) -> None:
-        """Delete a portion of one group's garbage. The next call continues with another group."""
+        """Delete a batch of one group's garbage, taking groups in round-robin order."""
         group, state = next(iter(self._garbage.items()))
         del self._garbage[group]
         if collect(txn, self.records, group, state, PORTION) == PORTION:
             self._garbage[group] = state
 
     def _clear(self, group: int, dropped: GroupState) -> None:
-        """Delete all records from an earlier life of a group, before the group begins again."""
+        """Delete all leftover records of a dropped group before it is added again."""
         done = 0
 
         def portion(txn: Txn) -> None:
@@ -468,7 +476,7 @@ class LmdbStore:
     def _start_commit(
         self, fill: Callable[[Txn], None], then: Callable[[], None] = lambda: None
     ) -> PendingWrite:
-        """Start one transaction of LMDB. It begins with everything that only the journal has."""
+        """Prepare an LMDB transaction that merges the journal and then runs `fill`."""
         assert not self._is_writing, "two writes at once"
         journal, turn = self._journal, 0
         with complaining(self.path):
@@ -505,9 +513,9 @@ class LmdbStore:
         return PendingWrite(sync, end, fills=True)
 
     def _measure(self) -> None:
-        """Check whether everything that the journal may have fits into LMDB's map.
+        """Update `_spacious`: whether a full journal would fit in LMDB's map.
 
-        This is necessary because these turns will be acknowledged.
+        Journaled batches are acknowledged, so merging them must not run out of space.
         """
         self._spacious = room_in_map(self._env) > ABSORBED_TIMES * self.journal.size + SPARE_BYTES
 
@@ -518,11 +526,11 @@ class LmdbStore:
     # --- opening -------------------------------------------------------------------------
 
     def _read_all(self, identity: Identity) -> None:
-        """Verify and load the content. Nothing is changed, except that LMDB absorbs the journal."""
+        """Verify and load the store. The only write is merging the journal into LMDB."""
         records = self.records
         records.open_existing(self._env)
         if records.meta is None:
-            return  # the directory is new, or its first process stopped before the first commit
+            return  # a new directory, or the first startup was interrupted before it committed
         with self.begin_behind() as txn:
             self._format = records.format(txn)
             check_owner(self.path, records.identity(txn), identity)
@@ -565,7 +573,7 @@ class LmdbStore:
                 self._garbage[group] = state
 
     def _have_journal(self, disk_id: bytes, size: int) -> None:
-        """Create a journal if there is none of this size. LMDB must have all of the old one."""
+        """Ensure that a journal of `size` bytes exists. Any old one must be fully merged."""
         old = self._journal
         if old is None or old.size != whole_pages(size):
             base = self._env.info()["last_txnid"]
@@ -578,7 +586,7 @@ class LmdbStore:
         self._measure()
 
     def _add(self, identity: Identity, groups: Mapping[int, Iterable[int]], disk_id: bytes) -> None:
-        """Create what is missing, in one transaction. If nothing is missing, begin none."""
+        """Create missing metadata and groups in one transaction, if anything is missing."""
         assert all(0 <= group <= GROUP_MAX for group in groups)
         new = {
             group: new_state(Membership(voters=tuple(sorted(voters))))

@@ -1,10 +1,10 @@
-"""Verify that a store has what was written to it, record by record.
+"""Full verification of a store's records.
 
-    verify_directory(path)  -> Report: every damaged record of a stopped node, nothing changed
+`verify_directory` reports every corrupt record of a stopped node without modifying anything.
 
-In the log, every link from the beginning to the end is checked. Kept entries, bodies and chunks
-have only checksums of their own. So a missing one is not noticed, except for the chunks of the
-complete checkpoint.
+The log's checksum chain is verified from end to end. Retained entries, bodies and chunks have only
+individual checksums, so a missing one is not detected unless it is a chunk of the complete
+checkpoint.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from raftlog.store.stopped_journal import open_stopped, unabsorbed
 from raftlog.store_errors import CorruptRecord, Place, StoreCorrupt
 
 PAGE = 256
-"""Keys that are read at a time."""
+"""Number of keys listed at a time."""
 
 
 class Damage(NamedTuple):
-    """A record that is not what was written, or is missing."""
+    """A corrupt or missing record."""
 
     place: Place
     wrong: str
@@ -49,17 +49,20 @@ class Damage(NamedTuple):
 class Report(NamedTuple):
     """The result of verifying a directory."""
 
-    identity: Identity | None  #: the owner, if that can be read
-    groups: list[int]  #: groups that are or were kept there
-    records: int  #: how many were read, including damaged ones
+    identity: Identity | None  #: the directory's owner, or None if unreadable
+    groups: list[int]  #: all groups in the store, including dropped ones
+    records: int  #: number of records read, including corrupt ones
     damages: list[Damage]
 
 
 def verify_directory(path: Path) -> Report:
-    """Read everything in the directory of a stopped node, and change nothing.
+    """Verify every record in a stopped node's data directory, without modifying it.
 
-    Raise `StoreLocked` or `StoreUnusable` if it cannot be read now, and `StoreTooNew`. Raise
-    `StoreCorrupt` if LMDB's own pages are damaged, because then no record can be named.
+    Raises:
+        StoreLocked: Another process is using the directory.
+        StoreUnusable: The path is not a usable data directory.
+        StoreTooNew: A newer version wrote the directory.
+        StoreCorrupt: LMDB's own pages are corrupt, so records cannot be identified.
     """
     lock = take_lock_of_stopped(path)
     try:
@@ -69,7 +72,7 @@ def verify_directory(path: Path) -> Report:
 
 
 def verify_locked(path: Path) -> Report:
-    """Do the same if the caller holds the directory's lock already."""
+    """Like `verify_directory`, for a caller that already holds the directory lock."""
     check_meta_pages_of(path / DATA_FILE)
     with open_readonly(path) as env:
         records = Records(path)
@@ -86,10 +89,7 @@ def verify_locked(path: Path) -> Report:
 
 
 def _verified_with(path: Path, puts: list[Put]) -> Report:
-    """Return the report for the store as it will be once LMDB has absorbed these puts.
-
-    The transaction that puts them is aborted.
-    """
+    """Verify the store with the journal's `puts` applied in a transaction that is aborted."""
     with open_stopped(path) as (env, records), complaining(path):
         txn = env.begin(write=True)
         try:
@@ -100,7 +100,7 @@ def _verified_with(path: Path, puts: list[Put]) -> Report:
 
 
 def count_and_verify(txn: Txn, records: Records, group: int, state: GroupState) -> int:
-    """Verify one group; return the number of its records. Raise the first `CorruptRecord`."""
+    """Verify a group and return its record count. Raise the first `CorruptRecord` found."""
     count = 0
     for found in _verified(txn, records, group, state):
         if found is not None:
@@ -157,7 +157,7 @@ def _report(txn: Txn, records: Records) -> Report:
 def _verified(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord | None]:
-    """Yield for each record of the group: None, or what is wrong with it."""
+    """Verify each record of a group, yielding its error, or None if it is intact."""
     yield from _verified_log(txn, records, group, state)
     yield from _verified_rest(txn, records, group, state)
 
@@ -165,12 +165,12 @@ def _verified(
 def _verified_log(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord | None]:
-    """Verify the log from its end to its beginning.
+    """Verify the log backward, from its last entry to its first.
 
-    In this order, the damaged entry itself is reported, and not the entry after it.
+    In this direction a broken chain is blamed on the corrupt entry rather than on its successor.
     """
     yield from _strangers(txn, records, group, state)
-    chain: int | None = state.last_chain  # chain that the next record must have, if known
+    chain: int | None = state.last_chain  # expected checksum of the next record, if known
     for index in range(state.last_index, state.before_index, -1):
         place = Place("log", group, index)
         try:
@@ -198,7 +198,7 @@ def _verified_log(
 def _strangers(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord]:
-    """Yield an error for the first record after the last entry of the group's state."""
+    """Yield an error for the first record beyond the recorded end of the log, if any."""
     cursor = txn.cursor(db=records.log)
     if cursor.set_range(entry_key(group, state.edition, state.last_index + 1)):
         of_group, _, index = open_key(cursor.key())
@@ -210,7 +210,7 @@ def _strangers(
 def _verified_rest(
     txn: Txn, records: Records, group: int, state: GroupState
 ) -> Iterator[CorruptRecord | None]:
-    """Verify kept entries, bodies and chunks by their own checksums."""
+    """Verify the individual checksums of retained entries, bodies and chunks."""
     edition, incarnation = state.edition, state.incarnation
     low = 0
     while kept := records.entry_indices(txn, group, edition, low, state.before_index, PAGE):
