@@ -1,4 +1,4 @@
-"""What one entry of a shard did, for the node that applied it."""
+"""The result of applying one log entry to a shard."""
 
 from __future__ import annotations
 
@@ -11,20 +11,21 @@ from broker.wire.effects import Effect
 
 @dataclass(slots=True)
 class AppliedEntry:
-    """An entry that this node has applied. Its effects are carried out only if `in_service`."""
+    """An applied log entry and its effects, which are executed only if `in_service`."""
 
     shard: int
-    term: int  #: of this node when it applied the entry
+    term: int  #: this node's term when it applied the entry
     index: int
     commands: list[AnyCommand]
     effects: list[Effect]
-    in_service: bool  #: this node leads the shard, and its clients wait for the effects
-    read: Callable[[int], Enqueue]  #: returns the command that carried a living message
+    in_service: bool  #: this node is the active leader, so clients are waiting for the effects
+    read: Callable[[int], Enqueue]  #: returns the `Enqueue` command of a live message
 
     def message(self, id: int) -> Enqueue:
-        """Return the command that carried a message. The message must be alive.
+        """Return the `Enqueue` command of a live message.
 
-        If a consumer waits, the entry that carries a message delivers it too, and has decoded it.
+        If a consumer is waiting, a message is delivered by the same entry that enqueues it, so the
+        already decoded command is reused.
         """
         if index_of(id) != self.index:
             return self.read(id)

@@ -1,14 +1,13 @@
-"""Writes a shard's checkpoints: decides when one is due, and writes it to disk in pieces.
+"""Scheduling and incremental writing of a shard's checkpoints.
 
-AT REST --- enough was applied since the last ---> WRITING --- the last chunk ---> AT REST
-       ^          (the state is captured here)         a chunk        and the mark
-       +----------------- given up ----------------------+
+    IDLE --- enough log applied, state captured ---> WRITING --- last chunk and mark ---> IDLE
+       ^                                         (a chunk per step)
+       +----------------- abandoned --------------------+
 
-After a restart the node loads the last marked checkpoint and applies all later entries. So the
-work since the last checkpoint is limited in two ways. The number of commands is limited because
-they take time. The number of bytes is limited because they take space. But a deep queue has a
-large state. So checkpoints may write no more than a fraction of what the log writes, as long as a
-restart stays short.
+On restart, a node loads the last complete checkpoint and replays all later entries. A checkpoint is
+therefore triggered either by the number of commands since the last one, which bounds replay time,
+or by their size, which bounds disk usage. Deep queues make the state large, however, so checkpoints
+are also limited to a fraction of the log's write volume, as long as the replay stays short.
 """
 
 from __future__ import annotations
@@ -23,45 +22,49 @@ from raftlog.messages import Membership
 from raftlog.write import CHUNK_BYTES_MAX, Mark
 
 LOG_PER_STATE = 4
-"""The log must grow by so many times the last checkpoint's size before the next checkpoint."""
+"""Minimum log growth between checkpoints, as a multiple of the last checkpoint's size."""
 URGENT_LOG_BYTES = 128 << 10
 
 
 class Piece(NamedTuple):
-    """The part of a checkpoint that one turn writes."""
+    """The part of a checkpoint that is written in one loop iteration."""
 
-    chunk: tuple[int, int, bytes]  #: (index, number, data)
-    mark: Mark | None  #: comes with the last chunk: the checkpoint is complete
+    chunk: tuple[int, int, bytes]  #: (checkpoint index, chunk number, data)
+    mark: Mark | None  #: set with the last chunk to complete the checkpoint
 
 
 @dataclass(slots=True)
 class _Writing:
-    """A checkpoint that is being written."""
+    """A checkpoint in progress."""
 
     index: int
     term: int
     membership: Membership
     pieces: Iterator[memoryview]
-    replay: Replay  #: commands that a restart need not apply when this checkpoint is complete
+    replay: Replay  #: replay work that this checkpoint will eliminate
     items: int
     number: int = 0  #: number of the next chunk
     buffer: bytearray = field(default_factory=bytearray)
 
     def fill(self) -> None:
-        """Encode more than one chunk, unless the state ends before."""
+        """Buffer more than one chunk of encoded state, or all that remains."""
         while len(self.buffer) <= CHUNK_BYTES_MAX and (piece := next(self.pieces, None)):
             self.buffer += piece
 
 
 class Checkpointer:
-    """Writes the checkpoints of one shard."""
+    """Decides when a shard needs a checkpoint, and encodes it chunk by chunk."""
 
     def __init__(
         self, shard: Shard, *, commands_max: int, bytes_max: int, commands_limit: int
     ) -> None:
-        """commands_max, bytes_max: how much may be applied after a checkpoint before the next one.
+        """Create the checkpointer of a shard.
 
-        commands_limit: with so many commands a checkpoint is due, however large the state is.
+        Args:
+            shard: The shard to checkpoint.
+            commands_max: Number of applied commands after which a checkpoint is considered.
+            bytes_max: Size of applied entries after which a checkpoint is considered.
+            commands_limit: Number of commands that forces a checkpoint even of a large state.
         """
         self._shard = shard
         self._commands_max, self._bytes_max = commands_max, bytes_max
@@ -72,11 +75,11 @@ class Checkpointer:
         if mark is not None:
             last = mark.chunks - 1
             self._state_bytes = last * CHUNK_BYTES_MAX + len(shard.storage.chunk(last))
-        self._items = self._count_items()  #: in that checkpoint
-        self.expected_bytes = self._state_bytes  #: of the next one
+        self._items = self._count_items()  #: item count at the last checkpoint
+        self.expected_bytes = self._state_bytes  #: estimated size of the next checkpoint
 
     def estimate_size(self) -> None:
-        """Lower `expected_bytes` if the state has shrunk, as after a purge."""
+        """Lower `expected_bytes` if the state has shrunk, for example after a purge."""
         if self._state_bytes > URGENT_LOG_BYTES and self._writing is None:
             share = min(1, (self._count_items() + 1) / (self._items + 1))
             self.expected_bytes = int(share * self._state_bytes)
@@ -90,17 +93,17 @@ class Checkpointer:
 
     @property
     def writing(self) -> bool:
-        """Return whether a checkpoint is being written."""
+        """Whether a checkpoint is in progress."""
         return self._writing is not None
 
     @property
     def ends(self) -> bool:
-        """Return whether the next piece is the last one."""
+        """Whether the next piece completes the checkpoint."""
         return self._writing is not None and len(self._writing.buffer) <= CHUNK_BYTES_MAX
 
     @property
     def due(self) -> bool:
-        """Return whether a checkpoint should begin."""
+        """Whether enough has been applied to start a new checkpoint."""
         replay = self._shard.replay
         if replay.commands < self._commands_max and replay.bytes < self._bytes_max:
             return False
@@ -110,14 +113,14 @@ class Checkpointer:
         )
 
     def would_free_space(self, *, is_urgent: bool) -> bool:
-        """Return whether the log that a checkpoint replaces is large enough to write one early."""
+        """Return whether an early checkpoint would free enough log space to be worthwhile."""
         log_bytes, state_bytes = self._shard.replay.bytes, self.expected_bytes
         if is_urgent:
             return log_bytes >= max(URGENT_LOG_BYTES, state_bytes // 2)
         return log_bytes >= max(CHUNK_BYTES_MAX, LOG_PER_STATE * state_bytes)
 
     def begin(self) -> None:
-        """Begin a checkpoint of the state as it is now, between two entries."""
+        """Capture the current state and start a checkpoint. Call this only between entries."""
         shard = self._shard
         assert self._writing is None
         index = shard.applied
@@ -128,7 +131,7 @@ class Checkpointer:
         shard.replay = Replay()
 
     def step(self) -> Piece:
-        """Return the next piece of the checkpoint."""
+        """Return the next piece of the checkpoint to write."""
         writing = self._writing
         assert writing is not None
         number, data, mark = writing.number, bytes(writing.buffer[:CHUNK_BYTES_MAX]), None
@@ -144,7 +147,7 @@ class Checkpointer:
         return Piece((writing.index, number, data), mark)
 
     def give_up(self) -> None:
-        """Abandon the checkpoint. The next mark removes its pieces from the disk."""
-        if self._writing is not None:  # the checkpoint may have been chosen but not begun
+        """Abandon the checkpoint. Its chunks are deleted after the next one completes."""
+        if self._writing is not None:  # it may have been scheduled but not started
             self._shard.replay.add(self._writing.replay)
         self._writing = None

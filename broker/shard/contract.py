@@ -1,4 +1,4 @@
-"""The contract between a shard and the machines of the services."""
+"""The interface between a shard and the state machines of its services."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from broker.wire.effects import Effect
 from broker.wire.queues import Transfer
 
 Place: TypeAlias = Callable[[str, str], int]
-"""(virtual host, queue name) -> shard. Equal on every replica, and never changes."""
+"""Function that maps (virtual host, queue name) to a shard, identically on every replica."""
 
 
 class Refusal(NamedTuple):
-    """Why an operation is refused. A refused operation has changed nothing.
+    """The error code and message of a rejected operation, which has had no effect.
 
-    A machine's state includes the texts of its refusals, and replicas compare their states. So do
-    not change a text that `apply` returns: during an upgrade, nodes of both versions must agree.
+    Rejection messages are part of the replicated state, which replicas compare. Never change a
+    message that `apply` returns, because old and new nodes must agree during a rolling upgrade.
     """
 
     code: int
@@ -34,54 +34,60 @@ class Refusal(NamedTuple):
 
 
 class Last(NamedTuple):
-    """An answer that comes after the effects of its operation. Other answers come before."""
+    """Wraps a response that must follow the operation's effects instead of preceding them."""
 
     answer: Any
 
 
 Answer: TypeAlias = Any
-"""What the client is told of an operation.
+"""The result of an operation, which determines the response to the client.
 
-None          the operation is done: a plain confirmation
-`Refusal`     the operation is refused
-`MISROUTED`   the operation is not done, and must be routed again
-`Last`        one of the others, but after the operation's effects
-an effect     this effect
-all else      a `Reply` with this value
+None          success: a plain confirm
+`Refusal`     the operation was rejected
+`MISROUTED`   the operation was not performed and must be routed again
+`Last`        any of the others, sent after the operation's effects
+an effect     sent as is
+other values  sent in a `Reply`
 """
 
 Apply: TypeAlias = Callable[[Any], Answer]
-"""Do what a command asks, and return the answer. The effects go into the `Context`, and come after
-the answer. Nobody gets an answer to commands that no client has sent."""
+"""Function that applies a command and returns its `Answer`.
+
+It appends effects to the `Context`, and they are emitted after the response. The result is
+discarded if the command did not come from a client.
+"""
 
 
 Held: TypeAlias = tuple[int, str]
-"""The id of a message, and the name of its queue."""
+"""A (message ID, queue name) pair."""
 
 
 class TaskLedger:
-    """What the queues of a shard tell of tasks and workers. This base class notes nothing."""
+    """Receives task and worker events from a shard's queues. The base class ignores them."""
 
     def ended(self, vhost: str, queue: str, message: int, end: bytes) -> None:
-        """Note that a run of a task has ended. end: an encoded `TaskEnd`."""
+        """Record that a task run has finished. `end` is an encoded `TaskEnd`."""
 
     def worker_came(self, session: int, vhost: str, worker: str, host: str, pid: str) -> None:
-        """Note that a session which consumes here is a worker of Celery."""
+        """Record that a session consuming from this shard is a Celery worker."""
 
     def worker_had(self, session: int, returned: list[Held], lost: list[Held]) -> None:
-        """Note what a session held when it ended, in any order. lost: its running tasks."""
+        """Record the in-flight messages of a session that has ended, in no particular order.
+
+        `returned` are the requeued messages, and `lost` are the tasks that were running.
+        """
 
 
 class Owner(NamedTuple):
-    """Something that uses disk space, with the ids of its bodies. See `broker.wire.pressure`."""
+    """A consumer of disk space, such as a queue, with its body IDs. See `broker.wire.pressure`."""
 
     kind: str
     count_between: Callable[[int, int], int]
     ids_between: Callable[[int, int], array[int]]
     vhost: str = ""
     name: str = ""
-    items: int | None = None  #: if a body has many; None: one for each id
-    memory: int | None = None  #: approximate bytes; None: the usual amount for each item
+    items: int | None = None  #: item count if a body holds several; None means one per ID
+    memory: int | None = None  #: approximate bytes; None means the default size per item
 
     @classmethod
     def of_parts(
@@ -92,7 +98,7 @@ class Owner(NamedTuple):
         vhost: str = "",
         name: str = "",
     ) -> Owner:
-        """Return an owner that adds its ids to a list, in parts."""
+        """Create an owner whose `add_between` appends its IDs to a list as several arrays."""
 
         def ids_between(low: int, high: int) -> array[int]:
             parts: list[array[int]] = []
@@ -107,29 +113,35 @@ RELEASED_MAX = 50_000
 
 @dataclass(slots=True)
 class Context:
-    """What all machines of a shard share. The shard keeps these values up to date."""
+    """State shared by all state machines of a shard and kept up to date by the shard."""
 
     shard: int
     shards: int  #: number of shards in the cluster
     place: Place
-    limits: Limits  #: in force until the log sets others
-    index: int = 0  #: index of the entry that is being applied
-    now_ms: int = 0  #: time of the entry, which never goes back
-    id: int = 0  #: of the command that is being applied
-    effects: list[Effect] = field(default_factory=list)  #: of the entry, in order
+    limits: Limits  #: in effect until a log entry changes them
+    index: int = 0  #: index of the entry being applied
+    now_ms: int = 0  #: timestamp of the entry; never decreases
+    id: int = 0  #: ID of the command being applied
+    effects: list[Effect] = field(default_factory=list)  #: the entry's effects, in order
     sessions: dict[int, DoneOperations] = field(default_factory=dict)
-    """What each session has done in this shard. Shard 0 removes a session from here itself when the
-    session ends."""
+    """Completed operations of each session in this shard.
+
+    On shard 0, the service's state machine removes a session from here when it ends.
+    """
     freed_bytes: int = 0
-    """Of large commands that the machines have let go, since the start; not part of the state."""
+    """Total size of the large commands released since startup. Not replicated."""
     features: int = 0
-    """The newest `Feature` that the log has enabled in this shard. A machine checks it before it
-    applies a command differently than an earlier release does."""
-    why_ended: str = ""  #: the reason of the `SessionDown` that is being applied
-    ledger: TaskLedger = field(default_factory=TaskLedger)  #: the machine for tasks sets it
+    """The newest `Feature` that the log has enabled in this shard.
+
+    A state machine must check it before applying a command differently from an earlier release.
+    """
+    why_ended: str = ""  #: reason given by the `SessionDown` being applied
+    ledger: TaskLedger = field(default_factory=TaskLedger)  #: set by the tasks state machine
     released: set[int] | None = None
-    """While the node is short of space: entries that may have dead bodies now, for the sweeper.
-    Not part of the state."""
+    """Indices of entries whose bodies may have become garbage, as hints for the sweeper.
+
+    Tracked only while the node is low on disk space. Not replicated.
+    """
 
     def release(self, ids: Iterable[int]) -> None:
         if self.released is not None and len(self.released) < RELEASED_MAX:
@@ -137,14 +149,13 @@ class Context:
 
 
 _NOTHING = msgspec.Raw(b"\x90")
-"""An empty array: each field has its default."""
+"""An empty msgpack array, which decodes to a struct with all default values."""
 
 
 class MachineState(msgspec.Struct, frozen=True, array_like=True):
-    """A checkpoint of a shard: all of its state except the bodies.
+    """A shard's checkpoint: its entire state except message bodies.
 
-    Each service has its own fields, and only that service can read them. New fields come at the
-    end.
+    Each service has its own fields, which are opaque to the others. Add new fields only at the end.
     """
 
     format: int
@@ -173,53 +184,54 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Machine(Protocol):
-    """What one service keeps in a shard. Methods that have a body here are optional."""
+    """A service's replicated state machine in a shard. Methods with a body are optional."""
 
     for_clients: ClassVar[tuple[type[Command], ...]] = ()
-    """Commands that do nothing if the broker itself gives them, as session 0."""
+    """Command types that are ignored when the broker itself submits them (as session 0)."""
 
     def __init__(self, context: Context) -> None:
-        """Create an empty machine."""
+        """Create an empty state machine."""
 
     def commands(self) -> Mapping[type[Command], Apply]:
-        """Return the commands that this machine applies, and no other, with a method for each."""
+        """Return the handler for each command type that this state machine owns."""
 
     def pass_time(self) -> None:
-        """Do what is due at the beginning of an entry, as far as one entry may."""
+        """Process expired timers at the start of an entry, up to the per-entry limit."""
         return
 
     def end_entry(self, ids_between: Callable[[int, int], array[int]]) -> None:
-        """Do what can wait until an entry is applied.
+        """Perform work that was deferred until the end of the entry.
 
-        ids_between: like the method, but for all machines together.
+        `ids_between` is like the method of that name, but covers all state machines of the shard.
         """
         return
 
     def admits(self, session: int) -> bool:
-        """Return whether a session may send its first operation to this shard."""
+        """Return whether to accept a session that sends its first operation to this shard."""
         return True
 
     def answer_again(self, command: Any, answer: Remembered) -> Remembered | None:
-        """Return the answer to a repeated operation.
+        """Return the response to a retried operation, given the cached response `answer`.
 
-        None: the old answer is void, and the operation is done once more.
+        Return None if the cached response is no longer valid and the operation must be applied
+        again.
         """
         return answer
 
     def due_ms(self) -> int | None:
-        """Return when something is next due by time, in Unix ms; None if nothing is."""
+        """Return the Unix time in milliseconds of the next timer, or None if there is none."""
         return None
 
     def end_session(self, session: int) -> None:
-        """Remove what a session had, because the session has ended."""
+        """Release the resources of a session that has ended."""
         return
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        """Return the ids in [low, high] of commands whose bytes are still needed, ascending."""
+        """Return the sorted IDs in [low, high] of commands whose data is still needed."""
         return array("Q")
 
     def count_between(self, low: int, high: int) -> int:
-        """Return the number of these commands."""
+        """Return the number of commands in [low, high] whose data is still needed."""
         return 0
 
     def bodiless_count(self) -> int:
@@ -227,34 +239,34 @@ class Machine(Protocol):
         return 0
 
     def removed_between(self, low: int, high: int) -> set[int]:
-        """Return those of these ids that are only needed to finalize a removed task."""
+        """Return the IDs in [low, high] that are only needed to finalize a removed task."""
         return set()
 
     def owners(self) -> Iterable[Owner]:
-        """Return the owners of the bodies. Entries may be applied during the iteration."""
+        """Return the owners of the stored bodies. Entries may be applied during iteration."""
         return ()
 
     def has_ready(self, queue: int) -> bool:
-        """Return whether messages of a queue wait only for a consumer with room."""
+        """Return whether a queue has ready messages that are waiting for consumer capacity."""
         return False
 
     def sizes(self) -> Mapping[str, int]:
-        """Return how much the machine holds, by the names of `ShardStatus`."""
+        """Return the state machine's item counts, keyed by `ShardStatus` field name."""
         return {}
 
     def save(self) -> dict[str, Any]:
-        """Return the state without bodies: this service's fields of `MachineState`.
+        """Return this service's `MachineState` fields, which exclude message bodies.
 
-        A large field can be `Deferred`.
+        A large field can be returned as `Deferred`.
         """
 
     def save_session(self, session: int) -> dict[str, Any]:
-        """Return this service's fields of a session's `SessionState`."""
+        """Return this service's `SessionState` fields for a session."""
         return {}
 
     def load(self, state: MachineState) -> None:
-        """Load a saved state."""
+        """Replace the current state with the one from a checkpoint."""
 
     def check(self) -> None:
-        """Assert the invariants that hold between two entries. Slow if the state is large."""
+        """Assert the invariants that hold between entries. Slow for a large state."""
         return

@@ -1,20 +1,21 @@
-"""Removes the data of dead messages from a shard's disk (garbage collection).
+"""Garbage collection of the message data that a shard retains on disk after compaction.
 
-kept entry   no message in it is alive: dropped . half of its bytes or more are alive: stays
-                 less: the living bodies are copied out, and the entry is dropped
-    survivor     a body that was copied out: dropped when its message is dead
-    removed task trimmed in either place: see `trimming.py`
+    retained entry   no live messages: deleted
+                     at least half of its bytes are live: kept
+                     otherwise: the live bodies are copied out and the entry is deleted
+    survivor         a body that was copied out: deleted when its message is gone
+    removed task     trimmed wherever it is stored; see `trimming.py`
 
-    AT REST --- the log's beginning has moved ---> looking at the entries passed ---> AT REST
-    AT REST --- enough has died since ---> looking at all entries, then all survivors -+
+    IDLE --- log was compacted -----> scan the newly compacted entries ----------> IDLE
+    IDLE --- enough messages gone --> scan all entries, then all survivors ------> IDLE
 
-The sweeper keeps nothing in memory for a message or an entry. It asks the machine which ids are
-alive, by ranges of ids. Now and then it counts the living messages, to see whether enough have
-died. It looks at all records only after a fixed part of the messages has died. So each dead
-message costs a bounded number of looks at records.
+The sweeper keeps no per-message or per-entry state. It queries the state machine for the live IDs
+in a range, and periodically counts the live messages. A full scan starts only after a fixed
+fraction of them are gone, so the amortized cost per deleted message is bounded.
 
-That is too late for a node that is short of space: a quarter of a large backlog takes hours. Then
-the machines report the entries of consumed messages, and every other step examines those.
+That is too slow when a node is low on disk space, because consuming a quarter of a large backlog
+can take hours. In that case the state machines report the entries of consumed messages, and every
+other step examines those entries.
 """
 
 from __future__ import annotations
@@ -30,28 +31,31 @@ from broker.shard.trimming import SMALL_BYTES, Trimmer
 from broker.wire import commands as c
 
 DIED_IN_TRAFFIC = 4
-"""The sweeper looks at all records when one in so many messages has died,"""
+"""Under load, a full scan starts once 1/`DIED_IN_TRAFFIC` of the messages are gone."""
 DIED_IN_QUIET = 16
-"""... or one in so many, if no entries are being applied."""
+"""On an idle shard, a full scan starts once 1/`DIED_IN_QUIET` of the messages are gone."""
 
 FREED_BYTES = 32 << 20
-"""... or when so many bytes of the history or of removed tasks have gone, however few they are."""
+"""Bytes of freed task history or removed tasks that trigger a full scan, regardless of count."""
 
 COPY_BYTES_MAX = 1 << 20
-"""Bytes of bodies copied out in one step. The bodies of one entry always fit."""
+"""Maximum bytes of bodies copied per step. One entry's bodies are always allowed."""
 CRITICAL_COPY_BYTES_MAX = 64 << 10
-"""The same when almost no space is left. Entries with more living bytes stay. Not copying at all
-would let one small result keep a large dead entry."""
+"""Maximum bytes of bodies copied per step when the disk is nearly full.
+
+Entries with more live data are left in place. Disabling copying entirely would let one small result
+pin a large, otherwise dead entry.
+"""
 WEIGHED_MAX = 64
-"""Entries with living messages that one step reads. Each may have to come from the disk."""
+"""Maximum number of entries with live messages to read per step. Each may need a disk read."""
 HEAD_BYTES = 2048
-"""Bytes of an entry to read first. They hold the table of a few hundred commands."""
+"""Size of the initial read of an entry, enough for the offset table of a few hundred commands."""
 IDS_MAX = 1 << 16
-"""Living messages to ask for in one step, or those of one entry."""
+"""Maximum number of live IDs to fetch per step, unless a single entry has more."""
 
 
 class SweepWrite(NamedTuple):
-    """What one step writes: fields of a `GroupWrite`."""
+    """The changes that one sweep step adds to a `GroupWrite`."""
 
     drop_entries: list[int]
     bodies: list[tuple[int, bytes]]
@@ -59,33 +63,36 @@ class SweepWrite(NamedTuple):
 
 
 class Sweeper:
-    """Removes dead data from one shard, step by step."""
+    """Incremental garbage collector for one shard's retained entries and bodies."""
 
     def __init__(self, shard: Shard, *, entries_max: int, log_bytes_max: int = FREED_BYTES) -> None:
-        """entries_max: how many records one step looks at.
+        """Create the sweeper of a shard.
 
-        log_bytes_max: removed tasks may take as much space as the log.
+        Args:
+            shard: The shard to sweep.
+            entries_max: Maximum number of records to examine per step.
+            log_bytes_max: Size limit of the log, which is also the budget for removed tasks.
         """
         self._shard = shard
         self._trimmer = Trimmer(log_bytes_max)
         self._freed_max = min(FREED_BYTES, log_bytes_max)
         self._entries_max = self._stride = entries_max
-        self._entry: int | None = None  #: the next kept entry to look at
-        self._body: int | None = None  #: the next survivor to look at, after the entries
-        self._living = 0  #: living messages in kept entries and survivors at the last full look
-        self._before = 0  #: the log's beginning at the last `notice`
-        self._applied = 0  #: the applied index at the last `compare`
-        self._reach = 0  #: the highest living survivor that is not before the log's beginning
-        self._ahead = 0  #: a survivor that the machine did not know yet
-        self._freed = 0  #: the machine's `freed_bytes` at the last full look
-        self._released: list[int] = []  #: entries to examine first, ascending
+        self._entry: int | None = None  #: next retained entry to scan
+        self._body: int | None = None  #: next survivor to scan, once the entries are done
+        self._living = 0  #: live messages outside the log at the last full scan
+        self._before = 0  #: last compacted index at the last `notice`
+        self._applied = 0  #: applied index at the last `compare`
+        self._reach = 0  #: highest live survivor ID beyond the compacted part of the log
+        self._ahead = 0  #: ID of a survivor that was ahead of the applied index
+        self._freed = 0  #: the state machine's `freed_bytes` at the last full scan
+        self._released: list[int] = []  #: sorted indices of entries to examine first
         self._is_released_next = False
         self.is_urgent = self.is_critical = False  #: see `Maintenance.set_urgency`
-        self.look_at_all()  # no record says how far the last sweep came
+        self.look_at_all()  # sweep progress is not persisted across restarts
 
     @property
     def looking(self) -> bool:
-        """Return whether a step would do anything."""
+        """Whether the sweeper has records left to examine."""
         return self._is_in_pass or bool(self._released)
 
     @property
@@ -93,7 +100,7 @@ class Sweeper:
         return self._entry is not None or self._body is not None
 
     def look_at_all(self) -> None:
-        """Begin to look at all records."""
+        """Start a full scan of all retained entries and survivors."""
         self._before = self._shard.storage.first_index() - 1
         self._entry = self._body = 0
         self._trimmer.restart()
@@ -101,7 +108,7 @@ class Sweeper:
         self._living = self._count(0, self._end)
 
     def notice(self) -> None:
-        """Look at the entries that the log's beginning has passed since the last call."""
+        """Schedule a scan of the entries that have been compacted since the last call."""
         before = self._shard.storage.first_index() - 1
         if before > self._before:
             if self._entry is None:
@@ -110,7 +117,7 @@ class Sweeper:
             self._living += self._count(end, self._end)
 
     def compare(self) -> None:
-        """Begin to look at all records if enough messages have died since the last time."""
+        """Start a full scan if enough messages have been deleted since the last one."""
         applied = self._shard.applied
         quiet, self._applied = applied == self._applied, applied
         released = self._shard.machine.take_released(keep_tracking=self.is_urgent)
@@ -129,7 +136,7 @@ class Sweeper:
             self.look_at_all()
 
     def step(self) -> SweepWrite:
-        """Look at the next few records."""
+        """Examine the next batch of records and return the resulting changes."""
         swept = SweepWrite([], [], [])
         self._is_released_next = not self._is_released_next
         if self._released and (self._is_released_next or not self._is_in_pass):
@@ -150,25 +157,25 @@ class Sweeper:
 
     @property
     def _known(self) -> int:
-        """Return the highest id that the machine can know."""
+        """The highest command ID that the state machine can have applied."""
         return c.last_id(self._shard.applied)
 
     @property
     def _end(self) -> int:
-        """Return the first id after those of kept entries and survivors."""
+        """The first ID above those of all retained entries and survivors."""
         return max(c.command_id(self._before + 1, 0), self._reach + 1)
 
     def _count(self, first: int, end: int) -> int:
-        """Return the number of living messages from `first` on, before `end`."""
+        """Return the number of live messages with IDs in [first, end)."""
         return self._shard.machine.count_between(first, end - 1) if first < end else 0
 
     # --- entries --------------------------------------------------------------------------
 
     def _look_at_entries(self, low: int, swept: SweepWrite) -> int | None:
-        """Examine some kept entries from `low` on. Return where to continue; None at the end."""
+        """Sweep retained entries starting at `low`. Return the next index, or None when done."""
         storage = self._shard.storage
-        # If the last step found much alive, this one reads fewer entries, and none that it does not
-        # need.
+        # The stride shrinks when the previous step found mostly live entries, to avoid listing
+        # entries that this step would not reach.
         indices = storage.kept_entries(low, self._stride)
         if not indices:
             return None
@@ -179,7 +186,7 @@ class Sweeper:
         at = copied = weighed = 0
         copy_max = CRITICAL_COPY_BYTES_MAX if self.is_critical else COPY_BYTES_MAX
         for index in indices:
-            # Between two kept entries there may be dropped entries that have left survivors.
+            # Skip the IDs of survivors from deleted entries between the retained ones.
             at = bisect_left(ids, c.command_id(index, 0), at)
             end = bisect_left(ids, c.command_id(index + 1, 0), at)
             if end == at:
@@ -200,13 +207,13 @@ class Sweeper:
         return indices[-1] + 1
 
     def _weigh(self, index: int, ids: array[int], removed: set[int]) -> tuple[int, int, int]:
-        """Return the bytes of the entry, of its living messages, and of its large removed tasks."""
+        """Return an entry's total size, its live bytes and its bytes in large removed tasks."""
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
         try:
             start = c.table_bytes(head)
         except c.BatchError:
-            storage.entry(index)  # raises an error that names the damaged record
+            storage.entry(index)  # raises an error that identifies the corrupt record
             raise
         if len(head) < start:
             head = storage.entry_bytes(index, start)
@@ -222,7 +229,8 @@ class Sweeper:
     def _copy_out(
         self, index: int, ids: array[int], removed: Container[int], swept: SweepWrite
     ) -> None:
-        # Check the entry first: each copy gets a new checksum, which must not hide damage.
+        # Read the entry with verification, because the copies get new checksums that would mask
+        # corruption.
         batch = c.Batch(self._shard.storage.entry(index).data)
         for id in ids:
             body = bytes(batch.command(c.offset_of(id)))
@@ -232,12 +240,12 @@ class Sweeper:
     # --- survivors ------------------------------------------------------------------------
 
     def _look_at_survivors(self, low: int, swept: SweepWrite) -> int | None:
-        """Examine some survivors from `low` on. Return where to continue; None at the end."""
+        """Sweep survivors starting at `low`. Return the next ID, or None when done."""
         found = self._shard.storage.body_ids(low, self._entries_max)
         ids = [id for id in found if id <= self._known]
         if not ids:
-            # This survivor came with a snapshot. The machine cannot say yet whether its message is
-            # alive.
+            # A survivor that arrived with a snapshot can be ahead of the state machine, so its
+            # liveness is not known yet.
             self._ahead = found[0] if found else 0
             return None
         ids = self._few(ids, 1)
@@ -253,25 +261,26 @@ class Sweeper:
             if at == len(living) or living[at] != id:
                 swept.drop_bodies.append(id)
             elif id >= self._end:
-                # This survivor came for a snapshot beyond the log's present beginning.
+                # This survivor arrived with a snapshot that is ahead of the start of the log.
                 end, self._reach = self._end, id
                 self._living += self._count(end, self._end)
         return ids[-1] + 1
 
     def _trim_survivor(self, id: int, swept: SweepWrite) -> int:
-        """Replace the body of a removed task if that saves space. Return the bytes read."""
+        """Trim the stored body of a removed task if that saves space. Return the bytes read."""
         body = self._shard.storage.body(id)
         assert body is not None, id
         if len(trimmed := self._trimmer.trim(id, body)) < len(body):
             swept.bodies.append((id, trimmed))
         return len(body)
 
-    # --- the living -----------------------------------------------------------------------
+    # --- live messages --------------------------------------------------------------------
 
     def _few(self, places: list[int], ids_each: int) -> list[int]:
-        """Return the first of these records, with at most `IDS_MAX` living messages in them.
+        """Return a prefix of `places` that spans at most `IDS_MAX` live messages.
 
-        A single record may have more. ids_each: how many ids one of `places` stands for.
+        At least one record is always returned. `ids_each` is the size of the ID range that one
+        record covers.
         """
         count = self._shard.machine.count_between
         first = places[0] * ids_each

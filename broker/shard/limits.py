@@ -1,4 +1,4 @@
-"""Limits for what the state machines hold. They are replicated, or else replicas would diverge."""
+"""Resource limits, which are replicated so that all replicas enforce the same values."""
 
 from __future__ import annotations
 
@@ -8,35 +8,36 @@ import msgspec
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """An operation that would exceed a limit is refused with 506, unless stated otherwise."""
+    """Resource limits. Unless noted, an operation that exceeds one is rejected with code 506."""
 
-    queues_max: int = 100_000  #: of the cluster, in all virtual hosts
-    exchanges_max: int = 10_000  #: declared ones, in all virtual hosts
-    bindings_max: int = 500_000  #: in all virtual hosts
-    sessions_max: int = 50_000  #: open at a time, in the cluster
-    consumers_per_session_max: int = 10_000  #: of one session, per shard
-    window_max: int = 65_535  #: messages; a larger window counts as this one
-    ready_per_queue_max: int = 50_000_000  #: messages waiting in one queue, ready or scheduled
-    dedup_ids_per_queue_max: int = 1_000_000  #: deduplication ids that one queue remembers
-    remembered_per_session_max: int = 1 << 20  #: operations at or above the floor, per shard
-    results_per_shard_max: int = 1_000_000  #: values, counters, chords and parts of chords
+    queues_max: int = 100_000  #: cluster-wide, across all virtual hosts
+    exchanges_max: int = 10_000  #: declared exchanges, across all virtual hosts
+    bindings_max: int = 500_000  #: across all virtual hosts
+    sessions_max: int = 50_000  #: concurrent sessions, cluster-wide
+    consumers_per_session_max: int = 10_000  #: per shard
+    window_max: int = 65_535  #: prefetch window in messages; larger values are clamped
+    ready_per_queue_max: int = 50_000_000  #: ready and scheduled messages per queue
+    dedup_ids_per_queue_max: int = 1_000_000  #: deduplication IDs tracked per queue
+    remembered_per_session_max: int = 1 << 20  #: cached responses at or above the floor, per shard
+    results_per_shard_max: int = 1_000_000  #: values, counters, chords and chord parts
     parts_per_chord_max: int = 100_000
-    name_bytes_max: int = 255  #: of queues, exchanges and routing keys, in UTF-8 (then 502)
-    policies_max: int = 100  #: in all virtual hosts
-    locks_per_shard_max: int = 1_000_000  #: locks in use, and each hold and wait of theirs
-    lock_waiters_per_shard_max: int = 100_000  #: waits for locks
-    leases_per_session_max: int = 64  #: leases that keep a session's locks alive, per shard
-    cache_keys_per_shard_max: int = 1_000_000  #: cached keys, and those that only have an owner
-    cache_sessions_per_shard_max: int = 10_000  #: sessions that have copies of them
-    cache_rights_per_session_max: int = 100_000  #: keys that a session owns, per shard
+    #: UTF-8 length of queue and exchange names and routing keys (code 502)
+    name_bytes_max: int = 255
+    policies_max: int = 100  #: across all virtual hosts
+    locks_per_shard_max: int = 1_000_000  #: locks in use, plus their holders and waiters
+    lock_waiters_per_shard_max: int = 100_000  #: pending lock acquisitions
+    leases_per_session_max: int = 64  #: lock leases, per shard
+    cache_keys_per_shard_max: int = 1_000_000  #: cached keys, including owned keys without a value
+    cache_sessions_per_shard_max: int = 10_000  #: sessions that hold cached copies
+    cache_rights_per_session_max: int = 100_000  #: cache keys owned by a session, per shard
 
 
 LIMIT_MAX = (1 << 53) - 1
-"""Largest value of any limit: the largest integer that JSON carries exactly."""
+"""Maximum value of any limit: the largest integer that JSON represents exactly."""
 
 
 def limits_fault(changes: Mapping[str, int]) -> str:
-    """Return what is wrong with these new values; "" if nothing is."""
+    """Return an error message if a limit name or value is invalid, otherwise ""."""
     for name, value in changes.items():
         if name not in Limits.__struct_fields__:
             return f"there is no limit {name!r}, only {', '.join(Limits.__struct_fields__)}"
@@ -46,11 +47,11 @@ def limits_fault(changes: Mapping[str, int]) -> str:
 
 
 def with_changes(limits: Limits, changes: Mapping[str, int]) -> Limits:
-    """Return the limits with new values. Unknown names and invalid values are ignored."""
+    """Return a copy of `limits` with `changes` applied, ignoring invalid names and values."""
     known = {name: value for name, value in changes.items() if not limits_fault({name: value})}
     return msgspec.structs.replace(limits, **known)
 
 
 def values_of(limits: Limits) -> dict[str, int]:
-    """Return every limit by its name."""
+    """Return the limits as a dict keyed by name."""
     return {name: getattr(limits, name) for name in Limits.__struct_fields__}

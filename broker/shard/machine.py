@@ -1,22 +1,22 @@
-"""The state machine of a shard, and the contract between it and the machines of the services.
+"""A shard's top-level state machine, which dispatches commands to the services.
 
-A shard applies each entry of its log to one machine per service. The shard itself handles sessions:
-it lets a machine do each operation once, remembers the answer, and repeats the answer if the client
-repeats the operation.
+Each log entry is applied to one state machine per service. The shard itself deduplicates session
+operations: it applies each operation once, caches the response, and returns the cached response if
+the client retries.
 
     entry (index, now_ms, commands)
-        -> the machines of the services, by the type of each command
+        -> the services' state machines, by command type
         -> effects, in order
 
-The same entries give the same state and the same effects on every replica, because a machine uses
-no clock, no random numbers and no order except that of the log. An operation of a session is
-handled like this:
+State machines are deterministic. They use no clock, randomness or ordering other than the log's, so
+the same entries produce the same state and effects on every replica. A session's operation is
+handled as follows:
 
-    done before?       the remembered answer again; no answer if it is below the floor
-    unknown queue?     `Misrouted`, and nothing is done or remembered
-    otherwise          done, remembered, answered
+    already applied    the cached response, or no response if it is below the floor
+    unknown queue      `Misrouted`; nothing is applied or cached
+    otherwise          applied, and the response is cached and sent
 
-Session 0 is the broker itself: its operations are neither remembered nor answered.
+Session 0 is the broker itself. Its operations are not deduplicated and get no response.
 """
 
 from __future__ import annotations
@@ -51,29 +51,35 @@ from broker.wire.commands import AnyCommand, command_id, index_of
 from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refuse, Reply
 
 MISROUTED: Final = Misrouted(0, 0)
-"""The answer to an operation for a queue that is not in this shard (any more)."""
+"""The result of an operation on a queue that is not, or is no longer, in this shard."""
 
 FORMAT = 2
-"""The newest format of checkpoints. A machine's `save` returns the field `format` if it needs more
-than 1, so that a cluster that uses nothing new can return to an earlier release."""
+"""The newest checkpoint format version.
+
+A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
+that uses no new features can still be downgraded.
+"""
 HASH_FORMAT = 14
-"""The format of the state that `state_hash` covers. Raise this number with every change of that
-state. Nodes do not compare hashes of different formats. Otherwise nodes of two versions would take
-each other for damaged."""
+"""Version of the state layout that `state_hash` covers. Increment it whenever that changes.
+
+Hashes are compared only between equal versions. Otherwise nodes running different releases would
+report each other as corrupt.
+"""
 
 _M = TypeVar("_M", bound=Machine)
 _decoder = msgspec.msgpack.Decoder(MachineState)
 
 
 class ShardMachine:
-    """The state of one shard.
+    """The replicated state of one shard.
 
-    kinds: the services' machines. In this order time passes in them, and sessions end there.
-
-    shards: the number of shards. place: returns the shard for a virtual host and a queue's name.
-    Neither ever changes in a cluster's life.
-
-    limits: in force until the log sets others.
+    Args:
+        kinds: The services' state machine classes, in the order in which they process
+            timers and ended sessions.
+        shard: The number of this shard.
+        shards: The number of shards, which is fixed for the life of the cluster.
+        limits: The limits to use until a log entry sets them.
+        place: Maps a virtual host and queue name to a shard. Also fixed.
     """
 
     def __init__(
@@ -86,12 +92,12 @@ class ShardMachine:
         place: Place,
     ) -> None:
         self.shard = shard
-        self.applied = 0  #: the highest applied index
-        self.now_ms = 0  #: time of the last entry, which never goes back
+        self.applied = 0  #: index of the last applied entry
+        self.now_ms = 0  #: timestamp of the last entry; never decreases
         self.topology_index = 0
-        """A leader must have applied shard 0 up to this index to propose here."""
-        self.limits_index = 0  #: the entry of shard 0 that set the limits; 0: none has yet
-        self.audited = 0  #: the last entry with an `Audit`; not part of the state
+        """Index of the metadata shard that a leader must have applied before it proposes here."""
+        self.limits_index = 0  #: metadata shard entry that set the limits; 0 if none has
+        self.audited = 0  #: index of the last entry with an `Audit`; not replicated
         self._founding = limits
         self._entry_times = EntryTimes()
         self._context = context = Context(shard, shards, place, limits)
@@ -105,20 +111,20 @@ class ShardMachine:
         self._upkeep: dict[type, Apply] = {
             SessionDown: self._end_session,
             SetLimits: self._limit,
-            Tick: lambda command: None,  # the entry has already done what is due
+            Tick: lambda command: None,  # `pass_time` has already run for this entry
             Audit: self._audit,
             FeaturesReach: self._reach,
             **{kind: do for kind, _, do in owned if not issubclass(kind, ClientCommand)},
         }
-        """Commands of the broker itself, which need no answer."""
+        """Handlers for the broker's internal commands, which get no response."""
         self._for_clients = frozenset(kind for each in machines for kind in each.for_clients)
-        # Most machines have nothing to do there, and a call would cost time in each entry.
+        # Most state machines do not override these hooks, so skip the per-entry call overhead.
         self._timed = [each for each in machines if type(each).pass_time is not Machine.pass_time]
         self._ended = [each for each in machines if type(each).end_entry is not Machine.end_entry]
 
     @property
     def features(self) -> int:
-        """The newest `Feature` that all nodes are known to have: see `FeaturesReach`."""
+        """The newest `Feature` that all nodes are known to support. See `FeaturesReach`."""
         return self._context.features
 
     @features.setter
@@ -126,7 +132,7 @@ class ShardMachine:
         self._context.features = features
 
     def apply(self, index: int, now_ms: int, commands: list[AnyCommand]) -> list[Effect]:
-        """Apply one entry, and return its effects in order. Indexes grow, with gaps."""
+        """Apply an entry and return its effects in order. Indices increase but may have gaps."""
         assert index > self.applied, f"entry {index} after entry {self.applied}"
         context, operations = self._context, self._operations
         self.applied = context.index = index
@@ -152,7 +158,7 @@ class ShardMachine:
     # --- views ----------------------------------------------------------------------------
 
     def __getitem__(self, kind: type[_M]) -> _M:
-        """Return the machine of one service: the same object as long as this one lives."""
+        """Return a service's state machine. Its identity is stable, even across `restore`."""
         machine = self._kinds[kind]
         assert isinstance(machine, kind)
         return machine
@@ -168,40 +174,40 @@ class ShardMachine:
 
     @property
     def sessions(self) -> KeysView[int]:
-        """Return the sessions that this shard knows."""
+        """The IDs of the sessions that have state in this shard."""
         return self._sessions.keys()
 
     def sizes(self) -> dict[str, Any]:
-        """Return how much the machines hold, by the names of `ShardStatus`."""
+        """Return the item counts of all services, keyed by `ShardStatus` field name."""
         return {name: size for each in self._machines for name, size in each.sizes().items()}
 
     def has_ready(self, queue: int) -> bool:
-        """Return whether messages of a queue wait only for a consumer with room."""
+        """Return whether a queue has ready messages that are waiting for consumer capacity."""
         return any(machine.has_ready(queue) for machine in self._machines)
 
     def time_of(self, id: int) -> int:
-        """Return when a command of this shard came, in Unix ms, exact to about a second."""
+        """Return a command's Unix timestamp in milliseconds, accurate to about a second."""
         return self._entry_times.time_of_index(index_of(id))
 
     def due_ms(self) -> int | None:
-        """Return when something is next due, in Unix ms; None if nothing is. A `Tick` then does it.
+        """Return the Unix time in milliseconds at which a `Tick` is next needed, or None.
 
-        The time is in the past if more was due than fits into one entry.
+        The time is in the past if more timers expired than one entry could process.
         """
         due = (machine.due_ms() for machine in self._machines)
         return min((at for at in due if at is not None), default=None)
 
     def ids_between(self, low: int, high: int) -> array[int]:
-        """Return the ids in [low, high] whose bodies are needed: ascending, each once."""
+        """Return the sorted, unique IDs in [low, high] whose bodies are still needed."""
         parts = [ids for machine in self._machines if (ids := machine.ids_between(low, high))]
         if len(parts) == 1:
             return parts[0]
-        return array("Q", sorted(chain.from_iterable(parts)))  # each id has one owner
+        return array("Q", sorted(chain.from_iterable(parts)))  # each ID has exactly one owner
 
     def count_between(self, low: int, high: int) -> int:
-        """Return how many of these ids are alive. This is cheaper than `ids_between`.
+        """Return the number of live IDs in [low, high]. Cheaper than `ids_between`.
 
-        A message that is in several queues counts once for each queue.
+        A message in several queues is counted once per queue.
         """
         return sum(machine.count_between(low, high) for machine in self._machines)
 
@@ -209,7 +215,7 @@ class ShardMachine:
         return sum(machine.bodiless_count() for machine in self._machines)
 
     def removed_between(self, low: int, high: int) -> set[int]:
-        """Return the ids in [low, high] that are only needed to finalize a removed task."""
+        """Return the IDs in [low, high] that are only needed to finalize a removed task."""
         return {id for machine in self._machines for id in machine.removed_between(low, high)}
 
     def owners(self) -> Iterable[Owner]:
@@ -223,11 +229,11 @@ class ShardMachine:
     # --- checkpoints ----------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
-        """Return the state without bodies: equal bytes on every replica at the same index."""
+        """Serialize the state without bodies. All replicas produce equal bytes at an index."""
         return b"".join(self.snapshot_pieces())
 
     def snapshot_pieces(self) -> Iterator[memoryview]:
-        """Capture the state now. Entries may be applied while the caller reads its pieces."""
+        """Capture the state and encode it lazily. Entries may be applied during iteration."""
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
@@ -256,12 +262,14 @@ class ShardMachine:
         return fields
 
     def restore(self, data: bytes) -> None:
-        """Load the state from a snapshot, which may be older or newer than the present state.
+        """Replace the state with a snapshot, which may be older or newer than the current state.
 
-        The machines of the services remain the same objects, because other parts refer to them.
+        The services' state machines are updated in place, because other components hold references
+        to them.
 
-        Raise `FormatTooNew` if a later version wrote the snapshot; then nothing has changed. Raise
-        `msgspec.DecodeError` if the bytes are no snapshot; then this machine is unusable.
+        Raises:
+            FormatTooNew: A newer version wrote the snapshot. The state is unchanged.
+            msgspec.DecodeError: The data is not a snapshot. This object is left unusable.
         """
         if format_of(data) > FORMAT:
             raise FormatTooNew(
@@ -283,22 +291,22 @@ class ShardMachine:
             machine.load(state)
 
     def state_hash(self) -> bytes:
-        """Return 16 bytes that are equal on two replicas exactly if their states are."""
+        """Return a 16-byte hash of the state, for comparing replicas."""
         return hash_of(self.snapshot())
 
     def check(self) -> None:
-        """Assert the invariants that hold between two entries. Slow if the state is large."""
+        """Assert the invariants that hold between entries. Slow for a large state."""
         for machine in self._machines:
             machine.check()
         for session in self._sessions.values():
             assert len(session.order) == len(session.done)
 
-    # --- operations of sessions -----------------------------------------------------------
+    # --- session operations ---------------------------------------------------------------
 
     def _operate(
         self, operation: tuple[Machine, Apply], command: Any, effects: list[Effect]
     ) -> None:
-        """Do an operation once, and answer it each time the client asks."""
+        """Apply a session's operation at most once, and respond to every retry."""
         machine, apply = operation
         seq, session = command.seq, self._sessions.get(command.session)
         if session is None:
@@ -330,9 +338,9 @@ class ShardMachine:
             _answer(session, seq, answer, at, effects)
 
     def _enter(self, id: int, seq: int, effects: list[Effect]) -> DoneOperations | None:
-        """Return a new session in this shard.
+        """Create and return the state for a session that is new to this shard.
 
-        None: the session is the broker itself, or there is no such session.
+        Return None for the broker's own session 0, and for a session that does not exist.
         """
         if not id:
             return None
@@ -350,9 +358,9 @@ class ShardMachine:
         command: ClientCommand,
         effects: list[Effect],
     ) -> bool:
-        """Answer an operation that was done before, unless it is below the floor.
+        """Resend the cached response to a retried operation, unless it is below the floor.
 
-        Return False if the operation must be done again.
+        Return False if the operation must be applied again.
         """
         answer = session.done[command.seq]
         if answer is not None:
@@ -365,7 +373,7 @@ class ShardMachine:
             effects.append(Confirm(session.id, command.seq) if answer is None else answer)
         return True
 
-    # --- commands for every shard ---------------------------------------------------------
+    # --- commands common to all shards ----------------------------------------------------
 
     def _audit(self, command: Audit) -> None:
         self.audited = self.applied
@@ -387,8 +395,8 @@ class ShardMachine:
             return
         if command.topology and command.topology <= self.limits_index:
             return
-        # One node's settings must not remain in force here, because other nodes have other
-        # settings.
+        # Start from the defaults rather than this node's settings, which may differ from those of
+        # other replicas.
         limits = self.limits if self.limits_index else Limits()
         self._context.limits = with_changes(limits, command.changes)
         self.limits_index = command.topology or self.applied
@@ -397,7 +405,7 @@ class ShardMachine:
 def _answer(
     session: DoneOperations, seq: int, answer: Answer, at: int, effects: list[Effect]
 ) -> None:
-    """Remember an answer, and put it before the operation's effects, which begin at `at`."""
+    """Cache a response and insert it before the operation's effects, which start at `at`."""
     if answer is MISROUTED:
         effects.insert(at, Misrouted(session.id, seq))
         return
@@ -415,9 +423,9 @@ def _answer(
 
 
 def format_of(beginning: bytes) -> int:
-    """Return the format of a snapshot from its first bytes; 0 if the data is no snapshot.
+    """Return a snapshot's format version from its first bytes, or 0 if it is not a snapshot.
 
-    The format is the first field in every version, so the rest need not be read.
+    The format is the first field in every version, so the rest does not need to be decoded.
     """
     at = {0xDC: 3, 0xDD: 5}.get(beginning[0], 1) if beginning else 0
     head = beginning[at : at + 2]
@@ -427,7 +435,7 @@ def format_of(beginning: bytes) -> int:
 
 
 def hash_of(state: bytes) -> bytes:
-    """Return the hash of a machine that has returned this snapshot."""
+    """Return the state hash of a serialized snapshot."""
     hasher = new_hasher()
     hasher.update(state)
     return hasher.digest()

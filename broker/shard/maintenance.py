@@ -1,11 +1,11 @@
-"""Keeps the data on a node's disk small: writes checkpoints, shortens logs, removes dead messages.
+"""Background maintenance that bounds disk usage: checkpoints, log compaction and sweeping.
 
-    log grows --> checkpoint, in chunks --> compaction --> the entries passed are swept
-                  messages die          -------------------> all that is kept is swept
+    log grows --> checkpoint, in chunks --> compaction --> sweep the compacted entries
+                  messages are deleted  -------------------> sweep all retained records
 
-This work goes along with the writes of the turns, in small steps. In each tick, one turn writes a
-chunk of one checkpoint and does one step of one sweep. So maintenance never delays a message for
-long, and a node with many shards does not write all their checkpoints at once.
+Maintenance is added to regular writes in small steps: at most one checkpoint chunk and one sweep
+step per tick. It therefore adds little latency, and a node with many shards does not write all of
+their checkpoints at the same time.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ from broker.shard.shard import Shard
 from raftlog.write import GroupWrite
 
 COMPARE_MS = 1000
-"""How often to check whether logs can be shorter, and whether enough messages have died."""
+"""Interval between checks for compactable logs and for enough garbage to sweep."""
 
 URGENT_COMPARE_MS = 200
 
 PULLED_MS = 10_000
-"""How long a checkpoint stays after another node has read a part of it."""
+"""Time for which a checkpoint is kept after a peer last fetched part of it."""
 
 
 class Urgency(IntEnum):
-    """How much effort it is worth to free disk space. Each one includes those before it."""
+    """How aggressively to reclaim disk space. Each level includes the lower ones."""
 
     NONE = 0
-    EARLY_CHECKPOINTS = 1  #: logs of the usual size could use up the free space
-    URGENT = 2  #: frequent checkpoints, and consumed messages are swept within a second
-    CRITICAL = 3  #: the sweeper copies very little
+    EARLY_CHECKPOINTS = 1  #: logs of normal size could exhaust the free space
+    URGENT = 2  #: checkpoint often, and sweep consumed messages within a second
+    CRITICAL = 3  #: also minimize the data that the sweeper copies
 
 
 class _ShardMaintenance:
-    """The parts that maintain one shard."""
+    """The checkpointer and sweeper of one shard."""
 
     __slots__ = ("checkpointer", "received", "shard", "sweeper")
 
     def __init__(self, config: Config, shard: Shard) -> None:
         self.shard = shard
-        self.received = False  #: bodies have come that no sweep has looked at
+        self.received = False  #: snapshot bodies have arrived and have not been swept
         self.checkpointer = Checkpointer(
             shard,
             commands_max=max(1, config.replay_commands_max // config.shards),
@@ -58,38 +58,42 @@ class _ShardMaintenance:
 
 
 class Maintenance:
-    """Decides at each tick which maintenance the next turn does."""
+    """Schedules the checkpoint, compaction and sweep steps of a node's shards."""
 
     def __init__(self, config: Config, shards: Mapping[int, Shard]) -> None:
-        """shards: this mapping may change. Each tick reads it anew."""
+        """Create the scheduler. `shards` may change, and is reread on every tick."""
         self._config, self._shards = config, shards
         self._now_ms = 0
         self._kept: dict[int, _ShardMaintenance] = {}
         self._compared_ms = 0
         self._writer: _ShardMaintenance | None = None
-        """The shard whose checkpoint is being written: one at a time."""
-        self._sweeping: _ShardMaintenance | None = None  #: the shard that is swept in the next turn
-        self._swept = -1  #: the shard that was swept last: they take turns
-        self.due: set[int] = set()  #: the shards that have something to write in the next turn
+        """The shard that is being checkpointed. Only one is checkpointed at a time."""
+        self._sweeping: _ShardMaintenance | None = None  #: the shard to sweep in the next write
+        self._swept = -1  #: the last shard swept, for round-robin order
+        self.due: set[int] = set()  #: shards with maintenance for the next write
         self._urgency = Urgency.NONE
         self._free_bytes = math.inf
 
     @property
     def checkpoint_bytes(self) -> int:
-        """The size of the largest next checkpoint."""
+        """Estimated size of the largest upcoming checkpoint."""
         return max((each.checkpointer.expected_bytes for each in self._kept.values()), default=0)
 
     def set_urgency(self, urgency: Urgency, free_bytes: float) -> None:
-        """free_bytes: a larger checkpoint is not started, because it would stop the node."""
+        """Set the urgency level and the free disk space.
+
+        A checkpoint larger than `free_bytes` is not started, because filling the disk would stop
+        the node.
+        """
         self._urgency, self._free_bytes = urgency, free_bytes
 
     def can_wait(self, now_ms: int) -> bool:
-        """Return whether a tick would find nothing, if nothing was written since the last one."""
+        """Return whether `tick` can be skipped, assuming no writes since the last tick."""
         is_busy = self._writer is not None or self._sweeping is not None
         return not is_busy and now_ms - self._compared_ms < COMPARE_MS
 
     def tick(self, now_ms: int) -> None:
-        """Find out what is due."""
+        """Select the maintenance work for the next write."""
         self._now_ms = now_ms
         kept = self._keepings()
         due = self.due = set()
@@ -111,10 +115,10 @@ class Maintenance:
             due.add(sweeping.shard.number)
 
     def add_to(self, write: GroupWrite) -> GroupWrite | None:
-        """Add the maintenance that is due to a group's write. None: nothing is due.
+        """Return `write` with the group's due maintenance added, or None if there is none.
 
-        A checkpoint has the machine's state at this moment. So no entry may be applied before the
-        write.
+        A checkpoint captures the current state, so no entry may be applied between this call and
+        the write.
         """
         if write.group not in self.due:
             return None
@@ -131,14 +135,14 @@ class Maintenance:
         return write if write is not before else None
 
     def rest(self) -> None:
-        """Leave the rest for the next tick: this turn takes no more maintenance."""
+        """Defer any remaining maintenance to the next tick."""
         self.due.clear()
 
     def installed(self, shard: Shard) -> None:
-        """Begin anew for a shard, because a snapshot has replaced all its data on disk."""
+        """Reset a shard's maintenance state after a snapshot has replaced its data on disk."""
         self._forget(shard.number)
 
-    # --- what is due ----------------------------------------------------------------------
+    # --- scheduling -----------------------------------------------------------------------
 
     def _keepings(self) -> list[_ShardMaintenance]:
         shards, kept = self._shards, self._kept
@@ -151,8 +155,8 @@ class Maintenance:
             if shard.receiving:
                 keeping.received = True
             elif keeping.received:
-                # The snapshot was given up, because the log has caught up. The bodies that came may
-                # be dead by now.
+                # The snapshot transfer was abandoned because the log caught up. The bodies received
+                # so far may now be garbage.
                 keeping.received = False
                 keeping.sweeper.look_at_all()
             keeping.sweeper.notice()
@@ -185,7 +189,7 @@ class Maintenance:
         return next(later, looking[0] if looking else None)
 
     def _is_pulled(self, shard: Shard) -> bool:
-        """Return whether another node is reading the shard's checkpoint."""
+        """Return whether a peer has recently fetched part of the shard's checkpoint."""
         return self._now_ms - shard.pulled_ms < PULLED_MS
 
     def _checkpoint(self, keeping: _ShardMaintenance, write: GroupWrite) -> GroupWrite:
@@ -193,7 +197,7 @@ class Maintenance:
         if not checkpointer.writing:
             checkpointer.begin()
         elif checkpointer.ends and self._is_pulled(keeping.shard):
-            return write  # a node that reads the old checkpoint would have to begin again
+            return write  # a peer fetching the old checkpoint would have to start over
         piece = checkpointer.step()
         if piece.mark is not None:
             self._writer = None
@@ -201,7 +205,7 @@ class Maintenance:
 
 
 def _compactable(shard: Shard) -> int:
-    """Return the index up to which the shard's log can be compacted now; 0 if it cannot."""
+    """Return the index up to which a shard's log can be compacted now, or 0 if it cannot."""
     mark, before = shard.storage.checkpoint, shard.storage.first_index() - 1
     if mark is None or mark.index <= before:
         return 0

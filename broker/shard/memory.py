@@ -1,9 +1,9 @@
-"""Each node's shard of memory queues. They belong to sessions of this node.
+"""The node-local shard for memory queues, which belong to this node's sessions.
 
-This shard has no log and no replicas. It applies each command when the command arrives. Its
-queues end with the node, or with the session that owns them. Exclusive queues are kept here:
-replies, remote control, events. Each queue has a limit, in case no consumer drains the queue.
-Messages beyond the limit are dropped.
+This shard has no log or replicas, and applies commands as they arrive. It holds exclusive queues,
+such as those for replies, remote control and events. A queue is lost when the node stops or its
+session ends. Each queue has a length limit in case it is not consumed, and messages beyond the
+limit are dropped.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SWEEP_BODIES = 1000
 
 
 class QueueLookup(Protocol):
-    """What this shard needs to know about its queues."""
+    """The queue lookups that the memory shard needs."""
 
     def knows(self, queue: int) -> bool: ...
     def is_retired(self, queue: int) -> bool: ...
@@ -36,35 +36,36 @@ class QueueLookup(Protocol):
 
 @dataclass(slots=True)
 class MemoryShard:
-    """The state machine, and the bodies that a replicated shard would keep in its log."""
+    """An unreplicated shard: a state machine plus message bodies held in memory."""
 
     number: ClassVar[int] = MEMORY_SHARD
     machine: ShardMachine
-    queues: QueueLookup  #: the queues of the machine
-    messages_max: int  #: limit for one queue, without messages that consumers hold
+    queues: QueueLookup  #: the state machine's queues
+    messages_max: int  #: maximum messages per queue, excluding those in flight
     index: int = 0
     dropped: int = 0  #: number of messages dropped because their queue was full
     waiting: deque[c.AnyCommand] = field(default_factory=deque)
-    """Commands in order of arrival. The current turn applies them."""
+    """Commands to apply in the current loop iteration, in arrival order."""
     _bodies: dict[int, c.Enqueue] = field(default_factory=dict)
     _sweep_at: int = _SWEEP_BODIES
-    _changed: bool = False  #: commands were applied since the last sweep
+    _changed: bool = False  #: whether commands were applied since the last sweep
 
     def submit(self, command: c.AnyCommand) -> None:
-        """Take a command for the queues here."""
+        """Queue a command to be applied by `apply_next`."""
         self.waiting.append(command)
 
     def apply_next(self, now_ms: int, boot: int) -> AppliedEntry:
-        """Apply the oldest waiting command, as if it were an entry by itself.
+        """Apply the oldest waiting command as a single-command entry.
 
-        boot: of this node. It is the shard's term, because the shard ends with the node.
+        The node's boot ID, `boot`, serves as the term, because the shard does not survive a
+        restart.
         """
         command = self.waiting.popleft()
         effects = self.apply(now_ms, command)
         return AppliedEntry(self.number, boot, self.index, [command], effects, True, self.message)
 
     def apply(self, now_ms: int, command: c.AnyCommand) -> list[Effect]:
-        """Apply one command at once."""
+        """Apply a command immediately and return its effects."""
         self.index += 1
         if isinstance(command, c.Enqueue):
             command = self._admitted(command)
@@ -74,7 +75,7 @@ class MemoryShard:
         effects = self.machine.apply(self.index, now_ms, [command])
         self._changed = True
         if isinstance(command, c.Enqueue):
-            # A repeated message was not put into any queue, so its body must not stay.
+            # Discard the body if the message was a duplicate and was not enqueued.
             self._forget((command_id(self.index, 0),))
             if len(self._bodies) >= self._sweep_at:
                 self.sweep()
@@ -83,11 +84,11 @@ class MemoryShard:
         return effects
 
     def sweep(self) -> None:
-        """Forget the bodies of messages that are gone, whatever removed them.
+        """Discard the bodies of all messages that are no longer in any queue.
 
-        Messages also end by time, by a limit, with their queue, or by their arrival at another
-        place. No command names those messages. So this method checks all bodies, once a second and
-        when their number has doubled.
+        Messages can also leave through expiry, a length limit, queue deletion or a transfer, and no
+        command identifies those. All bodies are therefore checked once a second, and whenever their
+        number doubles.
         """
         if self._changed:
             self._changed = False
@@ -95,7 +96,7 @@ class MemoryShard:
             self._sweep_at = 2 * len(self._bodies) + _SWEEP_BODIES
 
     def message(self, id: int) -> c.Enqueue:
-        """Return the command that carried a message."""
+        """Return the `Enqueue` command of a message."""
         return self._bodies[id]
 
     def _admitted(self, command: c.Enqueue) -> c.Enqueue:

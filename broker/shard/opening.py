@@ -1,4 +1,4 @@
-"""Opens the groups that a node keeps, from their storages and the settings in `Config`."""
+"""Construction of a node's shards from their storage and the node's `Config`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftlog.storage import GroupStorage
 
 
 def replicas(config: Config) -> dict[int, tuple[str, ...]]:
-    """Return, for each shard, the nodes that keep it."""
+    """Return the names of the nodes that host each shard."""
     nodes = [peer.id for peer in config.cluster_nodes]
     return {
         shard: replicas_of(shard, nodes, config.replication_factor)
@@ -27,7 +27,7 @@ def replicas(config: Config) -> dict[int, tuple[str, ...]]:
 
 
 def voters(config: Config) -> dict[int, tuple[int, ...]]:
-    """Return, for each shard of this node, the Raft ids of all nodes that keep it."""
+    """Return the Raft IDs of the voters of each shard that this node hosts."""
     return {
         shard: tuple(map(raft_id, nodes))
         for shard, nodes in replicas(config).items()
@@ -36,7 +36,7 @@ def voters(config: Config) -> dict[int, tuple[int, ...]]:
 
 
 def preferred_leaders(config: Config) -> dict[int, str]:
-    """Return, for each shard, the node that should lead it."""
+    """Return the name of the preferred leader of each shard."""
     return {shard: preferred_leader(nodes) for shard, nodes in replicas(config).items()}
 
 
@@ -46,7 +46,7 @@ def open_shards(
     storages: Mapping[int, GroupStorage],
     random: Chance,
 ) -> dict[int, Shard]:
-    """Open the shards of these storages. Return them by number."""
+    """Open a shard for each storage and return the shards by number."""
     preferred = preferred_leaders(config)
     return {
         number: open_shard(config, machines, number, storage, random, preferred[number])
@@ -62,9 +62,10 @@ def open_shard(
     random: Chance,
     preferred: str,
 ) -> Shard:
-    """Open one shard.
+    """Open a shard and restore its latest checkpoint.
 
-    machines: the services' machines in the shard. preferred: the node that should lead the shard.
+    `machines` are the services' state machine classes, and `preferred` is the name of the shard's
+    preferred leader.
     """
     mark = storage.checkpoint
     raft = RawNode(
@@ -97,7 +98,7 @@ def open_shard(
 
 
 def founding_limits(config: Config) -> Limits:
-    """Return this node's settings as limits. They hold until a log sets other limits."""
+    """Return the limits from this node's settings, which apply until the log sets limits."""
     return Limits(
         queues_max=config.queues_max,
         bindings_max=config.bindings_max,
@@ -110,11 +111,11 @@ def founding_limits(config: Config) -> Limits:
 
 
 def new_machine(config: Config, machines: Iterable[type[Machine]], shard: int) -> ShardMachine:
-    """Return an empty machine for a shard, or for the memory queues of a node."""
+    """Return an empty state machine for a replicated shard or the memory shard."""
     count = config.shards - 1
 
     def place(vhost: str, name: str) -> int:
-        """Return the shard of a queue. Shard 0 has no queues: it keeps topology and sessions."""
+        """Return a queue's shard. Shard 0 is reserved for topology and sessions."""
         return 1 + shard_of(vhost, name, count)
 
     return ShardMachine(

@@ -1,4 +1,4 @@
-"""Encodes a large state in pieces, over several ticks. The bytes are those that msgspec writes."""
+"""Incremental encoding of a large state over several ticks, byte-identical to msgspec's."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ITEMS_PER_PIECE: Final = 2048
 
 
 class Deferred(NamedTuple):
-    """A field that is encoded later. It must not refer to anything that entries change."""
+    """A lazily encoded field. It must not reference state that later entries can modify."""
 
     pieces: Iterable[bytes]
 
@@ -25,7 +25,7 @@ def array_header(length: int) -> bytes:
 
 
 def joined_as_binary(items: Sequence[bytes], item_bytes: int) -> Iterator[bytes]:
-    """Yield one binary string of items that all have this size."""
+    """Yield the pieces of a msgpack binary that concatenates items of `item_bytes` each."""
     size = len(items) * item_bytes
     if size < 1 << 8:
         yield bytes([0xC4, size])
@@ -35,13 +35,13 @@ def joined_as_binary(items: Sequence[bytes], item_bytes: int) -> Iterator[bytes]
 
 
 def encoded_as_array(items: Iterable[bytes], count: int) -> Iterator[bytes]:
-    """Yield an array of items that are encoded already."""
+    """Yield the pieces of a msgpack array of `count` already encoded items."""
     yield array_header(count)
     yield from _joined(items)
 
 
 def pieces_of(struct: msgspec.Struct) -> Iterator[memoryview]:
-    """Encode an array-like struct now, except for its `Deferred` fields."""
+    """Encode an array-like struct in pieces. Only `Deferred` fields are encoded lazily."""
     values = msgspec.structs.astuple(struct)
     fields = [
         value.pieces if isinstance(value, Deferred) else [msgspec.msgpack.encode(value)]

@@ -1,21 +1,21 @@
-"""Commands of sessions at one shard: they wait in turns to be proposed, and each is done only once.
+"""A shard's inbox, which fairly schedules the commands that are waiting to be proposed.
 
     seq   ... 4  5  6 | 7  8  9  10  11
-          forgotten   | floor: the lowest that the client still waits for
-          no answer   | done: the same answer again      not done: do it
+          forgotten   | floor: the lowest seq that the client is still waiting for
+          no response | applied: cached response      not applied: apply it
 
-A client repeats an operation until the operation is answered. The shard does it once and remembers
-the answer until the client's floor has passed the operation. Every command carries the floor.
+A client retries an operation until it gets a response. The shard applies it once and caches the
+response until the client's floor, which every command carries, passes the operation.
 
-    upkeep     the broker's own, before everything else, in order
-    turns      session -> its commands, in order
-               +-> first: takes its share of an entry, goes to the end if it has more
-               |   ...
-               +-- last
+    internal commands    first, in order
+    session commands     round-robin across sessions, in order within each
+                         +-> first: takes its share of the entry, then moves to the back
+                         |   ...
+                         +-- last
 
-So a session waits only for its own commands and for a share of each other session's, however many
-those have sent. A session is passed over if its next command needs a newer copy of the topology
-than this node has. Session 0, the nodes themselves, takes its turn like any other session.
+A session thus waits only for its own commands and for one share of every other session, however
+large their backlogs are. A session is skipped while its next command requires a newer topology than
+this node has applied. Session 0, which the nodes themselves use, is scheduled like any other.
 """
 
 from __future__ import annotations
@@ -26,62 +26,64 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 SHARE_BYTES: Final = 64 << 10
-"""A session's share of an entry, for one turn."""
+"""Bytes that a session may add to an entry per round."""
 COMMAND_BYTES: Final = 256
-"""The least that a command counts: many small commands cost as much as a few large ones."""
+"""Minimum bytes charged per command, because many small commands cost as much as a few large."""
 _UPKEEP: Final = -1
 
 
 class WaitingCommand(NamedTuple):
-    """A command that waits in an inbox."""
+    """An encoded command that is waiting to be proposed."""
 
-    topology: int  #: this node must first have applied shard 0 up to this index
+    topology: int  #: metadata shard index that this node must have applied first
     session: int
     command: bytes
 
 
 @dataclass(slots=True)
 class _SessionCommands:
-    """The waiting commands of one session."""
+    """The pending commands of one session."""
 
     waiting: deque[WaitingCommand] = field(default_factory=deque)
-    size: int = 0  #: bytes of these commands
+    size: int = 0  #: total size in bytes
 
 
 @dataclass(slots=True)
 class Inbox:
-    """The commands that wait at one shard, and their size."""
+    """The commands that are waiting to be proposed to one shard."""
 
-    size: int = 0  #: bytes of all waiting commands
-    urgent: bool = False  #: some command must not wait to be batched
+    size: int = 0  #: total size in bytes
+    urgent: bool = False  #: at least one command must not be delayed for batching
     low_priority_queues: dict[int, None] = field(default_factory=dict)
-    """Queues whose waiting acknowledgements may be batched, as long as no message waits for the
-    room that they make."""
+    """Queues with pending acknowledgments that can be delayed for batching.
+
+    They are delayed only while no ready message needs the prefetch capacity that they would free.
+    """
     _upkeep: deque[WaitingCommand] = field(default_factory=deque)
     _by_session: dict[int, _SessionCommands] = field(default_factory=dict)
     _turns: deque[int] = field(default_factory=deque)
-    """The sessions that have waiting commands, each once, the next one first."""
+    """Sessions with pending commands, in round-robin order."""
 
     def __bool__(self) -> bool:
-        """Return whether any command waits."""
+        """Return whether any command is pending."""
         return bool(self._upkeep or self._turns)
 
     def size_of(self, session: int) -> int:
-        """Return the size in bytes of one session's waiting commands."""
+        """Return the total size in bytes of a session's pending commands."""
         own = self._by_session.get(session)
         return own.size if own is not None else 0
 
     def of_clients(self) -> Iterator[bytes]:
-        """Yield the waiting commands of all sessions."""
+        """Yield the pending commands of all sessions, excluding internal commands."""
         return (each.command for own in self._by_session.values() for each in own.waiting)
 
     def add(
         self, session: int, command: bytes, topology: int, *, low_priority_queue: int | None = None
     ) -> None:
-        """Add a command after all others of its session.
+        """Append a command to its session's pending commands.
 
-        low_priority_queue: if the command is an acknowledgement that may be batched, the queue of
-        its messages.
+        For an acknowledgment that can be delayed for batching, pass its queue as
+        `low_priority_queue`.
         """
         own = self._by_session.get(session)
         if own is None:
@@ -96,9 +98,9 @@ class Inbox:
             self.low_priority_queues[low_priority_queue] = None
 
     def add_first(self, command: bytes, *, low_priority: bool = False) -> None:
-        """Add a command of the broker itself. It goes before all commands of clients.
+        """Add an internal broker command, which is proposed before all client commands.
 
-        low_priority: it waits for another command, or for `flush`.
+        With `low_priority`, it is delayed until another command arrives or `flush` is called.
         """
         self._upkeep.append(WaitingCommand(0, _UPKEEP, command))
         self.size += len(command)
@@ -106,12 +108,12 @@ class Inbox:
             self.urgent = True
 
     def flush(self) -> None:
-        """Make all commands urgent, because they have waited long enough to be batched."""
+        """End the batching delay by marking all pending commands as urgent."""
         self.urgent = bool(self)
         self.low_priority_queues.clear()
 
     def is_due(self, topology: int) -> bool:
-        """Return whether a command may be proposed at this applied index of shard 0."""
+        """Return whether a command can be proposed, given the metadata shard's applied index."""
         if self._upkeep:
             return True
         by_session = self._by_session
@@ -120,9 +122,9 @@ class Inbox:
     def take(
         self, topology: int, is_open: Callable[[int], bool], bytes_max: int, commands_max: int
     ) -> list[WaitingCommand]:
-        """Take the commands for the next entry. At least one always fits.
+        """Remove and return the commands for the next entry. The first one always fits.
 
-        Commands of sessions that have ended are dropped.
+        Commands of closed sessions are discarded.
         """
         taken: list[WaitingCommand] = []
         size = 0
@@ -165,7 +167,7 @@ class Inbox:
         return taken
 
     def put_back(self, taken: list[WaitingCommand]) -> None:
-        """Put commands back to the front, because they could not be proposed now."""
+        """Return commands to the front of the inbox after their proposal was dropped."""
         turns = dict.fromkeys(item.session for item in taken if item.session != _UPKEEP)
         for item in reversed(taken):
             self.size += len(item.command)
@@ -179,7 +181,7 @@ class Inbox:
         self.flush()
 
     def clear(self) -> None:
-        """Forget all commands. Clients repeat them."""
+        """Discard all pending commands. Clients will retry them."""
         self.size = 0
         self.urgent = False
         self.low_priority_queues.clear()
@@ -188,6 +190,6 @@ class Inbox:
         self._turns.clear()
 
     def _forget(self, session: int) -> None:
-        """Forget the commands of the session whose turn it is."""
+        """Discard the commands of the session at the front of the round-robin order."""
         self._turns.popleft()
         self.size -= self._by_session.pop(session).size

@@ -1,4 +1,4 @@
-"""What a shard remembers of each session: which operations it has done, and their answers."""
+"""Per-session deduplication state in a shard: applied operations and their cached responses."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ import msgspec
 from broker.wire.effects import MessageFetched, Refuse, Reply
 
 DoneAnswer: TypeAlias = Reply | Refuse | MessageFetched
-"""An answer that must be remembered. None stands for a `Confirm`."""
+"""A response that is cached in full. A plain `Confirm` is cached as None."""
 
 
 @dataclass(slots=True)
 class DoneOperations:
-    """The operations of one session that a shard has done, with their answers."""
+    """The operations of a session that a shard has applied, with their cached responses."""
 
     id: int
     floor: int = 0
     done: dict[int, DoneAnswer | None] = field(default_factory=dict)
     order: deque[int] = field(default_factory=deque)
-    """The keys of `done` in order of arrival. Popping a dict's first key gets slow."""
+    """The keys of `done` in arrival order. Repeatedly popping a dict's first key is slow."""
 
     def advance(self, floor: int) -> None:
-        """Forget all operations below the floor. A floor never goes back."""
+        """Raise the floor and evict the operations below it. The floor never decreases."""
         if floor <= self.floor:
             return
         self.floor = floor
         done, order = self.done, self.order
-        # If a low seq came late, it stays behind higher ones until they go. That does no harm,
-        # because the floor is checked first.
+        # A low seq that arrived late is evicted only after the higher ones ahead of it. That is
+        # harmless, because the floor is checked first.
         while order and order[0] < floor:
             del done[order.popleft()]
 
@@ -40,12 +40,12 @@ class DoneOperations:
         self.order.append(seq)
 
     def forget(self, seq: int) -> None:
-        """Forget that an operation was done, because it must be done again."""
+        """Evict an operation so that it is applied again when the client retries it."""
         del self.done[seq]
         self.order.remove(seq)
 
     def confirmed(self) -> DoneOperations:
-        """Return a copy that remembers only the operations answered by a plain `Confirm`."""
+        """Return a copy with only the operations whose response was a plain `Confirm`."""
         left = DoneOperations(self.id, self.floor)
         for seq in self.order:
             if self.done[seq] is None:
@@ -54,23 +54,23 @@ class DoneOperations:
 
 
 class SessionState(msgspec.Struct, frozen=True, array_like=True):
-    """A session in a checkpoint. Its consumers are in the states of their queues."""
+    """A session's state in a checkpoint. Consumer state is stored with the queues."""
 
     id: int
     floor: int
-    done: list[int]  #: seqs in order of arrival, in a flat list because there may be very many
+    done: list[int]  #: seqs in arrival order; a flat list because it can be very long
     answers: list[tuple[Any, ...]]
-    """(seq, kind, ...) for each answer that says more than `Confirm`."""
+    """A (seq, kind, ...) tuple for each cached response other than a plain `Confirm`."""
     consumers: list[tuple[int, int]] = []  #: (queue, consumer)
     former_consumers: list[tuple[int, int]] = []
 
 
 _KINDS: Final[tuple[type[Any], ...]] = (Reply, Refuse, MessageFetched)
-"""Kinds 1, 2 and 3 of remembered answers."""
+"""The cached response types, which checkpoints encode as kinds 1, 2 and 3."""
 
 
 def session_state(session: DoneOperations, own: dict[str, Any]) -> SessionState:
-    """Return a session for a checkpoint. own: the fields of the services."""
+    """Return the checkpoint form of a session. `own` holds the services' fields."""
     return SessionState(
         id=session.id,
         floor=session.floor,
@@ -81,7 +81,7 @@ def session_state(session: DoneOperations, own: dict[str, Any]) -> SessionState:
 
 
 def session_from(state: SessionState) -> DoneOperations:
-    """Return the session from a checkpoint, without the fields of the services."""
+    """Restore a session's deduplication state from its checkpoint form."""
     session = DoneOperations(state.id, state.floor)
     for seq in state.done:
         session.remember(seq, None)
@@ -91,7 +91,7 @@ def session_from(state: SessionState) -> DoneOperations:
 
 
 def _pack(seq: int, answer: DoneAnswer) -> tuple[Any, ...]:
-    """Return the answer without its session: (seq, kind, its other fields)."""
+    """Encode a response as (seq, kind, remaining fields), omitting the session ID."""
     return seq, 1 + _KINDS.index(type(answer)), *answer[2:]
 
 
@@ -102,5 +102,5 @@ def _unpack(session: int, packed: tuple[Any, ...]) -> DoneAnswer:
 
 
 def _tuples(value: Any) -> Any:
-    """Turn lists back into tuples. Replies are tuples or single values; the codec makes lists."""
+    """Recursively convert lists to tuples, because the codec decodes tuples as lists."""
     return tuple(map(_tuples, value)) if isinstance(value, list) else value

@@ -1,13 +1,14 @@
-"""A shard: one Raft group, and the state machine that applies the entries of its log.
+"""A shard: one Raft group and the state machine that applies its log.
 
     commands -> inbox -> propose (leader) -> entry -> committed -> ShardMachine.apply -> effects
                   |
-                  +-- waits while this node's copy of the topology is older than the
-                      one by which a command was routed
+                  +-- waits until this node's topology is at least as new as the
+                      one that was used to route the command
 
-The leader is in service when it has applied its own no-op. Before that it makes no proposals and
-carries out no effects. Entries applied before the no-op belong to earlier leaders. The clients hear
-of the new leader, and tell it what they hold and what they miss.
+A leader is *in service* once it has applied its own no-op entry. Until then it neither proposes
+commands nor executes effects, because earlier entries belong to previous leaders. Clients are
+notified of the new leader, and report the messages they have in flight and the responses they are
+missing.
 """
 
 from __future__ import annotations
@@ -36,13 +37,15 @@ from raftlog.storage import GroupStorage
 from raftlog.store_errors import CorruptRecord, Place
 
 LEVEL_ENTRIES = 64
-"""A new replica may take part if it lacks no more entries than this. It need not have all of them,
-because more come in all the time."""
+"""Maximum lag, in entries, at which a new replica counts as caught up.
+
+Zero lag cannot be required, because new entries arrive continuously.
+"""
 
 BATCHES_KEPT = 16
-"""For so many entries the offset table stays open, to read the bodies of their messages."""
+"""Number of parsed entries that are cached for reading message bodies."""
 BATCH_BYTES_MAX = 2 << 20
-"""A larger entry stays open only until the next one is opened."""
+"""Size above which a parsed entry is cached only until the next entry is parsed."""
 
 
 _CARRIERS = (
@@ -52,7 +55,7 @@ _CARRIERS = (
 
 
 class Carrier(Protocol):
-    """A command that carried a value. The value itself is not kept in memory."""
+    """A command that contains a stored value, which the state machine does not keep in memory."""
 
     @property
     def value(self) -> bytes: ...
@@ -60,28 +63,28 @@ class Carrier(Protocol):
 
 @dataclass(slots=True)
 class Replay:
-    """The commands applied since the last checkpoint: a restart would apply them again."""
+    """The commands applied since the last checkpoint, which a restart would have to replay."""
 
     commands: int = 0
     bytes: int = 0
 
     def clear(self) -> None:
-        """Begin at 0, because a checkpoint now has all of these commands."""
+        """Reset the counts because a checkpoint now covers these commands."""
         self.commands = self.bytes = 0
 
     def add(self, more: Replay) -> None:
-        """Add commands again, because the checkpoint that was to have them was given up."""
+        """Add back the counts of an abandoned checkpoint."""
         self.commands += more.commands
         self.bytes += more.bytes
 
 
 def has_commands(entry: Entry) -> bool:
-    """Return whether an entry is a `Batch`: no change of the members, and not a leader's first."""
+    """Return whether an entry contains a `Batch`, as opposed to a no-op or membership change."""
     return entry.kind == EntryKind.NORMAL and bool(entry.data)
 
 
 class Shard:
-    """One group's Raft node, state machine and inbox on this node."""
+    """The local replica of a shard: its Raft node, state machine and inbox."""
 
     def __init__(
         self,
@@ -99,32 +102,32 @@ class Shard:
         self.storage = storage
         self.inbox = Inbox()
         self.applied = raft.applied
-        self.serving_term = 0  #: term of this node's applied no-op; 0: not in service
-        self.full = False  #: Raft took no more proposals; try again after the next applied entry
-        self.changed_at = 0  #: the last applied entry that changed the membership
-        self.receiving = ""  #: the node that is sending a snapshot
-        self.pulled_ms = -1_000_000_000  #: when a node last asked for a part of the checkpoint
+        self.serving_term = 0  #: term of this node's applied no-op; 0 if not in service
+        self.full = False  #: Raft dropped a proposal; retry after the next applied entry
+        self.changed_at = 0  #: index of the last applied membership change
+        self.receiving = ""  #: name of the node that is sending a snapshot, if any
+        self.pulled_ms = -1_000_000_000  #: when a peer last fetched part of the checkpoint
         self.replay = Replay()
         self.bytes_read = 0
-        """Bytes of entries and bodies read because a message's entry was not open."""
+        """Bytes read from storage for messages whose entry was not in the batch cache."""
         self._entry_bytes_max = entry_bytes_max
         self._entry_commands_max = entry_commands_max
         self._batches: OrderedDict[int, c.Batch] = OrderedDict()
-        self._large_batch = 0  #: the index of the large one among them; 0: none
+        self._large_batch = 0  #: index of the oversized cached entry, or 0
 
     @property
     def in_service(self) -> bool:
-        """Return whether this node leads the shard and has applied its own no-op."""
+        """Whether this node leads the shard and has applied its own no-op."""
         return self.serving_term != 0 and self.raft.leads_in(self.serving_term)
 
     def is_level(self, member: int) -> bool:
-        """Return whether a member has nearly all of the log. The rest may be on its way."""
+        """Return whether a member has caught up to within `LEVEL_ENTRIES` of the leader."""
         status = self.raft.status()
         progress = status.progress.get(member)
         return progress is not None and is_level(progress, status)
 
     def can_propose(self, topology: int) -> bool:
-        """Return whether `propose` would do anything. topology: applied index of shard 0."""
+        """Return whether `propose` has work, given the metadata shard's applied index."""
         return (
             (self.inbox.urgent or any(map(self.machine.has_ready, self.inbox.low_priority_queues)))
             and not self.full
@@ -134,11 +137,11 @@ class Shard:
         )
 
     def submit(self, command: c.AnyCommand) -> None:
-        """Take a command of the broker itself. It goes before all commands of clients."""
+        """Queue an internal broker command ahead of all client commands."""
         self.inbox.add_first(encode(command))
 
     def propose(self, now_ms: int, topology: int, is_open: Callable[[int], bool]) -> None:
-        """Turn waiting commands into entries, as many as Raft takes."""
+        """Batch pending commands into entries and propose them until Raft accepts no more."""
         inbox, bytes_max, commands_max = self.inbox, self._entry_bytes_max, self._entry_commands_max
         while inbox.size and (taken := inbox.take(topology, is_open, bytes_max, commands_max)):
             try:
@@ -149,25 +152,24 @@ class Shard:
                 return
 
     def flush(self) -> None:
-        """Have the next turn do the low-priority work of this shard.
+        """Release the shard's low-priority work for the next loop iteration.
 
-        That is what nobody waits for. It waits for more of its kind, because many together cost
-        less than each alone:
+        No client is waiting for this work, so it is delayed and batched to reduce its cost:
 
-            leader      acknowledgements of messages            share a log entry
-                        entries that no majority needs          share a message to their follower
+            leader      message acknowledgments                 share a log entry
+                        entries for low-priority followers      share an append message
             follower    committed entries                       are applied together
         """
         self.inbox.flush()
         self.raft.flush()
 
     def retire(self) -> None:
-        """Drop the waiting commands: this node leads no more, and clients repeat them."""
+        """Leave service after losing leadership. Clients retry the discarded commands."""
         self.serving_term = 0
         self.inbox.clear()
 
     def apply(self, entry: Entry) -> AppliedEntry:
-        """Apply one committed entry."""
+        """Apply the next committed entry and return its commands and effects."""
         assert entry.index == self.applied + 1, (self.number, entry.index, self.applied)
         self.applied = entry.index
         self.full = False
@@ -207,10 +209,10 @@ class Shard:
             raise self._too_new(index, error) from error
 
     def _too_new(self, index: int, error: Exception) -> FormatTooNew:
-        """Return the error for an entry that this version cannot read.
+        """Return the error for an entry that this version cannot decode.
 
-        The checksum is right, and nodes let only readable entries into a log. So a later version
-        wrote the entry.
+        The checksum is valid and nodes only append entries that they can decode, so a newer version
+        must have written it.
         """
         return FormatTooNew(
             f"entry {index} of shard {self.number} cannot be read by this version ({error}): run "
@@ -218,7 +220,7 @@ class Shard:
         )
 
     def restore(self, index: int) -> None:
-        """Load the state from the storage's complete checkpoint, which is at `index`."""
+        """Restore the state machine from the complete checkpoint, which must be at `index`."""
         mark = self.storage.checkpoint
         assert mark is not None and mark.index == index, (self.number, index, mark)
         self.machine.restore(b"".join(map(self.storage.chunk, range(mark.chunks))))
@@ -228,28 +230,27 @@ class Shard:
         self._batches.clear()
 
     def message(self, id: int) -> c.Enqueue:
-        """Return the command that carried a message. The message must be alive.
+        """Return the `Enqueue` command of a live message.
 
-        Raise `CorruptRecord` if the command is missing. To skip the message would be to lose it.
+        Raise `CorruptRecord` if the command is missing, because skipping it would lose the message.
         """
         command = self._living(id)
         assert isinstance(command, c.Enqueue), (self.number, id)
         return command
 
     def time_of(self, id: int) -> int:
-        """Return when a command came, in Unix ms: exactly if it has just been applied or read."""
+        """Return a command's Unix timestamp in milliseconds, exact if its entry is cached."""
         batch = self._batches.get(index_of(id))
         return self.machine.time_of(id) if batch is None else batch.now_ms
 
     def stored(self, id: int) -> Carrier:
-        """Return the command that carried a result, a cached value, or a part of a chord or of the
-        history.
+        """Return the command that holds a live result, cache value, chord part or history block.
 
-        The value must be alive. Raise `CorruptRecord` if the command is missing.
+        Raise `CorruptRecord` if the command is missing.
         """
         command = self._living(id)
         assert isinstance(command, _CARRIERS), (self.number, id)
-        # The machine itself keeps numbers.
+        # Numeric values are kept in the state machine and are never read from here.
         assert isinstance(command.value, bytes), (self.number, id)
         return cast(Carrier, command)
 
@@ -261,10 +262,7 @@ class Shard:
         return decode(data)
 
     def encoded(self, id: int) -> bytes | memoryview | None:
-        """Return the bytes of a command, from its entry or from the table of bodies.
-
-        None: the command is gone.
-        """
+        """Return an encoded command from its entry or its copied body, or None if deleted."""
         index = index_of(id)
         batch = self._batches.get(index)
         if batch is None:
@@ -290,10 +288,10 @@ class Shard:
 
 
 def is_level(progress: ProgressStatus, status: Status) -> bool:
-    """Return whether a member lacks so few entries that they may be on their way.
+    """Return whether a follower is replicating within `LEVEL_ENTRIES` of the leader.
 
-    A member that receives a snapshot does not count: the few entries of a log may carry a large
-    state.
+    A follower that is receiving a snapshot never qualifies, because even a short log can represent
+    a large state.
     """
     follows = progress.state is ProgressState.REPLICATE
     return follows and progress.match + LEVEL_ENTRIES >= status.last_index

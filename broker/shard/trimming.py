@@ -1,15 +1,16 @@
-"""Shrinks the stored messages of removed tasks that wait for a worker to finalize them.
+"""Trimming of the stored messages of removed tasks that are pending finalization.
 
-Such a task never runs, so its arguments are not needed. Its callbacks, chain and chord are.
+A removed task never runs, so its arguments can be discarded. Its callbacks, chain and chord are
+still needed.
 
-    message                          what stays
+    message                          what is kept
     small                            everything
-    large, plain JSON                everything but the arguments
-    still large, within the budget   that much
-    beyond the budget                the headers: the worker stores the task's own state only
+    large, plain JSON                everything except the arguments
+    still large, within the budget   all that remains
+    over the budget                  the headers; the worker finalizes only the task itself
 
-Each replica trims its own copy when it sweeps, so this needs no log entry. That is safe because
-bodies are not part of the replicated state, and a removed task never returns to a queue.
+Each replica trims its own copy while sweeping, without a log entry. This is safe because bodies are
+not part of the replicated state, and a removed task never returns to a queue.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from broker.protocol import Content, ProtocolError, decode_content, encode_conte
 from broker.wire import commands as c
 
 SMALL_BYTES: Final = 4 << 10
-"""A command of up to this size is kept unchanged, and does not count against the budget."""
+"""Size up to which a command is kept unchanged and does not count against the budget."""
 
 DISCARDED: Final = b"[null, null, null]"
 _JSON: Final = "application/json"
@@ -31,19 +32,19 @@ _decode_body = msgspec.json.Decoder(tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw]
 
 
 class Trimmer:
-    """Decides what one replica of a shard keeps of each removed task."""
+    """Trims the messages of removed tasks on one replica to fit a space budget."""
 
     def __init__(self, budget_bytes: int) -> None:
         self._budget_bytes = self._left_bytes = budget_bytes
-        self._admitted: set[int] = set()  #: the messages that count against the budget
+        self._admitted: set[int] = set()  #: IDs of the messages charged to the budget
 
     def restart(self) -> None:
-        """Release the budget, because a sweep of all records is about to count them again."""
+        """Reset the budget before a full sweep, which charges all messages again."""
         self._left_bytes = self._budget_bytes
         self._admitted.clear()
 
     def trim(self, id: int, command: bytes) -> bytes:
-        """Return the encoded `Enqueue` to store in place of this one."""
+        """Return the trimmed replacement for an encoded `Enqueue` command."""
         if len(command) <= SMALL_BYTES or id in self._admitted:
             return command
         enqueue = c.decode(command)
@@ -68,21 +69,26 @@ class Trimmer:
 
 
 def _without_body(content: Content) -> Content:
-    """The body stays valid, because older workers store empty arguments for an unreadable one."""
+    """Return the content with a placeholder body.
+
+    The placeholder is valid JSON, because older workers store empty arguments if they cannot decode
+    a body.
+    """
     properties = {**content.properties, "content_type": _JSON, "content_encoding": "utf-8"}
     headers = {name: value for name, value in content.headers.items() if name != "compression"}
     return Content(properties, headers, DISCARDED)
 
 
 def _without_arguments(content: Content) -> bytes | None:
-    """Return a task's body without its arguments; None if only a worker can decode it.
+    """Return a task's body without its arguments, or None if only a worker can decode it.
 
-    They become null instead of empty, so that the task cannot be retried without them.
+    The arguments are set to null rather than left empty, so that the task cannot be retried without
+    them.
     """
     if content.properties.get("content_type") != _JSON:
         return None
     try:
         _, _, callbacks = _decode_body(content.body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # it may be compressed
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # possibly compressed
         return None
     return b"[null, null, %b]" % bytes(callbacks)

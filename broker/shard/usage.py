@@ -1,7 +1,7 @@
-"""Estimates how much disk space each owner uses in a shard.
+"""Sampling-based estimates of the disk space that each owner uses in a shard.
 
-Machines keep only the ids of their bodies, because sizes would double their memory. So the estimate
-is the number of ids times the mean size of an evenly spaced sample.
+State machines track only the IDs of their bodies, because storing sizes would double their memory
+use. The estimate is the number of IDs times the mean size of an evenly spaced sample.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ ITEM_MEMORY_BYTES: Final = 40
 SAMPLES: Final = 8
 READ_COST: Final = 10
 IDS_PER_COST: Final = 2000
-"""Counting the ids of a small owner costs 1. A read from disk and a large owner cost more."""
+"""Number of IDs that can be counted for one unit of cost. Each owner costs at least 1."""
 
 
 def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
-    """Yield the cost of each step, and return the usage. Entries may be applied between steps."""
+    """Estimate the usage of each owner incrementally, yielding the cost of each step.
+
+    Entries may be applied between steps. The generator's return value is the usage list.
+    """
     found = []
     for owner in shard.machine.owners():
         count = owner.count_between(0, c.last_id(shard.applied))
@@ -45,7 +48,7 @@ def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
 
 
 def _find(shard: Shard, owner: Owner, rank: int, cost: int) -> Generator[int, None, int]:
-    """Return an id with about `rank` lower ones; 0 if it has gone meanwhile."""
+    """Find an owner's ID at approximately position `rank`. Return 0 if it was deleted."""
     low, high = 0, shard.applied
     while low < high:
         middle = (low + high) // 2
@@ -59,7 +62,7 @@ def _find(shard: Shard, owner: Owner, rank: int, cost: int) -> Generator[int, No
 
 
 def _size_of(shard: Shard, id: int) -> int:
-    """Return the size of a command from its entry's table; 0 if it cannot be read."""
+    """Return a command's size from its entry's offset table, or 0 if it is unreadable."""
     storage, index, offset = shard.storage, c.index_of(id), c.offset_of(id)
     try:
         try:
@@ -68,5 +71,5 @@ def _size_of(shard: Shard, id: int) -> int:
             return len(storage.body(id) or b"")
         ends = c.command_ends(storage.entry_bytes(index, c.table_bytes(head)))
         return ends[offset] - (ends[offset - 1] if offset else 0)
-    except (CorruptRecord, c.BatchError, IndexError):  # the scrubber reports damage
+    except (CorruptRecord, c.BatchError, IndexError):  # the scrubber reports corruption
         return 0
