@@ -1,11 +1,12 @@
-"""Decides which operations may add data while a node is short of disk space or memory.
+"""Admission control for operations that add data while a node is low on disk space or memory.
 
-A shard has the worst level of its live voters. Operations that let the backlog drain are admitted
-longer than those that add to it. Operations that add no data, such as acknowledgements, purges and
-deletes, are always admitted, and so are sessions and consumers.
+A shard's pressure level is the worst level among its live voters. Operations that help drain the
+backlog are admitted for longer than those that add to it. Operations that add no data, such as
+acknowledgments, purges and deletions, are always admitted, as are new sessions and consumers.
 
-A backlog of workflows grows at first, because each next step goes to the end of the queue. So once
-the workers have used a quarter of the reserve, their messages go first, and workflows finish.
+A backlog of workflows initially grows, because each next step joins the back of the queue. Once
+workers have used a quarter of the reserve, their messages are therefore prioritized so that
+workflows finish.
 """
 
 from __future__ import annotations
@@ -24,29 +25,37 @@ from broker.wire.pressure import MEMORY, Gauge, Level
 from broker.wire.queues import DEATHS
 
 SMALL_BYTES: Final = 32 << 10
-"""A follow-up or result up to this size is small. A failure with its traceback is."""
+"""Maximum size of a small follow-up task or result, enough for a failure with a traceback."""
 MEMORY_COPIES: Final = 4
-"""A node holds about this many copies of a command while it replicates and writes it."""
+"""Approximate number of in-memory copies of a command while it is replicated and written."""
 _NEVER: Final = max(Level) + 1
 
 
 class Purpose(NamedTuple):
-    rejected_at: int  #: a `Level`
+    rejected_at: int  #: the `Level` at which operations are rejected
     floor: float
-    """The share of the reserve that must stay free. This also stops a burst between two
-    measurements, and a message that is larger than the space left."""
+    """Fraction of the disk reserve that must remain free.
+
+    This also stops bursts between two measurements, and messages larger than the remaining space.
+    """
     memory_floor: float
-    """The same for memory. It is at least a half, which a node needs to load a checkpoint."""
+    """Fraction of the memory reserve that must remain free; loading a checkpoint needs half."""
 
 
 CACHE_WRITE: Final = Purpose(Level.FULL, 2, 2)
-"""Stops above the reserve, because no worker drains a cache: it must not block tasks."""
+"""Cache writes, which stop before the reserve is reached.
+
+Workers cannot drain a cache, so it must never block tasks.
+"""
 NEW_MESSAGE: Final = Purpose(Level.FULL, 3 / 4, 3 / 4)
 DRAINING: Final = Purpose(_NEVER, 1 / 4, 5 / 8)
-"""Results, and the messages that a worker sends for a task. No level rejects them: its hysteresis
-would wait for space that only the waiting workers can free."""
+"""Results, and messages that a worker publishes on behalf of a task.
+
+No level rejects these, because the level's hysteresis would wait for space that only the blocked
+workers can free.
+"""
 SMALL: Final = Purpose(_NEVER, 1 / 8, 1 / 2)
-"""The same if they are small, and the traffic among workers."""
+"""Small results and follow-up tasks, and control traffic between workers."""
 
 ADDS_DATA: Final[dict[type, str]] = {
     p.Publish: "messages",
@@ -55,7 +64,7 @@ ADDS_DATA: Final[dict[type, str]] = {
     **dict.fromkeys((p.PutCached, p.AddCached, p.OwnCached), "cache values"),
     p.AcquireLock: "locks",
 }
-"""The operations that need admission, and what errors call their data."""
+"""The operations subject to admission control, and the name of their data in error messages."""
 
 
 def purpose_of(operation: ClientOperation, size: int) -> Purpose:
@@ -67,7 +76,11 @@ def purpose_of(operation: ClientOperation, size: int) -> Purpose:
 
 
 def _is_from_worker(publish: p.Publish) -> bool:
-    """Celery sets `parent_id` in everything that a task sends, so workers of all versions count."""
+    """Return whether a publish comes from a worker.
+
+    Celery sets `parent_id` on everything that a task publishes, so this works for all worker
+    versions.
+    """
     if publish.exchange == "celeryev" or publish.exchange.endswith(".pidbox"):
         return True
     headers = p.headers_of(publish.payload)
@@ -75,14 +88,14 @@ def _is_from_worker(publish: p.Publish) -> bool:
 
 
 def expedited(publish: p.Publish) -> p.Publish:
-    """Return the next step of a workflow with the highest priority. A retry frees nothing."""
+    """Raise a workflow step to top priority. Retries are excluded: they free no space."""
     headers = p.headers_of(publish.payload)
     is_step = headers.get("parent_id") and not (headers.get("retries") or headers.get(DEATHS))
     return replace(publish, priority=9) if is_step and 0 <= publish.priority < 9 else publish
 
 
 class Admission:
-    """Checks the operations of this node's clients against the reports of all nodes."""
+    """Admits or rejects client operations based on the resource reports of all nodes."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._pressure = cluster, cluster.pressure
@@ -90,14 +103,14 @@ class Admission:
     def rejection(
         self, operation: ClientOperation, sends: list[Send], vhost: str, *, is_repeated: bool
     ) -> str:
-        """Return why there is no space for an operation. If there is, count it and return "".
+        """Return a rejection message, or charge the operation's size and return "".
 
-        is_repeated: a shard may have an earlier copy, so the client cannot be told that nothing was
-        stored.
+        `is_repeated` means that a shard may already have an earlier copy of the operation, so the
+        client cannot be promised that nothing was stored.
         """
         pressure, size = self._pressure, 0
         for place, command in sends:
-            if type(place) is int:  # memory queues have their own limit
+            if type(place) is int:  # memory queues have a separate limit
                 size += len(command)
         if size and pressure.admitted + size > pressure.unchecked_until:
             pressure.unchecked_until = self._safe_until()
@@ -109,7 +122,7 @@ class Admission:
         return ""
 
     def _safe_until(self) -> float:
-        """Return up to which value of `Pressure.admitted` every purpose has space everywhere."""
+        """Return the `Pressure.admitted` value up to which no admission check is needed."""
         gauges = self._cluster.live_gauges()
         return min((_limit(CACHE_WRITE, *each[1:]) for each in gauges), default=math.inf)
 
@@ -131,7 +144,7 @@ class Admission:
 
 
 def _limit(purpose: Purpose, known: Known, gauge: Gauge) -> float:
-    """Return up to which value of `Pressure.admitted` a resource has space for a purpose."""
+    """Return the `Pressure.admitted` value up to which a resource admits `purpose`."""
     if gauge.level >= purpose.rejected_at:
         return 0
     floor, copies = purpose.floor, 1

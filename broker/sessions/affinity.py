@@ -1,4 +1,4 @@
-"""Finds a better node for a client: the node that leads most of the shards that the client uses."""
+"""Client affinity: redirecting a client to the node that leads the shards it uses most."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from broker.sessions.service import Services
 from broker.sessions.sessions import LocalSession
 
 MOST = (2, 3)
-"""The fraction of a client's operations that must go to one other node before the client moves."""
+"""Fraction of a client's operations that one other node must lead to trigger a redirect."""
 
 
 class Affinity:
-    """Looks for a better node for the clients of this node."""
+    """Selects the node to which each local client should be redirected, if any."""
 
     def __init__(self, cluster: Cluster, services: Services) -> None:
         self._cluster, self._holds = cluster, services.holds
 
     def better(self, local: LocalSession) -> str:
-        """Return host:port of a better node, or "". This resets the counts of the session."""
+        """Return the host:port to redirect a client to, or "", and reset its usage counts."""
         uses, local.uses = local.uses, {}
         cluster = self._cluster
         if cluster.is_spared(cluster.node):
@@ -38,11 +38,11 @@ class Affinity:
         peer = cluster.peers.get(node)
         if peer is None or not self._takes_clients(peer):
             return ""
-        # The session's memory queues would not move with the session.
+        # Memory queues cannot move with their session.
         return "" if cluster.topology.owned_by(local.caller.session) else peer.address
 
     def _elsewhere(self, session: int) -> str:
-        """Return host:port of one of the nodes that are not spared; "" if the client must stay."""
+        """Pick a host:port for a client of a drained or slow node, or "" if it must stay."""
         if any(holds(session) for holds in self._holds):
             return ""
         peers = self._cluster.peers.values()
@@ -53,6 +53,6 @@ class Affinity:
         cluster = self._cluster
         if peer.unlisted or not cluster.can_lead(peer) or cluster.is_spared(peer.node):
             return False
-        # The client could lose its session while it waits for the writes that let it in there.
+        # On a slow node, the session could expire while the client waits to resume it.
         write_us = max(peer.write_us, cluster.majority_write_us(cluster.shard_zero.raft))
         return write_us < SLOW_WRITE_US

@@ -1,7 +1,7 @@
-"""Receives answers from other nodes for the sessions of this node.
+"""Handling of responses that peers send for this node's sessions.
 
-An answer of shard 0 waits until this node has applied the entry that the answer is about. So the
-client's next operation finds that change here.
+A response from the metadata shard is held until this node has applied the corresponding entry, so
+that the client's next operation sees the change.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from broker.wire.plans import TOPOLOGY, Place, Result, place_of
 
 
 class ShardAnswers:
-    """Passes answers of shards, and of nodes with memory queues, to their operations."""
+    """Dispatches responses from remote shards and memory queues to their operations."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions, operations: Operations) -> None:
         self._shard_zero = cluster.shard_zero
@@ -24,18 +24,18 @@ class ShardAnswers:
         self._waiting: deque[tuple[int, int, Result]] = deque()  # (session, seq, answer)
 
     def done(self, node: str, record: ConfirmRecord) -> None:
-        """Take the confirmation of operations that have no other answer."""
+        """Handle a peer's confirms for operations that return no value."""
         place = place_of(record.shard, node)
         for session, seqs in record.sessions:
             self._done(place, record, session, seqs)
 
     def result(self, node: str, record: ReplyRecord | RefuseRecord) -> None:
-        """Take the answer to one operation."""
+        """Handle a peer's reply to, or rejection of, one operation."""
         place = place_of(record.shard, node)
         self._answer(place, record.session, record.seq, record)
 
     def release(self) -> None:
-        """Pass on the answers that have waited for this node to apply more of shard 0."""
+        """Dispatch the held responses whose metadata shard entries have now been applied."""
         if self._waiting:
             waiting, self._waiting = self._waiting, deque()
             for session, seq, result in waiting:

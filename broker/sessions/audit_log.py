@@ -1,11 +1,11 @@
-"""What the audit log notes of this node's clients: who has decided what, and with which outcome.
+"""Audit logging of the administrative actions of this node's clients, and their outcomes.
 
-    operation --> asked --> its answer leaves the node   --> record with the outcome
-                        --> the client goes before that  --> record: "not answered"
-    request over HTTP, see `broker.http.audited`         --> record
-    whatever is refused                                  --> record, 20 a second at most
+    operation --> response is sent                   --> record with the outcome
+              --> client disconnects before that     --> record: "not answered"
+    HTTP request, see `broker.http.audited`          --> record
+    rejected login or operation                      --> record, at most 20 per second
 
-What applications do all the time is not in it: to declare, publish, consume, lock and cache.
+Routine application traffic (declaring, publishing, consuming, locking and caching) is not recorded.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ DECISIONS: Final[Mapping[type, str]] = {
     p.AnnounceAgain: "run tasks again",
     p.MarkDeploy: "mark deploy",
 }
-"""Operation -> what the log calls it."""
+"""The administrative operations, and the action name under which each is recorded."""
 
 AUDITED: Final = {**DECISIONS, p.DeleteResult: "forget task"}
-"""Applications delete results routinely, so that is recorded only for the `raftmq` command."""
+"""All audited operations. Result deletion is routine, so it is recorded only for the CLI."""
 COMMAND_NAME: Final = "raftmq"
-"""The client name of the `raftmq` command."""
+"""The client name that the `raftmq` CLI reports."""
 
 CHECKS: Final = (p.RemoveMessages, p.WakeMessages, p.MoveMessages)
-"""Without ids these only tell whether they could be done."""
+"""Operations that are only a dry run when they list no message IDs."""
 
 REFUSALS_PER_SECOND: Final = 20
 LOGIN: Final = "log in"
@@ -63,16 +63,16 @@ NOT_ANSWERED: Final = "not answered: the client went away, and it may be done or
 
 
 class AuditLog:
-    """The decisions of this node's clients."""
+    """Writes audit records for the administrative actions of this node's clients."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions, auth: ClientAuth) -> None:
         self._cluster, self._sessions, self._auth = cluster, sessions, auth
         self.waiting: dict[int, dict[int, AuditRecord]] = {}
-        """Decisions without an outcome: session -> seq -> record."""
+        """Audited operations that are awaiting a response: session -> seq -> record."""
         self._second = self._refusals = 0
 
     def asked(self, local: LocalSession, operation: Any) -> None:
-        """Note a decision. Its record is written once there is an outcome."""
+        """Start tracking an audited operation. It is recorded once its outcome is known."""
         if _is_of_http(local) or not self._is_decision(local, operation):
             return
         session, cluster = local.caller.session, self._cluster
@@ -95,7 +95,7 @@ class AuditLog:
         return session is not None and session.client.get("name") == COMMAND_NAME
 
     def answered(self, local: LocalSession, frame: bytes) -> None:
-        """Look for the outcomes of decisions in a frame for a client."""
+        """Record the outcomes of the audited operations that an outgoing frame responds to."""
         asked = self.waiting.get(local.caller.session)
         if asked is None:
             return
@@ -116,7 +116,7 @@ class AuditLog:
             del self.waiting[local.caller.session]
 
     def look_after(self) -> None:
-        """Write the records of clients that have gone before the answer."""
+        """Record the operations whose client disconnected before the response was sent."""
         for session, asked in list(self.waiting.items()):
             local = self._sessions.by_session.get(session)
             if local is None or local.link is None:
@@ -127,15 +127,15 @@ class AuditLog:
     def decided(
         self, user: str, address: str, did: str, what: Mapping[str, Any], outcome: str
     ) -> None:
-        """Write the record of a decision that no client has sent as an operation."""
+        """Record an administrative action that was not submitted as a client operation."""
         self._write(self._record(user, address, did, shown(what)), outcome)
 
     def login_refused(self, user: str, address: str, vhost: str, why: str) -> None:
-        """Write the record of a client that was not let in."""
+        """Record a rejected login."""
         self._refused(user, address, vhost, LOGIN, why)
 
     def role_missing(self, local: LocalSession, user: str, operation: Any, why: str) -> None:
-        """Write the record of an operation that is no decision, and needs a higher role."""
+        """Record a permission error for an operation that is not otherwise audited."""
         is_recorded = type(operation) in DECISIONS or self._is_decision(local, operation)
         if not is_recorded and not _is_of_http(local):
             address = self._auth.origin(local.link.identity).address if local.link else ""
@@ -168,15 +168,19 @@ class AuditLog:
 
 
 def _is_of_http(local: LocalSession) -> bool:
-    """Return whether a session is one of this node's own HTTP server.
+    """Return whether a session belongs to this node's HTTP server.
 
-    The server itself writes the records of its requests: it knows who has asked, and from where.
+    The HTTP server writes its own audit records, because only it has the requesting user and
+    address.
     """
     return local.link is not None and local.link.is_own
 
 
 def _fields(operation: msgspec.Struct) -> dict[str, Any]:
-    """Return what an operation says: no passwords, numbers in place of lists, no long texts."""
+    """Return an operation's fields for the audit log.
+
+    Passwords are redacted, lists are replaced with their length, and long strings are truncated.
+    """
     if isinstance(operation, p.DeleteResult):
         return shown({"id": operation.key.removeprefix(RESULT_KEY)})
     fields: dict[str, Any] = {}
@@ -195,11 +199,11 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
 
 
 RECORDS: Final = "audit"
-"""What a node asks the others to get their last records."""
+"""The inspection kind that requests a node's recent audit records."""
 
 
 def newest(records: Mapping[str, Iterable[AuditRecord]]) -> list[AuditRecord]:
-    """Return the last records of several nodes, the newest first."""
+    """Merge the recent audit records of several nodes, newest first."""
     both = [record for of_node in records.values() for record in of_node]
     both.sort(key=lambda record: record.at, reverse=True)
     done = [record for record in both if not record.is_refused][:DONE_KEPT]

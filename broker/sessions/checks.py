@@ -1,4 +1,4 @@
-"""Checks operations of all kinds: names, windows and tables must be within their limits."""
+"""Size limit validation for the names, prefetch windows and argument tables in operations."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ from broker.wire.plans import (
 )
 
 NESTING_MAX: Final = 32
-"""Deepest nesting of arguments and options. Every replica must encode and decode what this node has
-decoded, but with another depth of its call stack. Near Python's recursion limit some replicas would
-fail and others not, so their states would diverge."""
+"""Maximum nesting depth of arguments and options.
+
+Every replica must encode and decode the same data, each at a different call stack depth. Near
+Python's recursion limit, only some replicas would fail, and their states would diverge.
+"""
 
 NAMES: Final = (
     "queue",
@@ -28,11 +30,11 @@ NAMES: Final = (
     "pattern",
     "apply_to",
 )
-"""Fields of operations that have the length limit of names."""
+"""Operation fields that are subject to `name_bytes_max`."""
 
 
 def check_fields(operation: ClientOperation, limits: Config) -> None:
-    """Refuse an operation if a name, a window or a table in it exceeds its limit."""
+    """Reject an operation if a name, prefetch window or argument table exceeds its limit."""
     for field in _names_of(type(operation)):
         text = getattr(operation, field)
         if isinstance(text, str):
@@ -53,15 +55,15 @@ def check_fields(operation: ClientOperation, limits: Config) -> None:
 
 @cache
 def _names_of(kind: type[ClientOperation]) -> tuple[str, ...]:
-    """Return the fields of an operation that have the length limit of names."""
+    """Return the fields of an operation type that are subject to `name_bytes_max`."""
     fields: tuple[str, ...] = getattr(kind, "__struct_fields__", ())
     return tuple(field for field in fields if field in NAMES)
 
 
 def nests_deeper(value: object, levels: int) -> bool:
-    """Return whether plain data has more than so many levels of nested containers."""
+    """Return whether `value` has more than `levels` levels of nested containers."""
     if isinstance(value, dict):
-        value = [*value, *value.values()]  # a key may be an array
+        value = [*value, *value.values()]  # keys can be arrays too
     if not isinstance(value, list | tuple):
         return False
     return levels == 0 or any(nests_deeper(inner, levels - 1) for inner in value)

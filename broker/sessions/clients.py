@@ -1,4 +1,4 @@
-"""Serves the clients of a node: takes their frames, keeps their sessions and collects answers."""
+"""The client-facing side of a node: incoming frames, sessions and outgoing responses."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from broker.wire.plans import Caller
 
 
 class Clients:
-    """Builds and connects the parts of a node that serve clients."""
+    """Creates and wires together the components that serve a node's clients."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Clients:
         services: Iterable[Callable[[Host], Service]],
         auth: ClientAuth,
     ) -> None:
-        """services: the classes of the services."""
+        """Create the components. `services` are the service classes to instantiate."""
         self.sessions, self._cluster = sessions, cluster
         relay, self.reads = SessionNotices(cluster, sessions), TopologyReads(cluster.shard_zero)
         self._awake_clock = AwakeClock(cluster)
@@ -75,7 +75,7 @@ class Clients:
         self.inspector.ask(what, then)
 
     def take(self, identity: bytes, frame: bytes) -> None:
-        """Handle a frame from a client. A fault in the frame affects that client alone."""
+        """Process a frame from a client. An invalid frame affects only that client."""
         self._cluster.counters.client_frames += 1
         try:
             opened = p.decode_operations(frame)
@@ -116,7 +116,7 @@ class Clients:
             operate(local, operation)
 
     def _refuse(self, local: LocalSession, operation: Any) -> None:
-        """Refuse an operation for which the role of the session's user is too low."""
+        """Reject an operation that the role of the session's user does not permit."""
         record = self._cluster.registry.get(local.caller.session)
         user = record.user if record is not None else ""
         text = refusal(operation, user, Role(local.role), local.caller.vhost)
@@ -125,18 +125,18 @@ class Clients:
         local.say(p.RefusedAnswer(operation.seq, Code.ACCESS_REFUSED, text))
 
     def serves(self, identity: bytes) -> bool:
-        """Return whether the client with this identity has a session here."""
+        """Return whether the connection with this identity has a session on this node."""
         link = self.sessions.by_identity.get(identity)
         return link is not None and link.session != 0
 
     def lost(self, identity: bytes) -> None:
-        """Forget the link of a client that the transport cannot reach any more."""
+        """Drop the connection of a client that the transport can no longer reach."""
         link = self.sessions.by_identity.get(identity)
         if link is not None:
             self.sessions.drop_link(link, self._cluster.now_ms)
 
     def frames(self) -> list[tuple[bytes, bytes]]:
-        """Return (identity, frame) for each client that has answers waiting."""
+        """Return an (identity, frame) pair for each client that has pending responses."""
         cluster, is_audited = self._cluster, bool(self.audit.waiting)
         frames, self.handshake.denied = self.handshake.denied, []
         for local in self.sessions.take_due():
@@ -145,8 +145,8 @@ class Clients:
                 continue
             if is_audited:
                 self.audit.answered(local, frame)
-            # If a client does not read, ZeroMQ limits only the number of waiting frames. This
-            # limits their bytes.
+            # ZeroMQ limits only the number of frames queued for a client that is not reading, so
+            # limit their total size here.
             link.unread += len(frame)
             if link.unread > cluster.config.unread_bytes_max:
                 cluster.log(
@@ -166,21 +166,21 @@ class Clients:
     # --- time -----------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Tell the services that time has passed."""
+        """Advance the timers of the session components and the services."""
         self.handshake.logins.tick()
         self._grace_clock.tick()
         self.heartbeats.tick()
-        self._awake_clock.tick()  # leases and rights in caches end by this clock
+        self._awake_clock.tick()  # leases and cache ownership expire by this clock
         for tick in self.services.tick:
             tick()
 
     def ask_again(self) -> None:
-        """Repeat the requests that other nodes have not answered."""
+        """Retry requests to peers that have had no response."""
         self.handshake.ask_again()
-        self.operations.ask_again()  # also repeats the reads that the requests above wait for
+        self.operations.ask_again()  # also retries the topology reads that logins wait for
 
     def look_after(self) -> None:
-        """Search, once a second, for work that events may have missed."""
+        """Run the once-per-second maintenance, which catches work that events have missed."""
         self.first_admin.run()
         self.audit.look_after()
         self.expiry.end_all()

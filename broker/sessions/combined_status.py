@@ -1,7 +1,4 @@
-"""Combines the status of one node with the counts that other nodes know better.
-
-A client that asks about the whole cluster gets this combined status.
-"""
+"""Cluster-wide status: one node's status merged with authoritative statistics from its peers."""
 
 from __future__ import annotations
 
@@ -29,14 +26,14 @@ from broker.wire.status import (
     Signs,
 )
 
-# Plain numbers: an `&` with a member of an enum would double the cost of a queue's status.
+# Plain ints, because `&` on enum members would double the cost of building a queue's status.
 _DURABLE = int(QueueFlag.DURABLE)
 _EXCLUSIVE = int(QueueFlag.EXCLUSIVE)
 _AUTO_DELETE = int(QueueFlag.AUTO_DELETE)
 
 
 class Counts(msgspec.Struct, frozen=True, array_like=True):
-    """The counts of a queue, with the fields of `QueueStatus`."""
+    """A queue's statistics, with the same field names as `QueueStatus`."""
 
     ready: int = 0
     checked_out: int = 0
@@ -56,30 +53,30 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Known(msgspec.Struct, array_like=True):
-    """What one node knows better than the others: its part of a cluster-wide answer."""
+    """The data for which a node is authoritative: its share of a cluster-wide status."""
 
-    counts: dict[int, Counts] = {}  #: by queue, for queues that the node leads or keeps
+    counts: dict[int, Counts] = {}  #: by queue, for the queues that the node leads or hosts
     infos: dict[int, dict[str, Any]] = {}
-    """By session: what the node's own clients say about themselves."""
+    """By session: the information that the node's clients have reported about themselves."""
     caches: dict[str, DirectoryView] = {}  #: by node
     cut: dict[int, str] = {}
-    """By session: why its client could not go on if clients had to log in."""
+    """By session: why the client would be disconnected if security were enabled."""
     open: dict[str, list[str]] = {}
-    """By node: which settings it lacks for a cluster with security."""
+    """By node: the settings that it needs before security can be enabled."""
     hours: dict[str, Hour] = {}  #: by node
     signs: dict[str, Signs] = {}  #: by node
-    alone: dict[str, bool] = {}  #: by node: whether only its own machine can reach it
+    alone: dict[str, bool] = {}  #: by node: whether it is reachable only from localhost
     sizes: dict[int, int] = {}
-    """By shard that the node leads, and that would move: about the bytes of a copy."""
+    """Approximate replica size in bytes of each shard that the node leads and that would move."""
     ended: dict[int, Hour] = {}
-    """By boot: what nodes had counted in the last hour before they stopped or were cut off."""
-    records: dict[str, list[AuditRecord]] = {}  #: by node: the last ones of its audit log
-    pauses: dict[str, list[PauseDecision]] = {}  #: by node: the last ones of its audit log
-    tasks: dict[int, ShardTasks] = {}  #: by shard that the node leads
+    """By boot ID: a node's statistics for the hour before it stopped or became unreachable."""
+    records: dict[str, list[AuditRecord]] = {}  #: by node: its recent audit records
+    pauses: dict[str, list[PauseDecision]] = {}  #: by node: recent pauses and resumes
+    tasks: dict[int, ShardTasks] = {}  #: by shard, for the shards that the node leads
 
 
 def queue_status(record: QueueRecord, governed: Governed, counts: Counts) -> QueueStatus:
-    """Return the status of a queue, with its counts."""
+    """Build a `QueueStatus` from a queue's record, effective settings and statistics."""
     return QueueStatus(
         vhost=record.vhost,
         name=record.name,
@@ -95,14 +92,14 @@ def queue_status(record: QueueRecord, governed: Governed, counts: Counts) -> Que
 
 
 class GatheredStatus(NamedTuple):
-    """What the nodes have said, before it is put together. Any thread may do that."""
+    """The local status and the peers' replies, ready to be merged in any thread."""
 
-    look: Callable[[], NodeStatus]  #: the status as the node that has asked sees it
+    look: Callable[[], NodeStatus]  #: builds the requesting node's own status
     known: Known
-    ids: dict[tuple[str, str], int]  #: (vhost, queue) -> its id
+    ids: dict[tuple[str, str], int]  #: (vhost, queue name) -> queue ID
 
     def status(self) -> NodeStatus:
-        """Return the status of the node, with the best counts."""
+        """Return the local status updated with the authoritative statistics from all nodes."""
         status, known = self.look(), self.known
         queues = []
         for queue in status.queues:
@@ -123,7 +120,7 @@ class GatheredStatus(NamedTuple):
 
 @dataclass(slots=True)
 class Inspection:
-    """A question to all nodes that waits for their replies."""
+    """A request to all nodes that is waiting for their replies."""
 
     asked_ms: int
     missing: set[str]
@@ -131,9 +128,9 @@ class Inspection:
     then: Callable[[Known], None]
 
     def add(self, node: str, value: object) -> bool:
-        """Add a node's reply. Return True if no reply is missing any more."""
+        """Merge a node's reply. Return True once all nodes have replied."""
         self.missing.discard(node)
-        with suppress(msgspec.ValidationError):  # a node of another version: treat it as silent
+        with suppress(msgspec.ValidationError):  # ignore the reply of an incompatible version
             told = msgspec.convert(value, Known)
             for name in Known.__struct_fields__:
                 getattr(self.known, name).update(getattr(told, name))
@@ -141,7 +138,7 @@ class Inspection:
 
 
 def report(what: str, known: Known, status: NodeStatus) -> Any:
-    """Return plain data for a client: all of a status, or the part that was asked for."""
+    """Return the requested part of a status, or all of it, as plain data for a client."""
     if what == "security":
         cut_off = [
             {**msgspec.to_builtins(each), "why": known.cut[each.id]}
@@ -151,7 +148,7 @@ def report(what: str, known: Known, status: NodeStatus) -> Any:
         nodes = sorted({status.node, *(peer.node for peer in status.peers)})
         lacks = {node: known.open.get(node) for node in nodes}
         if all(lacks.values()) and all(known.alone.get(node) for node in nodes):
-            # On one machine nodes need no secret, but if one has it, all must have it.
+            # Nodes on a single machine need no secret, but if one has it, all must.
             lacks = {node: [] for node in nodes}
         return {"sessions": cut_off, "nodes": lacks}
     if what == "caches":

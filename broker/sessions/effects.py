@@ -1,8 +1,8 @@
-"""Carries out the effects of applied entries: answers to sessions, and work of the services.
+"""Execution of the effects of applied entries: responses to sessions, and service side effects.
 
-An answer goes to the session's node: this node, or a peer, which gets the answer
-with the next frame. A shard may also send a command to another shard, as session -(shard + 1).
-Then the answer goes to the leader of the shard that sent the command.
+A response goes to the node that hosts the session, either locally or in the next frame to that
+peer. A shard can also send commands to another shard, as session -(shard + 1). The response then
+goes to the leader of the sending shard.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from broker.wire.plans import place_of
 
 
 class Effects:
-    """Carries out the effects of shards that this node leads, and of its memory queues."""
+    """Executes the effects of the shards that this node leads, and of its memory shard."""
 
     def __init__(
         self,
@@ -29,14 +29,14 @@ class Effects:
         relay: SessionNotices,
         services: Services,
     ) -> None:
-        # Some of these belong to the cluster. Copies save a look-up for each message.
+        # Cache these attributes to save a lookup per message.
         self._node, self._peers = cluster.node, cluster.peers
         self._registry, self._cluster = cluster.registry, cluster
         self._sessions, self._operations = sessions, operations
         self._peer_of, self._services = relay.peer_of, services
 
     def carry_out(self, entry: AppliedEntry) -> None:
-        """Send the answers of an entry to clients, and give other effects to the services."""
+        """Send an entry's responses to clients and pass its other effects to the services."""
         shard, index, services = entry.shard, entry.index, self._services
         carry_out, after_log = services.carry_out, services.after_log
         for effect in entry.effects:
@@ -67,7 +67,7 @@ class Effects:
                 else:
                     peer.records.append(MisroutedRecord(shard, session, seq))
             case _:
-                pass  # an effect on the topology: every node has handled it already
+                pass  # a topology effect, which every node has already handled
 
     def _confirm(self, shard: int, index: int, session: int, seq: int) -> None:
         record = self._registry.get(session)
@@ -97,7 +97,7 @@ class Effects:
             self._operations.answered(local, place, result, seq)
 
     def _answer_shard(self, shard: int, session: int, seq: int, *, misrouted: bool) -> None:
-        """Send an answer to the leader of another shard."""
+        """Send a response to the leader of the shard that sent the command."""
         cluster, source = self._cluster, -session - 1
         leader = cluster.leader_of(source)
         if leader != self._node:

@@ -1,11 +1,12 @@
-"""Closes sessions whose client has been disconnected for the session's whole grace period.
+"""Expiry of sessions whose client stays disconnected for the entire grace period.
 
-local session     this node serves it, and knows when the link was lost
-orphaned session  its node is gone, or has forgotten it: the leader of shard 0, or the node
-                  itself, counts from the moment when it noticed
+local session     hosted by this node, which times it from when the connection was lost
+orphaned session  its node is down or has lost its state: the metadata shard's leader, or the
+                  node itself, times it from when that was detected
 
-A grace pauses while the cluster cannot let clients in (`grace_clock.py`), but for no longer than
-`grace_pause_ms_max` in all. So the session of a dead client ends whatever other clients do.
+Grace periods are paused while the cluster cannot accept reconnections (`grace_clock.py`), but for
+at most `grace_pause_ms_max` in total. A dead client's session therefore always expires, whatever
+other clients do.
 """
 
 from __future__ import annotations
@@ -27,25 +28,25 @@ from broker.wire.plans import TOPOLOGY
 
 
 class _Away(NamedTuple):
-    """The beginning of a grace."""
+    """The start of a grace period."""
 
     since_ms: int
-    paused_ms: int  #: of the `GraceClock` then
+    paused_ms: int  #: `GraceClock.paused_ms` at that time
 
 
 class Expiry:
-    """Asks shard 0 to close sessions to which no client comes back."""
+    """Asks the metadata shard to close sessions whose clients do not reconnect in time."""
 
     def __init__(
         self, cluster: Cluster, sessions: LocalSessions, lost: LostClients, clock: GraceClock
     ) -> None:
         self._cluster, self._sessions, self._lost, self._clock = cluster, sessions, lost, clock
-        self._orphans: dict[int, _Away] = {}  #: sessions that no node keeps
-        self._unlinked: dict[int, _Away] = {}  #: sessions of this node that have no link
-        self._paused_ms = 0  #: of the clock at the last run
+        self._orphans: dict[int, _Away] = {}  #: sessions that no node is hosting
+        self._unlinked: dict[int, _Away] = {}  #: local sessions without a connection
+        self._paused_ms = 0  #: `GraceClock.paused_ms` at the last run
 
     def forget(self, session: int, *, is_new: bool) -> None:
-        """Stop counting for a session that has a new link, at any node."""
+        """Cancel the grace period of a session that has connected to any node."""
         self._orphans.pop(session, None)
         self._unlinked.pop(session, None)
         self._lost.came_back(session)
@@ -53,11 +54,11 @@ class Expiry:
             self._clock.came_back()
 
     def forget_all(self) -> None:
-        """Count again from now: this node does not know what the sessions did meanwhile."""
+        """Restart the grace periods of orphaned sessions, whose recent activity is unknown."""
         self._orphans.clear()
 
     def ended(self, session: int, reason: str) -> None:
-        """Tell the shards that this node leads that a session has ended."""
+        """Propagate the end of a session to the shards that this node leads."""
         self._orphans.pop(session, None)
         self._lost.ended(session)
         down = encode(SessionDown(session, self._cluster.shard_zero.applied, reason=reason))
@@ -66,9 +67,9 @@ class Expiry:
                 shard.inbox.add_first(down)
 
     def end_all(self) -> None:
-        """End the sessions that shard 0 has closed, in all shards that this node leads or keeps.
+        """Remove closed sessions from the shards that this node leads and its memory shard.
 
-        A leader may have failed before its entry about the end of a session was committed.
+        This is needed because a previous leader may have failed before committing a `SessionDown`.
         """
         for shard in self._cluster.shards.values():
             if shard.in_service:
@@ -79,10 +80,10 @@ class Expiry:
                 memory.submit(SessionDown(session))
 
     def end_in(self, shard: Shard) -> None:
-        """End sessions in one shard that this node leads.
+        """Remove closed sessions from a shard that this node leads.
 
-        A session that shard 0 does not know has ended, unless it is newer than this node's copy of
-        shard 0.
+        A session that is missing from the registry is closed, unless it is newer than this node's
+        replica of the metadata shard.
         """
         newest, registry = self._cluster.shard_zero.applied, self._cluster.registry
         for session in list(shard.machine.sessions):
@@ -90,7 +91,7 @@ class Expiry:
                 shard.inbox.add_first(encode(SessionDown(session, newest)))
 
     def run(self) -> None:
-        """Close all sessions whose grace period is over."""
+        """Close all sessions whose grace period has expired."""
         self._close_local()
         if self._cluster.serving():
             self._close_orphans()
@@ -108,7 +109,7 @@ class Expiry:
             if local.closing:
                 submit(TOPOLOGY, encode(SessionClose(session, 0, local.closing)))
             elif local.link is None:
-                # If the link was lost since the last run, all pauses since that run count.
+                # If the connection was lost since the last run, credit all pauses since that run.
                 away = before.get(session) or _Away(local.lost_ms, self._paused_ms)
                 self._unlinked[session] = away
                 if self._is_over(away, local.grace_ms):
@@ -129,9 +130,9 @@ class Expiry:
                 self._cluster.submit(TOPOLOGY, encode(close))
 
     def _not_kept(self) -> list[int]:
-        """Return the sessions that no node keeps.
+        """Return the sessions that no node is hosting.
 
-        Only the leader of shard 0 judges the sessions of other nodes.
+        Only the leader of the metadata shard includes the sessions of other nodes.
         """
         cluster, kept = self._cluster, self._sessions.by_session
         lost = [session for session in cluster.registry.at(cluster.node) if session not in kept]
@@ -142,9 +143,9 @@ class Expiry:
         return lost
 
     def _keeps_sessions(self, node: str) -> bool:
-        """Return whether another node can close the sessions that it keeps.
+        """Return whether a peer is able to expire its own sessions.
 
-        It cannot while it is leaving, or hears no leader of shard 0.
+        It is not while it is shutting down or has no contact with the metadata shard's leader.
         """
         peer = self._cluster.peers.get(node)
         return peer is not None and self._cluster.is_heard(peer) and not peer.leaving

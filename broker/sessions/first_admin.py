@@ -1,4 +1,4 @@
-"""Creates the first user of a cluster, `admin`, and replaces a lost password of this user."""
+"""Creation of a cluster's initial `admin` user, and reset of its lost password."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY
 
 START_MS: Final = 60_000
-"""Within this time after the first client, a node can still begin the cluster with security."""
+"""Time after the first client connects during which a new cluster can still start secured."""
 LEFT_OPEN: Final = (
     f"the cluster has its first user, '{p.ADMIN_NAME}', but security is off: everybody who reaches "
     "a node can read, change and stop everything. `raftmq security status` says who could not go "
@@ -24,26 +24,26 @@ LEFT_OPEN: Final = (
 
 
 class FirstAdmin:
-    """Gives the cluster its first user, `admin`, if this node was started with a password for it.
+    """Creates the `admin` user if this node was started with an admin password.
 
-    A new cluster asks clients to log in from the beginning, if this node has all that it needs on a
-    network: whichever node leads first, and also if this one starts last. A cluster that programs
-    use already only gets the user.
+    A new cluster starts with security enabled if this node has all the required network security
+    settings, regardless of which node leads first or the order in which nodes start. In a cluster
+    that is already in use, only the user is created.
     """
 
     def __init__(self, cluster: Cluster, auth: ClientAuth, reads: TopologyReads) -> None:
         self._cluster, self._auth, self._reads = cluster, auth, reads
-        self._is_reset = False  #: the lost password is replaced; the admin may change it again
-        self._is_asking = False  #: for the users that there are now
-        self._leaves_open = False  #: has founded the admin alone: nobody has to log in yet
+        self._is_reset = False  #: the password reset is done, so later changes are not undone
+        self._is_asking = False  #: a read of the current users is in progress
+        self._leaves_open = False  #: the admin was created without enabling security
 
     def lead(self, shard: Shard) -> None:
-        """Begin to lead a shard."""
+        """Create the admin user when this node becomes the leader of a new metadata shard."""
         if shard.number == TOPOLOGY and not shard.machine.limits_index:
             self._found(on=self._auth.is_safe)
 
     def run(self) -> None:
-        """Look, once a second, whether the user is missing."""
+        """Create the admin user or reset its password if necessary. Called once a second."""
         cluster, admin = self._cluster, self._auth.admin
         if admin is None or not cluster.serving():
             return
@@ -57,7 +57,7 @@ class FirstAdmin:
             if not self._is_reset:
                 self._found(on=False, again=True)
         elif not cluster.access.changed and not self._is_asking:
-            # This node may have heard nothing yet of a cluster that has users and programs.
+            # This node's replica may be stale, and the cluster may already have users and clients.
             self._is_asking = True
             self._reads.wait(self._found_if_missing)
             self._reads.begin()
@@ -68,10 +68,10 @@ class FirstAdmin:
             self._found(on=self._auth.founds and not self._is_used())
 
     def _is_used(self) -> bool:
-        """Return whether there are clients that have been connected for longer than a start takes.
+        """Return whether any client has been connected for longer than `START_MS`.
 
-        They would be cut off. The nodes' own HTTP servers would not: a look at the web page counts
-        for nothing.
+        Enabling security would disconnect such clients. The sessions of the nodes' HTTP servers are
+        not affected, so opening the dashboard does not count as use.
         """
         before_ms = self._cluster.unix_ms - START_MS
         return any(

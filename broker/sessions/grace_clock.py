@@ -1,13 +1,13 @@
-"""Measures for how long the cluster could not let a client in. Graces pause for that time.
+"""Tracking of the time for which grace periods are paused because clients cannot reconnect.
 
-A client that is away may be waiting behind a thousand others. So a grace does not count while
+A disconnected client may be queued behind a thousand others, so grace periods are paused while:
 
-    many sessions come back     every node sees that in the entries of shard 0
-    many clients wait at a node for a TLS handshake or for shard 0; the node tells the others
-    this node cannot serve      it hears no leader of shard 0, or it was paused itself
+    many sessions are resuming    all nodes see this in the metadata shard's entries
+    many clients wait at a node   for a TLS handshake or a session; the node notifies its peers
+    this node cannot serve        the metadata shard has no leader, or the process was suspended
 
-New sessions alone pause nothing, however many there are: programs that publish once and end come
-all the time. `Expiry` limits the pause of each grace to `grace_pause_ms_max`.
+New sessions alone never cause a pause, however many there are, because short-lived publishers
+connect all the time. `Expiry` limits the total pause of each grace period to `grace_pause_ms_max`.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from broker.cluster.clock import PAUSE_MS
 from broker.cluster.cluster import Cluster
 
 CROWD: Final = 20
-"""So many clients are a crowd: if they wait at one node, or come back within `CROWD_MS`."""
+"""Number of clients waiting at one node, or resuming within `CROWD_MS`, in a reconnect storm."""
 CROWD_MS: Final = 1000
-"""Also how long a node counts as crowded after it was, so that the other nodes hear of it."""
+"""Detection window for a reconnect storm, and how long a node keeps reporting one to its peers."""
 
 
 class GraceClock:
-    """Adds up the time in which graces do not count."""
+    """Accumulates the time for which grace periods are paused."""
 
     def __init__(self, cluster: Cluster, waiting: Callable[[], int]) -> None:
-        """waiting: returns how many clients wait to be let in at this node."""
+        """Create the clock. `waiting` returns the number of clients waiting to connect here."""
         self._cluster, self._waiting = cluster, waiting
-        self.paused_ms = 0  #: since this node started
+        self.paused_ms = 0  #: total since this node started
         self._ticked_ms = cluster.now_ms
         self._crowded_until_ms = 0
-        self._came_ms: deque[int] = deque(maxlen=CROWD)  #: when the last sessions came back
+        self._came_ms: deque[int] = deque(maxlen=CROWD)  #: times of the most recent resumes
 
     def came_back(self) -> None:
-        """Note that a session has a new link, at any node."""
+        """Record that a session was resumed on any node."""
         self._came_ms.append(self._cluster.now_ms)
 
     def tick(self) -> None:
-        """Count the time since the last tick."""
+        """Add the time since the last tick to `paused_ms` if grace periods are paused."""
         cluster = self._cluster
         gap_ms, self._ticked_ms = cluster.now_ms - self._ticked_ms, cluster.now_ms
         if self._waiting() >= CROWD:

@@ -1,11 +1,11 @@
-"""Tells somebody who guesses passwords from a program that has a wrong one.
+"""Throttling of password guessing that does not lock out misconfigured clients.
 
-    a password was wrong           the same one again is refused without a check, and does not count
-    10 different ones in a minute  others who log in as this user from this address, with a password
-                                   that was not checked yet, have to come again later
+    a known wrong password         rejected without hashing, and not counted again
+    10 distinct ones in a minute   logins for that user from that address with an unverified
+                                   password must retry later
 
-A worker that is started again and again with its old password so keeps out nobody else. A password
-that was right at this node is not asked about here.
+A worker that keeps restarting with an outdated password therefore does not block other clients.
+Passwords that this node has already verified bypass the throttle.
 """
 
 from __future__ import annotations
@@ -16,21 +16,20 @@ from typing import Final
 WRONG_MAX: Final = 10
 WRONG_MS: Final = 60_000
 SLOWEST_MS: Final = 30_000
-"""After 10 wrong passwords within a minute, the next one is checked 1 s after the last: then 2 s,
-4 s, up to 30 s."""
+"""Maximum backoff. After 10 wrong passwords in a minute, it starts at 1 s and doubles."""
 KEPT_MAX: Final = 10_000
 
 
 class Guesses:
-    """The wrong passwords that this node has seen. All times are in ms."""
+    """Tracks the failed login attempts on this node. All times are in milliseconds."""
 
     def __init__(self) -> None:
         self._wrong: dict[bytes, int] = {}
-        """Key of user and password -> `changed` of the user's record for which it was wrong."""
-        self._times: dict[tuple[str, str], deque[int]] = {}  #: (user, address) -> when
+        """Digest of a wrong user and password -> the user record's `changed` value at the time."""
+        self._times: dict[tuple[str, str], deque[int]] = {}  #: (user, address) -> failure times
 
     def note(self, key: bytes, changed: int, user: str, address: str, now: int) -> None:
-        """Remember a password that was wrong."""
+        """Record a failed password check."""
         self._wrong.pop(key, None)
         self._wrong[key] = changed
         who = user, address
@@ -43,15 +42,15 @@ class Guesses:
             del self._times[next(iter(self._times))]
 
     def was_wrong(self, key: bytes, changed: int) -> bool:
-        """Return whether this password was wrong, and the user has not changed since."""
+        """Return whether this password has already failed and the user is unchanged since."""
         return self._wrong.get(key) == changed
 
     def is_guessing(self, user: str, address: str, now: int) -> bool:
-        """Return whether so many were wrong that only one at a time is checked."""
+        """Return whether recent failures limit this user and address to one check at a time."""
         return self._lately(user, address, now) >= WRONG_MAX
 
     def wait_ms(self, user: str, address: str, now: int) -> int:
-        """Return how long no other password is checked; 0: the next one may come."""
+        """Return the time until the next password may be checked, or 0 if it may be now."""
         lately = self._lately(user, address, now)
         if lately < WRONG_MAX:
             return 0

@@ -1,8 +1,9 @@
-"""Opens, moves and ends sessions on this node, and answers each client's `Hello`.
+"""The session handshake: handling `Hello`, and opening, moving and ending local sessions.
 
-Hello --> let in (logins.py) --> asked of shard 0, again and again --> moved here: Welcome
-                                            --> refused, or no answer: the link is dropped
-served here --> moved to another link or node, or gone
+Hello --> authenticate (logins.py) --> request to the metadata shard, with retries
+                                       --> assigned to this node: Welcome
+                                       --> rejected or timed out: connection dropped
+hosted here --> moved to another connection or node, or ended
 """
 
 from __future__ import annotations
@@ -48,31 +49,36 @@ from broker.wire.plans import TOPOLOGY, Caller
 
 SEQ_MAX = 1 << 63
 ANY_HOST = "0.0.0.0"
-"""To commands this means: the host at which they have reached the node."""
+"""Placeholder host, which the CLI replaces with the host it used to reach the node."""
 CLIENT_BYTES_MAX = 4096
-"""Limit for what a client says about itself for people to read. Every node keeps this text with the
-session."""
+"""Maximum size of a client's self-description, which every node stores with the session."""
 TOKEN_BYTES = range(16, 65)
-"""Allowed length of a session's secret. Two clients might choose the same shorter secret. Every
-node keeps the secret as long as the session lives."""
+"""Allowed length of a session token.
+
+Shorter tokens could collide between clients, and every node stores the token for the life of the
+session.
+"""
 ASK_AGAIN_MS = 1000
-"""After so long a request goes to the same leader of shard 0 again. Each copy of a resume is done
-and answered, so earlier copies would add work just when the leader has too much."""
+"""Interval before a request is resent to the same metadata shard leader.
+
+Each copy of a resume is applied and gets a response, so retrying sooner would add load just when
+the leader is overloaded.
+"""
 SLOW_WRITE_US = 500_000
-"""If a write takes so long, a client might leave for the next node before it has its session."""
+"""Write latency at which a client might give up on a node before its session is opened."""
 
 
 @dataclass(slots=True)
 class _Asked:
-    """A link that waits for shard 0, and its last request."""
+    """A connection that is waiting for the metadata shard to grant its session."""
 
     link: ClientLink
-    term: int = 0  #: of the leader to which the request went; 0: this node did not serve
+    term: int = 0  #: leader term of the last request; 0 if this node was not serving
     sent_ms: int = 0
 
 
 class Handshakes:
-    """Keeps the links and sessions of this node in step with the registry on shard 0."""
+    """Keeps this node's connections and sessions consistent with the session registry."""
 
     def __init__(
         self,
@@ -84,15 +90,15 @@ class Handshakes:
         access: AccessRules,
     ) -> None:
         self.denied: list[tuple[bytes, bytes]] = []
-        """(identity, frame) for clients that have no session here."""
+        """Outgoing (identity, frame) pairs for clients that have no session on this node."""
         self._cluster, self._sessions, self._access = cluster, sessions, access
-        self._asked: dict[int, _Asked] = {}  #: by the link's number; the link may be lost since
-        self._has_welcomed = False  #: since the last beat
+        self._asked: dict[int, _Asked] = {}  #: by link number; the link may have been lost
+        self._has_welcomed = False  #: whether a `Welcome` was sent since the last heartbeat
         self.addresses = NodeAddresses(cluster)
         self.logins = Logins(cluster, reads, auth, self._let_in, self.deny, audit.login_refused)
 
     def hello(self, identity: bytes, hello: Hello) -> None:
-        """Begin to open or resume a session on behalf of a client."""
+        """Handle a client's `Hello` by starting to open or resume its session."""
         refusal = self._refusal(hello)
         if refusal is not None:
             self.deny(identity, *refusal)
@@ -100,7 +106,7 @@ class Handshakes:
             self.logins.hello(identity, replace(hello, client=_short(hello.client)))
 
     def _let_in(self, identity: bytes, hello: Hello, origin: Origin, logged_in: bool) -> None:
-        """Ask shard 0 for a session."""
+        """Request a session from the metadata shard for a client that has passed login."""
         record = self._cluster.registry.get(hello.session)
         if self._cluster.access.on and record is not None and record.user != hello.user:
             self.deny(identity, Code.ACCESS_REFUSED, _not_of(hello.user))
@@ -125,18 +131,18 @@ class Handshakes:
         cluster.submit(TOPOLOGY, encode(asked.link.hello))
 
     def waiting(self) -> int:
-        """Return how many clients wait here for a TLS handshake, or for shard 0."""
+        """Return the number of clients waiting here for a TLS handshake or for a session."""
         return self.logins.auth.handshakes_waiting() + len(self._asked)
 
     def _still_asking(self) -> list[_Asked]:
-        """Return the links that wait for shard 0, and forget those that were lost."""
+        """Return the connections that are waiting for a session, and discard lost ones."""
         links = self._sessions.by_number
         self._asked = {number: each for number, each in self._asked.items() if number in links}
         return list(self._asked.values())
 
     def deny(self, identity: bytes, code: int, text: str) -> None:
-        """Tell a client that it has no session here."""
-        if code != Code.SESSION_EXPIRED:  # this code also answers a Goodbye
+        """Send a client a `Denied` response, meaning that it has no session on this node."""
+        if code != Code.SESSION_EXPIRED:  # also the normal response to a Goodbye
             self._cluster.counters.refused += 1
         cluster = self._cluster
         cluster.detail(f"no session for a client: {text}")
@@ -144,9 +150,10 @@ class Handshakes:
         self.denied.append((identity, join_answers([encode_answer(denied)])))
 
     def _http_address(self) -> str:
-        """Return where the HTTP side is, for commands that know the port for clients alone.
+        """Return the HTTP address, for CLI commands that were given only the client port.
 
-        With security on nobody learns the node's own address by it who has used another one.
+        With security enabled, the node's own host is not revealed to clients that reached it at
+        another address.
         """
         config = self._cluster.config
         if self._cluster.access.on and config.http_host == config.host:
@@ -154,10 +161,10 @@ class Handshakes:
         return config.http_address
 
     def ask_again(self) -> None:
-        """Repeat requests that shard 0 has not answered, if its leader has changed or they are old.
+        """Resend pending session requests after a leader change or a timeout.
 
-        A node that hears no leader does not repeat them. Other nodes may still hear this node, and
-        would move a session here although its client has long gone to a node that answers.
+        A node that has no contact with the leader does not resend them. Its messages may still
+        reach other nodes, which would move a session here long after the client has failed over.
         """
         cluster = self._cluster
         now_ms, term = cluster.now_ms, cluster.leaders.term_of(TOPOLOGY)
@@ -170,11 +177,11 @@ class Handshakes:
                 self._ask(asked)
 
     def tell_waiting(self, beat: Beat) -> None:
-        """Send a beat to all clients whose session shard 0 has not opened yet.
+        """Send a heartbeat to the clients that are still waiting for a session.
 
-        If this node serves, the beat makes them wait on. So they get it only while others are let
-        in or the disks are slow: then their turn will come, and at another node they would begin
-        again.
+        A heartbeat from a serving node keeps the client waiting, so it is sent only while other
+        sessions are being opened or the disks are slow. In those cases the client will be served
+        eventually, whereas on another node it would have to start over.
         """
         has_welcomed, self._has_welcomed = self._has_welcomed, False
         if not self._asked:
@@ -185,7 +192,7 @@ class Handshakes:
             self.denied += [(asked.link.identity, frame) for asked in self._still_asking()]
 
     def _why_slow(self) -> str:
-        """Return why shard 0 takes long to let a client in; "" if it does not, or only here."""
+        """Return a message if slow disks on a quorum, not just here, delay sessions, or ""."""
         cluster = self._cluster
         write_us = cluster.majority_write_us(cluster.shard_zero.raft)
         if not SLOW_WRITE_US <= write_us < math.inf or cluster.disk_speed.write_us > 2 * write_us:
@@ -193,12 +200,12 @@ class Handshakes:
         return f"the disks take {write_us / 1_000_000:.1f} s for a write"
 
     def tell_undecided(self, answer: bytes) -> None:
-        """Send an encoded answer to all clients whose password is being checked."""
+        """Send an encoded response to all clients whose login is still pending."""
         frame = join_answers([answer])
         self.denied += [(identity, frame) for identity in self.logins.undecided()]
 
     def refused(self, refused: fx.SessionRefused) -> None:
-        """Tell a client that shard 0 has refused it a session."""
+        """Notify a client that the metadata shard has rejected its session request."""
         link = self._sessions.by_number.get(refused.link)
         node, boot = self._cluster.node, self._cluster.boot
         if refused.node == node and refused.boot == boot and link is not None:
@@ -206,7 +213,7 @@ class Handshakes:
             self._sessions.drop_link(link, self._cluster.now_ms)
 
     def moved(self, moved: fx.SessionMoved) -> None:
-        """Handle the news that a session belongs to this node now, or to another one."""
+        """Handle the assignment of a session to this node or to another one."""
         session = moved.session
         if moved.node != self._cluster.node or moved.boot != self._cluster.boot:
             if self._sessions.drop_session(session) is not None:
@@ -214,26 +221,27 @@ class Handshakes:
             return
         record = self._cluster.registry.get(session)
         if record is None:
-            return  # the session has ended within the same entry
+            return  # the same entry also ended the session
         link = self._sessions.by_number.get(moved.link)
         local = self._local(record, moved, link)
-        # Clients may have to log in since this one was let in, as this node hears only now.
+        # Security may have been enabled since this client passed login.
         if link is not None and not self._cut(local):
             told = " ".join(record.client.values())
             self._cluster.detail(f"session {session} of {record.user!r} is here: {told}")
             self._welcome(local, link, record, moved)
 
     def access_changed(self) -> None:
-        """Give all sessions here their present roles, and end those that have lost theirs."""
+        """Refresh the roles of all local sessions, and close those that have lost access."""
         for local in list(self._sessions.by_session.values()):
             before = local.role
             self._permit(local)
             if not self._cut(local) and local.role < Role.APP <= before:
-                # It may have consumers, which would go on, and hold messages that it cannot settle.
+                # It may have consumers, which would keep receiving messages that it can no longer
+                # acknowledge.
                 local.closing = "its user may only look at the virtual host from now on"
 
     def _cut(self, local: LocalSession) -> bool:
-        """End a session if it may not go on. Return whether that is so."""
+        """Close a session that fails the access rules, and return whether it was closed."""
         why = self.why_cut(local)
         if local.link is None or not why:
             return False
@@ -243,9 +251,9 @@ class Handshakes:
         return True
 
     def why_cut(self, local: LocalSession, *, on: bool = False) -> str:
-        """Return why a session may not go on; "" if it may.
+        """Return the reason a session must be disconnected, or "" if it may continue.
 
-        on: answer as if clients had to log in already.
+        With `on`, evaluate the session as if security were already enabled.
         """
         link, access = local.link, self._cluster.access
         if link is None or not (on or access.on):
@@ -270,7 +278,7 @@ class Handshakes:
         return record.user if record is not None else ""
 
     def gone(self, session: int, reason: str) -> None:
-        """Forget a session that has ended, and tell its client."""
+        """Remove a session that has ended, and notify its client."""
         local = self._sessions.drop_session(session)
         if local is not None:
             self._cluster.detail(f"session {session} has ended: {reason}")
@@ -284,10 +292,10 @@ class Handshakes:
             self._cluster.memory.submit(SessionDown(session))
 
     def look_again(self) -> None:
-        """Compare all sessions here with the registry, which a checkpoint has replaced.
+        """Reconcile local sessions with the registry after it was restored from a snapshot.
 
-        No event has told this node what happened to the sessions meanwhile. Links that still wait
-        for an answer ask again anyway, and get the answer again.
+        No events were emitted for the skipped entries. Connections that are still waiting for a
+        session need no handling, because their requests are retried.
         """
         for session, local in list(self._sessions.by_session.items()):
             record = self._cluster.registry.get(session)
@@ -300,7 +308,7 @@ class Handshakes:
                 local.epoch = record.epoch
 
     def _refusal(self, hello: Hello) -> tuple[int, str] | None:
-        """Return (code, text) if this node refuses a `Hello` without asking shard 0."""
+        """Validate a `Hello` locally. Return an error (code, message), or None if it is valid."""
         config = self._cluster.config
         if hello.version != VERSION:
             text = f"protocol version {hello.version} is not supported; this node supports"
@@ -326,7 +334,7 @@ class Handshakes:
     def _local(
         self, record: SessionRecord, moved: fx.SessionMoved, link: ClientLink | None
     ) -> LocalSession:
-        """Return the session's `LocalSession`, which is new or has another link than before."""
+        """Create or update the `LocalSession` of a session and attach it to `link`."""
         now_ms = self._cluster.now_ms
         local = self._sessions.by_session.get(moved.session)
         if local is None:
@@ -352,14 +360,14 @@ class Handshakes:
     ) -> None:
         cluster = self._cluster
         if link.hello is None:
-            pass  # the request was repeated, and was counted the first time
+            pass  # a retried request, which has already been counted
         elif moved.epoch == 1:
             cluster.counters.sessions_opened += 1
         else:
             cluster.counters.sessions_resumed += 1
         link.hello, self._has_welcomed = None, True
         self._asked.pop(link.number, None)
-        link.nodes = []  # the client counts on the last `Welcome`
+        link.nodes = []  # the client relies on the node list in the latest `Welcome`
         nodes = self.addresses.news(link, self.addresses.known())
         welcome = converted(
             Welcome, moved, cluster.config, grace_ms=record.grace_ms, nodes=nodes, feature=NEWEST
@@ -372,7 +380,7 @@ def _not_of(user: str) -> str:
 
 
 def _short(client: dict[str, str]) -> dict[str, str]:
-    """Cut names and values to `CLIENT_BYTES_MAX` in all. Omit a name that does not fit."""
+    """Truncate client properties to `CLIENT_BYTES_MAX` in total, dropping those beyond it."""
     left, short = CLIENT_BYTES_MAX, {}
     for name, value in client.items():
         left -= len(name.encode())

@@ -1,8 +1,8 @@
-"""Sends a heartbeat to each client of this node: a `Beat`, every `beat_ms`.
+"""Heartbeats to clients: each client of this node receives a `Beat` every `beat_ms`.
 
-A client that hears nothing for some time goes to another node. If there are many clients, each
-tick sends a part of the beats. So no turn of the node is long, and the clients of one machine do
-not all wake at once.
+A client that receives nothing for a while fails over to another node. With many clients, the
+heartbeats are spread over several ticks, which keeps loop iterations short and avoids waking all
+clients on a machine at the same time.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from broker.sessions.handshake import Handshakes
 from broker.sessions.sessions import LocalSession, LocalSessions
 
 BEATS_AT_ONCE: Final = 100
-"""A tick sends so many beats, or as many more as it takes to send all within `beat_ms`."""
+"""Heartbeats sent per tick, unless more are needed to send them all within `beat_ms`."""
 
 
 class Heartbeats:
-    """The heartbeats of all sessions on this node."""
+    """Sends heartbeats to all sessions on this node."""
 
     def __init__(
         self,
@@ -31,22 +31,25 @@ class Heartbeats:
     ) -> None:
         self._cluster, self._sessions = cluster, sessions
         self._handshake, self._affinity = handshake, affinity
-        self._left: list[LocalSession] = []  #: have not had the present beat; the last is next
+        self._left: list[LocalSession] = []  #: sessions still due in this round, as a stack
         self._each_tick = BEATS_AT_ONCE
 
     def send(self) -> None:
-        """Begin to tell all clients whether this node serves them, which node would do so better,
-        and where all nodes are if that has changed."""
+        """Start a round of heartbeats.
+
+        Each heartbeat reports whether this node is serving, a better node for the client if there
+        is one, and the node addresses if they have changed.
+        """
         self._send_next(len(self._left))
         config, beat = self._cluster.config, self._beat()
         self._handshake.tell_waiting(beat)
-        self._handshake.tell_undecided(p.encode_answer(beat))  # or they try the next node
+        self._handshake.tell_undecided(p.encode_answer(beat))  # prevents a failover
         self._left = list(reversed(self._sessions.by_session.values()))
         self._each_tick = max(BEATS_AT_ONCE, len(self._left) * config.tick_ms // config.beat_ms + 1)
         self._send_next(self._each_tick)
 
     def tick(self) -> None:
-        """Go on with the present beat."""
+        """Send the next batch of the current heartbeat round."""
         self._send_next(self._each_tick * self._cluster.passed)
 
     def _beat(self) -> p.Beat:

@@ -1,4 +1,4 @@
-"""Answers clients' questions about the whole cluster, with counts from all nodes."""
+"""Handling of cluster-wide `Inspect` requests, which gather statistics from all nodes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from broker.wire.status import (
 KINDS = ("queues", "sessions", "caches", "status")
 
 COPIES = "copies"
-"""What a node asks itself, if others do not answer: for its copies of what they have counted."""
+"""Inspection kind for this node's copies of peer statistics, used when a peer does not reply."""
 
 INSPECTION_MS = 1000
-"""After this time the answer is made from the counts that have come."""
+"""Timeout after which a response is built from the replies received so far."""
 
 
 class Inspector:
-    """Asks all nodes that this node hears, and answers the client when all have replied."""
+    """Queries all reachable nodes and responds to the client once they have replied."""
 
     def __init__(
         self, cluster: Cluster, sessions: LocalSessions, status: StatusReporter, access: AccessRules
@@ -40,7 +40,7 @@ class Inspector:
         self._count = 0
 
     def inspect(self, local: LocalSession, operation: Inspect) -> None:
-        """Begin to answer a client's question."""
+        """Start handling a client's `Inspect` request."""
         if operation.what not in (*KINDS, *OF_ADMINS):
             names = ", ".join((*KINDS, *FILTERS, *OF_ADMINS))
             text = f"what '{operation.what}' is unknown; choose one of {names}"
@@ -51,9 +51,9 @@ class Inspector:
         self.gather(what, lambda gathered: self._tell(session, seq, what, gathered))
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        """Ask all nodes what they know best, and call `then` once with what has come.
+        """Query all nodes, and call `then` once with their replies and the local status.
 
-        That is within about a second, or at once if no other node is heard.
+        The callback runs within about a second, or immediately if no peer is reachable.
         """
 
         def told(known: Known) -> None:
@@ -63,7 +63,7 @@ class Inspector:
         self.ask(what, told)
 
     def ask(self, what: str, then: Callable[[Known], None]) -> None:
-        """Do as `gather`, without a look at this node's own state."""
+        """Query all nodes like `gather`, but pass `then` only the merged `Known`."""
         self._count += 1
         number = self._count
         peers = self._cluster.peers.values()
@@ -77,17 +77,17 @@ class Inspector:
             self._conclude(number)
 
     def answer(self, what: str) -> object:
-        """Return what this node knows best, for another node. Empty if the question is unknown."""
+        """Return this node's reply to a peer's inspection, empty if the kind is unknown."""
         return self._status.known(what)
 
     def told(self, number: int, node: str, value: object) -> None:
-        """Take another node's reply."""
+        """Handle a peer's reply to an inspection."""
         inspection = self._inspections.get(number)
         if inspection is not None and inspection.add(node, value):
             self._conclude(number)
 
     def expire(self) -> None:
-        """Answer with what has come, if some nodes have not replied in time."""
+        """Complete timed-out inspections with the replies received so far."""
         for number, inspection in list(self._inspections.items()):
             if self._cluster.now_ms - inspection.asked_ms > INSPECTION_MS:
                 self._conclude(number)
@@ -109,7 +109,7 @@ class Inspector:
         local.say(Replied(seq, plain))
 
     def _seen_by(self, session: int, status: NodeStatus) -> NodeStatus:
-        """Return a status without the virtual hosts that a session's user may not see."""
+        """Return `status` without the virtual hosts that the session's user cannot access."""
         if not self._cluster.access.on:
             return status
         sees = self._access.sees

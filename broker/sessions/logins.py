@@ -1,15 +1,15 @@
-"""Lets clients in: checks who they are before shard 0 gives them a session.
+"""Client authentication, which precedes the session request to the metadata shard.
 
-    Hello --> clients need not log in, and there is no password to check   --> let in
-          --> this user and password were right here before                --> let in
-          --> they were wrong right before                                 --> refused
-          --> somebody guesses passwords of this user (`guesses.py`)       --> refused at once
-          --> else the password is checked, in a thread of the node's loop --> right: let in
-                                                                           --> wrong: refused
+    Hello --> security is off and there is no password to check   --> accept
+          --> these credentials were already verified here        --> accept
+          --> these credentials recently failed                   --> reject
+          --> the user is being throttled (`guesses.py`)          --> reject immediately
+          --> otherwise verify the password in a worker thread    --> correct: accept
+                                                                  --> wrong: reject
 
-The engine computes no hash, because that takes 0.1 s. `checks` returns what is to be checked, and
-the node's loop reports each result with `checked`. All clients with the same user and password wait
-for one check. So a thousand workers that come at once cost one hash.
+Hashing a password takes 0.1 s, so the engine never does it. `checks` returns the passwords to
+verify, and the node's event loop reports each result through `checked`. Clients with the same
+credentials share one check, so a thousand workers that connect together cost a single hash.
 """
 
 from __future__ import annotations
@@ -34,90 +34,91 @@ from broker.wire.access import PASSWORD_BYTES, PASSWORD_COST, AuditRecord, Passw
 CHECKS_AT_ONCE: Final = 2
 CHECKS_WAITING_MAX: Final = 64
 CHECKS_OF_ADDRESS_MAX: Final = 16
-"""Passwords of one address that may wait for a check: the rest of the room is for others."""
+"""Maximum number of queued password checks per address, which leaves capacity for others."""
 REFUSED_AFTER_MS: Final = 1000
-"""How long after its `Hello` a client with a wrong password is refused. So the time does not tell
-whether there is such a user."""
+"""Delay from `Hello` to a failed login's rejection, so timing does not reveal which users exist."""
 TOO_MANY: Final = "too many passwords wait to be checked: try again later"
 UNDECIDED_MAX: Final = 10_000
-"""Clients that may wait until it is decided about them. This is for a cluster without a majority:
-clients come again and again, and nobody can say whether there is such a user."""
+"""Maximum number of pending logins.
+
+Without a quorum, users cannot be looked up, and retrying clients would accumulate indefinitely.
+"""
 OWN_KEY: Final = "node"
-"""The credential by which this node's own HTTP server opens sessions for its users."""
+"""Name of the credential with which this node's HTTP server opens sessions for its users."""
 
 _NOBODY: Final = (PasswordHash(bytes(16), b"", cost=PASSWORD_COST),)
-"""Checked for a user that does not exist, so that the answer takes as long."""
+"""Dummy hash that is verified for unknown users, so that their logins take equally long."""
 
 
 class Origin(NamedTuple):
-    """Where a client's connection comes from."""
+    """The source address and encryption status of a client connection."""
 
-    address: str = ""  #: numeric; "": this process
+    address: str = ""  #: IP address; "" for an in-process client
     encrypted: bool = False
 
     @property
     def is_safe(self) -> bool:
-        """Return whether nobody between the client and this node can read along."""
+        """Whether the connection is safe from eavesdropping: encrypted or local."""
         return self.encrypted or self.address in ("", "::1") or self.address.startswith("127.")
 
 
 class ClientAuth(NamedTuple):
-    """What the node's process knows of clients before they log in, and of the first user."""
+    """Authentication settings and callbacks that the node's process provides to the engine."""
 
-    origin: Callable[[bytes], Origin] = lambda identity: Origin()  #: by the client's identity
-    own_key: bytes = b""  #: see `OWN_KEY`; b"": there is none
-    admin: PasswordHash | None = None  #: the password with which a cluster's first user begins
-    is_safe: bool = False  #: this node has all that a cluster needs on a network
+    origin: Callable[[bytes], Origin] = lambda identity: Origin()  #: by connection identity
+    own_key: bytes = b""  #: see `OWN_KEY`; empty if there is none
+    admin: PasswordHash | None = None  #: initial password of the admin user
+    is_safe: bool = False  #: this node has all the settings required for network security
     founds: bool = False
-    """This node has just begun, and as far as it knows a cluster that is safe from its start."""
+    """Whether this node is new and expects to be part of a cluster that starts out secured."""
     audit: Callable[[AuditRecord], None] = lambda record: None
-    recorded: Callable[[], list[AuditRecord]] = list  #: the last records of this node
-    resets_admin: bool = False  #: the admin's password was lost, and is to be replaced by `admin`
-    lacks: tuple[str, ...] = ()  #: settings without which nodes with security do not hear this one
-    is_alone: bool = False  #: only this machine can reach the node's port for nodes
-    warn: Callable[[str], None] = lambda text: None  #: logs what somebody should see
-    handshakes_waiting: Callable[[], int] = int  #: how many connections wait for a TLS handshake
+    recorded: Callable[[], list[AuditRecord]] = list  #: returns this node's recent audit records
+    resets_admin: bool = False  #: reset the admin user's lost password to `admin`
+    lacks: tuple[str, ...] = ()  #: missing settings without which secured peers reject this node
+    is_alone: bool = False  #: the peer port is reachable only from this machine
+    warn: Callable[[str], None] = lambda text: None  #: logs a warning for the operator
+    handshakes_waiting: Callable[[], int] = int  #: returns the number of pending TLS handshakes
 
 
 LOCAL: Final = ClientAuth()
-"""All clients are in this process."""
+"""The `ClientAuth` for a node whose clients are all in the same process."""
 
 
 class Check(NamedTuple):
-    """A password to check, outside of the engine."""
+    """A password to verify outside the engine."""
 
     number: int
     password: bytes
-    kept: tuple[PasswordHash, ...]  #: it must match one of these
+    kept: tuple[PasswordHash, ...]  #: the stored hashes, one of which must match
 
 
 class LoginAttempt(NamedTuple):
-    """Somebody who says a user and a password: a client, or an HTTP request."""
+    """A login attempt by a client or an HTTP request."""
 
     user: str
     password: bytes
-    vhost: str | None  #: None: each request names one
+    vhost: str | None  #: None if each request specifies its own
     origin: Origin
     came_ms: int
-    let_in: Callable[[bool], None]  #: gets whether the user has logged in
-    deny: Callable[[int, str], None]  #: gets the code and the reason
+    let_in: Callable[[bool], None]  #: called with whether the user was authenticated
+    deny: Callable[[int, str], None]  #: called with the error code and message
 
 
 @dataclass(slots=True)
 class _PasswordCheck:
-    """A user and a password that wait for their check, with all clients that have said them."""
+    """A pending password check, with all login attempts that share its credentials."""
 
     key: bytes
     user: str
     password: bytes
-    changed: int  #: of the user's record; 0: there is no such user
+    changed: int  #: `changed` of the user's record; 0 for an unknown user
     kept: tuple[PasswordHash, ...]
     address: str
     attempts: list[LoginAttempt] = field(default_factory=list)
 
 
 class Logins:
-    """Decides about each `Hello` of this node's clients."""
+    """Authenticates this node's clients."""
 
     def __init__(
         self,
@@ -128,34 +129,38 @@ class Logins:
         deny: Callable[[bytes, int, str], None],
         note_refused: Callable[[str, str, str, str], None],
     ) -> None:
-        """let_in: gets the client's identity, its `Hello`, where it comes from, and whether it has
-        logged in.
+        """Create the authenticator.
 
-        note_refused: gets the user, address and virtual host of a refused client, and the reason.
+        `let_in` is called with the client's identity, its `Hello`, its origin and whether it was
+        authenticated. `note_refused` is called with the user, address, virtual host and reason of
+        each rejected login.
         """
         self._cluster, self._reads, self.auth = cluster, reads, auth
         self._access = cluster.access
         self._let_in, self._deny, self._note_refused = let_in, deny, note_refused
-        self._undecided: dict[bytes, None] = {}  #: identities of these clients
-        self._waiting: dict[bytes, _PasswordCheck] = {}  #: by the key of user and password, in turn
-        self._running: dict[int, _PasswordCheck] = {}  #: by the number of the check
+        self._undecided: dict[bytes, None] = {}  #: identities of clients with a pending login
+        self._waiting: dict[bytes, _PasswordCheck] = {}  #: queued checks by credential digest, FIFO
+        self._running: dict[int, _PasswordCheck] = {}  #: running checks by number
         self._count = 0
         self._right: dict[str, dict[bytes, bytes]] = {}
-        """user -> key -> hash of the password that it is. It counts as long as the user has it,
-        whatever else about him changes."""
+        """Verified passwords: user -> credential digest -> the stored hash that it matched.
+
+        An entry stays valid as long as the user has that password, even if the user changes in
+        other ways.
+        """
         self._guesses = Guesses()
         self._denials: list[tuple[LoginAttempt, str]] = []
 
     def hello(self, identity: bytes, hello: Hello) -> None:
-        """Decide about a client, now or later. Until then it may not ask again by the same link."""
+        """Authenticate a client, possibly asynchronously, ignoring repeats in the meantime."""
         if identity in self._undecided:
             return
         self._undecided[identity] = None
         own_key = hello.credentials.get(OWN_KEY)
-        # What is kept while the client waits is small.
+        # Drop the credentials to keep the state of a waiting client small.
         short = {} if own_key is None else {OWN_KEY: b""}
         kept = msgspec.structs.replace(hello, credentials=short)
-        origin = self.auth.origin(identity)  # `let_in` must not refer to `attempt`: that is a cycle
+        origin = self.auth.origin(identity)  # `let_in` capturing `attempt` would create a cycle
 
         def let_in(logged_in: bool) -> None:
             del self._undecided[identity]
@@ -189,7 +194,7 @@ class Logins:
         let_in: Callable[[bool], None],
         deny: Callable[[int, str], None],
     ) -> None:
-        """Decide about a login without a session, now or later. See `LoginAttempt`."""
+        """Authenticate a user without opening a session. See `LoginAttempt` for the callbacks."""
         if fault := self._cluster.config.text_fault("user", user, "name_bytes_max"):
             deny(Code.ACCESS_REFUSED, fault)
             return
@@ -197,14 +202,14 @@ class Logins:
         self._judge(LoginAttempt(user, password, None, origin, now_ms, let_in, deny), fresh=False)
 
     def refresh(self, then: Callable[[], None]) -> None:
-        """Call a function once this node's copy of the users is as new as all others are now."""
+        """Call `then` once this node's copy of the users is up to date as of this call."""
         self._reads.wait(then)
         self._reads.begin()
 
-    # --- checks outside of the engine -----------------------------------------------------
+    # --- password checks outside the engine -----------------------------------------------
 
     def checks(self) -> list[Check]:
-        """Return passwords to check. Report each with `checked`."""
+        """Return the next passwords to verify. Report each result with `checked`."""
         checks: list[Check] = []
         if not self._waiting:
             return checks
@@ -218,7 +223,7 @@ class Logins:
         return checks
 
     def checked(self, number: int, right: PasswordHash | None) -> None:
-        """Take the result of a check. right: the hash that the password matches, if any."""
+        """Handle the result of a password check. `right` is the matching hash, or None."""
         login = self._running.pop(number)
         if right is not None:
             hashes = self._hashes(self._access.get(login.user))
@@ -231,9 +236,10 @@ class Logins:
         self.refresh(partial(self._was_wrong, login))
 
     def _was_wrong(self, login: _PasswordCheck) -> None:
-        """Refuse clients whose password was wrong, after a read of shard 0.
+        """Handle a failed password check after refreshing the users.
 
-        If the read has brought a change of the user, the password may be the new one.
+        If the user has changed in the meantime, the password may be the new one and is checked
+        again.
         """
         user = self._access.get(login.user)
         if login.changed != (0 if user is None else user.changed):
@@ -256,11 +262,11 @@ class Logins:
         attempt.let_in(False)
 
     def undecided(self) -> Iterator[bytes]:
-        """Yield the identities of the clients about whom nothing is decided yet."""
+        """Return an iterator over the identities of clients with a pending login."""
         return iter(self._undecided)
 
     def tick(self) -> None:
-        """Send the refusals that are due."""
+        """Send the login rejections whose delay has elapsed."""
         if self._denials:
             denials, self._denials = self._denials, []
             for attempt, text in denials:
@@ -272,7 +278,7 @@ class Logins:
     # --- decisions ------------------------------------------------------------------------
 
     def _judge(self, attempt: LoginAttempt, *, fresh: bool) -> None:
-        """Decide about a client. fresh: this copy of shard 0 is the newest."""
+        """Accept, reject or defer a login. `fresh` means that the users were just refreshed."""
         access, name, password, vhost = self._access, attempt.user, attempt.password, attempt.vhost
         user = access.get(name)
         if not access.on and (user is None or not 0 < len(password) <= PASSWORD_BYTES):
@@ -301,7 +307,7 @@ class Logins:
             attempt.let_in(True)
 
     def _read(self, attempt: LoginAttempt) -> None:
-        """Decide after a read of shard 0: another node may have added the user a moment ago."""
+        """Retry a login after refreshing the users, which another node may have just changed."""
         if len(self._undecided) > UNDECIDED_MAX:
             self._turn_away(attempt)
             return
@@ -320,13 +326,13 @@ class Logins:
         return known is not None and known.get(self._key(name, password)) in self._hashes(user)
 
     def _hashes(self, user: UserRecord | None) -> tuple[bytes, ...]:
-        """Return the hashes of a user's passwords that count now, with their salts."""
+        """Return the salt and digest of each of a user's unexpired passwords."""
         unix_ms = self._cluster.unix_ms
         kept = user.passwords if user is not None else ()
         return tuple(each.salt + each.digest for each in kept if not 0 < each.until_ms <= unix_ms)
 
     def _wait(self, attempt: LoginAttempt, user: UserRecord | None) -> None:
-        """Let a client wait until its password is checked."""
+        """Queue a login attempt for a password check, unless a limit or the throttle applies."""
         name, password, address = attempt.user, attempt.password, attempt.origin.address
         key = self._key(name, password)
         login = self._waiting.get(key) or next(
@@ -359,7 +365,7 @@ class Logins:
         login.attempts.append(attempt)
 
     def _wait_ms(self, user: str, address: str) -> int:
-        """Return how long nobody else's password is checked for this user and address."""
+        """Return the throttle delay before a new password check for this user and address."""
         now_ms, guesses = self._cluster.now_ms, self._guesses
         if not guesses.is_guessing(user, address, now_ms):
             return 0
@@ -368,7 +374,7 @@ class Logins:
         return guesses.wait_ms(user, address, now_ms) or (REFUSED_AFTER_MS if is_busy else 0)
 
     def _turn_away(self, attempt: LoginAttempt, text: str = TOO_MANY) -> None:
-        """Do not check a password now. The client may come again, and try other nodes."""
+        """Skip the password check under load. The client can retry, here or on another node."""
         if self._access.on:
             self._cluster.counters.logins_refused += 1
             attempt.deny(Code.COMMAND_INVALID, text)
@@ -376,7 +382,7 @@ class Logins:
             attempt.let_in(False)
 
     def _key(self, user: str, password: bytes) -> bytes:
-        """Return what is remembered of a user and a password. It is useless in other processes."""
+        """Return a keyed digest of the credentials, which is useless outside this process."""
         key = self.auth.own_key[:64] or self._cluster.boot.to_bytes(8, "big")
         return hashlib.blake2b(msgspec.msgpack.encode((user, password)), key=key).digest()
 
@@ -392,7 +398,7 @@ NO_PASSWORD: Final = (
 
 
 def _fault(origin: Origin, password: bytes) -> str:
-    """Return what is wrong with a client before its password is looked at; "" if nothing is."""
+    """Return an error that rejects a login before its password is verified, or ""."""
     if not origin.is_safe:
         return IN_CLEAR
     if not password:
@@ -403,12 +409,12 @@ def _fault(origin: Origin, password: bytes) -> str:
 
 
 def no_user(user: str) -> str:
-    """Return the text for a wrong user or password. It does not tell which of them is wrong."""
+    """Return the error for a wrong user or password, without revealing which is wrong."""
     return f"user '{user}' does not exist, or the password is wrong"
 
 
 def no_role(user: str, vhost: str) -> str:
-    """Return the text for a user who may do nothing in a virtual host."""
+    """Return the error for a user who has no role in a virtual host."""
     return (
         f"user '{user}' may not use virtual host '{vhost}': an admin can change that with "
         "`raftmq user grant`"

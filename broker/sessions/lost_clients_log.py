@@ -1,12 +1,11 @@
-"""Writes into the log which consumers went away without a goodbye, and what they had.
+"""Logging of consumers that disconnected unexpectedly, and of their in-flight messages.
 
-    grace is over --its messages are counted--> shard 0 closes the session --> a line
-                                           '--> its client came back: no line
+    grace period expires --count its messages--> the metadata shard closes the session: log it
+                                            '--> the client reconnects: nothing is logged
 
-The line has a number only if this node keeps all shards: others may have more of the messages.
-
-Programs that only publish or wait for results leave nothing behind, and have no line: a worker of
-Celery has many such processes, and each stop of it ends them.
+Message counts are included only if this node hosts all shards, since they would otherwise be
+incomplete. Clients that only publish or wait for results are not logged, because they leave nothing
+behind and a Celery worker ends many such processes each time it stops.
 """
 
 from __future__ import annotations
@@ -26,24 +25,26 @@ WORKERS_MAX: Final = 100
 
 @dataclass(slots=True)
 class LostWorkers:
-    """The last workers that went away without a goodbye, as this node has noticed them."""
+    """The most recent unexpected worker disconnections that this node has detected."""
 
     last: deque[LostWorker] = field(default_factory=lambda: deque(maxlen=WORKERS_MAX))
 
 
 class LostClients:
-    """Consumers whose sessions this node has asked shard 0 to close."""
+    """Tracks and logs the consumers whose sessions this node has expired."""
 
     def __init__(
         self, cluster: Cluster, held: Iterable[Callable[[int], list[tuple[int, bool]]]]
     ) -> None:
-        """held: each returns how many messages each consumer of a session has, and whether their
-        tasks are lost with the session."""
+        """Create the tracker. `held` contains the `Service.held` hook of each service."""
         self._cluster, self._held = cluster, tuple(held)
         self._expected: dict[int, LostWorker] = {}
 
     def expect(self, session: int, worker: str = "") -> None:
-        """Count what a session has, before it is closed. worker: its name, if it is one."""
+        """Count a session's in-flight messages before it is closed.
+
+        `worker` is the Celery worker's name, or "" for other clients.
+        """
         record = self._cluster.registry.get(session)
         consumers = [count for held in self._held for count in held(session)]
         if record is not None and (worker or consumers):
@@ -60,11 +61,11 @@ class LostClients:
             )
 
     def came_back(self, session: int) -> None:
-        """Forget a session whose client has connected again."""
+        """Stop tracking a session whose client has reconnected."""
         self._expected.pop(session, None)
 
     def ended(self, session: int) -> None:
-        """Write the line, if the session that shard 0 has closed is to have one."""
+        """Log the loss of a tracked session now that the metadata shard has closed it."""
         client = self._expected.pop(session, None)
         if client is None:
             return
@@ -77,7 +78,7 @@ class LostClients:
 
 
 def _messages(client: LostWorker) -> str:
-    """Return how many messages went back, and how many tasks were lost; "" if that is not known."""
+    """Return the log suffix that counts requeued messages and lost tasks, or "" if unknown."""
     if client.returned is None:
         return ""
     text = f"; {client.returned} message{'' if client.returned == 1 else 's'} went back"

@@ -1,4 +1,4 @@
-"""Handles the entries of shard 0, which every node applies, whichever node leads the shard."""
+"""Handling of the metadata shard's entries, which are applied on every node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.wire.commands import SetLimits
 
 
 class MetadataChanges:
-    """Tells the parts that keep sessions, and the services, about each entry of shard 0."""
+    """Dispatches the metadata shard's entries to the session components and the services."""
 
     def __init__(
         self, handshakes: Handshakes, expiry: Expiry, limits: LimitUpdates, services: Services
@@ -21,7 +21,7 @@ class MetadataChanges:
         self._limits, self._services = limits, services
 
     def learn(self, applied: AppliedEntry) -> None:
-        """Handle one entry of shard 0."""
+        """Handle an applied entry of the metadata shard."""
         for effect in applied.effects:
             match effect:
                 case fx.SessionMoved(session=session, epoch=epoch):
@@ -35,15 +35,15 @@ class MetadataChanges:
             self._limits.run()
         for changed in self._services.metadata_changed:
             changed(applied)
-        # Handle the end of a session after the end of its exclusive queues. So messages that the
-        # session held in those queues are dropped, and do not become dead letters.
+        # End a session only after its exclusive queues have been deleted, so that its in-flight
+        # messages from those queues are dropped rather than dead-lettered.
         for effect in applied.effects:
             if isinstance(effect, fx.SessionGone):
                 self._handshakes.gone(effect.session, effect.reason)
                 self._expiry.ended(effect.session, effect.reason)
 
     def restored(self) -> None:
-        """Compare everything with shard 0, because a checkpoint has replaced its entries."""
+        """Reconcile all local state after the metadata shard was restored from a snapshot."""
         self._expiry.forget_all()
         self._handshakes.look_again()
         self._handshakes.access_changed()

@@ -1,10 +1,10 @@
-"""The addresses at which clients reach the nodes, and which of its clients this node has told them.
+"""Distribution of the nodes' client addresses to this node's clients.
 
-A client goes to another node when its own one ends. So it must know the nodes that came later too,
-and where a node that has moved is now:
+To fail over, a client needs the current address of every node, including nodes that joined or moved
+after it connected:
 
-    Welcome        all nodes that this node knows then: after its start, perhaps only itself
-    a node comes, goes or moves --> the next Beat has all of them again
+    Welcome                          all nodes known so far; after startup, possibly only this one
+    a node joins, leaves or moves    the next Beat carries the full list again
 """
 
 from __future__ import annotations
@@ -14,16 +14,17 @@ from broker.sessions.sessions import ClientLink
 
 
 class NodeAddresses:
-    """Tells each client of this node the addresses of all nodes, once."""
+    """Sends the list of node addresses to each client once per change."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._known: list[str] = []
 
     def known(self) -> list[str]:
-        """Return host:port of every node, first this one. It is the same object until one changes.
+        """Return the host:port of every node, starting with this one.
 
-        A node that has not been heard since this node started is not among them.
+        The same list object is returned until an address changes. Nodes that have not been in
+        contact since this node started are omitted.
         """
         cluster = self._cluster
         others = [p.address for p in cluster.peers.values() if p.address and not p.unlisted]
@@ -33,9 +34,9 @@ class NodeAddresses:
         return self._known
 
     def news(self, link: ClientLink, known: list[str]) -> list[str]:
-        """Return the addresses if they are news to this client, and take them for told.
+        """Return `known` and mark it as sent, or return [] if the client already has it.
 
-        The node's own clients can use no other node, and are told none.
+        The node's internal clients cannot fail over, so they never receive addresses.
         """
         if link.nodes is known or link.is_own:
             return []

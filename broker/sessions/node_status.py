@@ -1,4 +1,4 @@
-"""Reports the state of a node: whether it is ready, its status, and the counts it knows best."""
+"""Reporting of a node's readiness, status and authoritative statistics."""
 
 from __future__ import annotations
 
@@ -32,12 +32,14 @@ from broker.wire.status import (
 from raftlog.membership import is_voter
 
 BEHIND_MAX = 1000
-"""How many committed entries a replica of a ready node may still have to apply: some milliseconds
-of work. Under load a replica always has a few."""
+"""Maximum number of committed but unapplied entries per shard on a ready node.
+
+This is a few milliseconds of work. Under load, a replica always has some.
+"""
 
 
 class StatusReporter:
-    """Reads the state of all parts of a node, and changes nothing."""
+    """Builds status reports from the node's components without modifying them."""
 
     def __init__(
         self, cluster: Cluster, sessions: LocalSessions, services: Services, handshake: Handshakes
@@ -46,7 +48,7 @@ class StatusReporter:
         self._looks, self._known = services.look, services.known
 
     def readiness(self) -> tuple[bool, str]:
-        """Return (ready, reason if not)."""
+        """Return whether the node is ready, and the reason if it is not."""
         cluster = self._cluster
         if cluster.leaving:
             return False, "this node is stopping"
@@ -54,7 +56,7 @@ class StatusReporter:
             return False, cluster.why_not_serving()
         for number, shard in cluster.shards.items():
             if number != TOPOLOGY and not is_voter(shard.raft.membership, shard.raft.id):
-                continue  # this replica is still being copied: other nodes serve the shard
+                continue  # still catching up; other nodes serve this shard
             if not shard.raft.leader:
                 return False, (
                     f"shard {number} has no leader; check that a majority of the nodes is running"
@@ -69,14 +71,13 @@ class StatusReporter:
         return True, ""
 
     def status(self) -> NodeStatus:
-        """Return this node's view of everything."""
+        """Return the full status as seen from this node."""
         return self.look()()
 
     def look(self) -> Callable[[], NodeStatus]:
-        """Take a snapshot of this node's view of everything.
+        """Capture this node's status and return a function that builds the `NodeStatus`.
 
-        The returned function turns the snapshot into a `NodeStatus`. Any thread may call the
-        function.
+        The returned function can be called from any thread.
         """
         cluster = self._cluster
         looks, sessions = [look() for look in self._looks], self._session_statuses()
@@ -103,7 +104,7 @@ class StatusReporter:
         return make
 
     def cluster(self) -> ClusterStatus:
-        """Return the list of nodes, with the shards that each keeps according to the leaders."""
+        """Return the cluster's members and their shards, as reported by the shard leaders."""
         cluster = self._cluster
         members, kept = cluster.members, cluster.kept
         votes: dict[int, list[int]] = defaultdict(list)
@@ -128,7 +129,7 @@ class StatusReporter:
         ]
         return ClusterStatus(
             version=members.version,
-            # After a start this node has the list before it knows who keeps the shards.
+            # After startup, the member list is available before the shard placement is.
             settled=bool(members.version) and members.is_settled() and not moving,
             moving=moving,
             nodes=[member(node) for node in (members if members.version else cluster.listed())],
@@ -157,9 +158,9 @@ class StatusReporter:
         )
 
     def known(self, what: str) -> Known:
-        """Return what this node knows better than other nodes.
+        """Return the data of the given kind for which this node is authoritative.
 
-        what: "queues", "sessions", "status" (both of these), "caches", "security", "sizes" or
+        `what` is "queues", "sessions", "status" (both of those), "caches", "security", "sizes" or
         "audit".
         """
         known = Known()
@@ -219,9 +220,10 @@ class StatusReporter:
         ]
 
     def _session_statuses(self) -> Callable[[], list[SessionStatus]]:
-        """Take a snapshot of all sessions, as `look` does.
+        """Capture all sessions and return a function that builds their statuses.
 
-        Any node has the sessions of the whole cluster. So their statuses are not made here.
+        Every node has the sessions of the entire cluster, so the expensive part is deferred, as in
+        `look`.
         """
         cluster, sessions = self._cluster, self._sessions.by_session
         node, records = cluster.node, list(cluster.registry)

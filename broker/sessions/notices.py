@@ -1,4 +1,4 @@
-"""Sends messages to sessions, whether their client is connected to this node or to another one."""
+"""Delivery of notifications to sessions on this node or on a peer."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from broker.sessions.sessions import LocalSessions
 
 
 class SessionNotices:
-    """Tells sessions what they have not asked for, whichever node they belong to."""
+    """Sends unsolicited notifications to sessions on any node."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions) -> None:
         self._registry, self._peers, self._sessions = cluster.registry, cluster.peers, sessions
 
     def peer_of(self, session: int) -> RemoteNode | None:
-        """Return the peer that serves a session. None: this node does, or no node."""
+        """Return the peer that hosts a session, or None if it is local or unknown."""
         record = self._registry.get(session)
         return self._peers.get(record.node) if record is not None else None
 
     def link_of(self, session: int) -> bytes | str:
-        """Return the identity of a session's connection, or the name of the peer that has it."""
+        """Return the identity of a session's connection, or the name of the peer hosting it."""
         if (peer := self.peer_of(session)) is not None:
             return peer.node
         local = self._sessions.by_session.get(session)
         return b"" if local is None or local.link is None else local.link.identity
 
     def tell(self, session: int, answer: AnyAnswer) -> None:
-        """Send an answer with the frame of this turn."""
+        """Queue a notification for a session's next outgoing frame."""
         record = self._registry.get(session)
         peer = self._peers.get(record.node) if record is not None else None
         if record is not None and peer is not None:

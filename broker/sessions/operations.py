@@ -1,9 +1,9 @@
-"""Carries each operation of this node's clients from its plan to its answer.
+"""Execution of client operations, from routing to the response.
 
-operate --> route --> send to its places --> answered, by each --> the client's answer
-              |               ^                  |
-              |               +-- a saga's next --+
-              +--> wait for the newest topology, then route again
+operate --> route --> send to each target --> collect responses --> respond to the client
+              |               ^                    |
+              |               +-- next saga step --+
+              +--> wait for the latest topology, then route again
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from broker.wire.plans import (
 )
 
 ARRAY_16: Final = 0xDC
-"""The first byte of a command with 16 fields or more. In others the second byte is the tag."""
+"""First byte of a command with 16 or more fields. In shorter ones, the second byte is the tag."""
 
 FULL = (
     "too many bytes wait for a majority (session_bytes_max, unconfirmed_bytes_max): send "
@@ -61,7 +61,7 @@ _ANSWERED_HERE = (p.Goodbye, p.Describe, p.Inspect, p.Hello)
 
 
 class Operations:
-    """Runs the operations of this node's sessions."""
+    """Routes and tracks the operations of this node's sessions."""
 
     def __init__(
         self,
@@ -80,10 +80,10 @@ class Operations:
         self._rejection = Admission(cluster).rejection
         self._before_log = services.before_log
         self._misrouted: dict[tuple[int, int], Place] = {}
-        """(session, seq): the place that does not have the queue."""
+        """Misrouted operations: (session, seq) -> the target that did not have the queue."""
 
     def operate(self, local: LocalSession, operation: p.AnyOperation) -> None:
-        """Begin an operation. If the operation is under way already, repeat its current step."""
+        """Start an operation, or resend its current step if it is already in progress."""
         if isinstance(operation, _ANSWERED_HERE):
             self._operate_here(local, operation)
         elif (running := local.sagas.get(operation.seq)) is not None:
@@ -100,8 +100,8 @@ class Operations:
             case p.Goodbye():
                 local.closing = SAID_GOODBYE
                 close = SessionClose(local.caller.session, 0, local.closing)
-                # Sent in the session's name, so that it comes after everything that the session has
-                # asked.
+                # Submit it as part of the session, so that it is ordered after the session's
+                # earlier operations.
                 self._cluster.submit(TOPOLOGY, encode(close), local.caller.session)
             case p.Inspect(seq=seq, what=what) if fault := self._access.inspect_fault(
                 local.caller.session, what
@@ -117,11 +117,11 @@ class Operations:
                 raise AssertionError("a Hello is handled before")
 
     def misrouted(self, session: int, seq: int, place: Place) -> None:
-        """Note that a session's command needs a new route: its queue was not at the place."""
+        """Record that an operation must be rerouted because its queue was not at `place`."""
         self._misrouted[session, seq] = place
 
     def ask_again(self) -> None:
-        """Repeat operations that an old topology has misrouted, and reads that got no answer."""
+        """Retry misrouted operations, and queries and reads that have had no response."""
         term = self._cluster.leaders.term_of(TOPOLOGY)
         told: set[int] = set()
         for (session, seq), place in list(self._misrouted.items()):
@@ -140,7 +140,7 @@ class Operations:
             self.read_topology()
 
     def read_topology(self) -> None:
-        """Begin a read of shard 0 for all operations that wait, and serve finished reads."""
+        """Start a topology read for the waiting operations, and resume completed ones."""
         self.reads.begin()
         for then in self.reads.served():
             then()
@@ -151,21 +151,21 @@ class Operations:
             self._route(local, operation, fresh=True)
 
     def answered(self, local: LocalSession, place: Place, result: Result, seq: int) -> None:
-        """Take one place's answer to an operation."""
+        """Handle the response of one target shard or node to an operation."""
         if seq > local.asked:
             return
         running = local.sagas.get(seq)
         if running is not None:
             self._go_on(local, running, place, result, seq)
             return
-        if isinstance(result, RefuseRecord) and not result.index:  # the leader has no room
+        if isinstance(result, RefuseRecord) and not result.index:  # the leader is at capacity
             self._refuse_for_now(local, seq)
             return
         missing = local.missing.get(seq)
         if missing is not None:
             if isinstance(result, RefuseRecord):
-                # This place stays in `missing`. The other places have only a part of the publish,
-                # so their confirms must not confirm the whole publish.
+                # Leave this target in `missing`, so that confirms from the other targets cannot
+                # confirm a partially stored publish.
                 self._say(local, p.RefusedAnswer(seq, result.code, result.text))
                 return
             missing.discard(place)
@@ -189,7 +189,7 @@ class Operations:
         seq: int,
     ) -> None:
         if place != running.step.place:
-            return  # the answer to an earlier step that was repeated
+            return  # a duplicate response to an earlier step
         try:
             if isinstance(result, RefuseRecord):
                 raise OperationRefused(result.code, result.text)
@@ -214,7 +214,7 @@ class Operations:
                 return
             if type(operation) in ADDS_DATA:
                 seq, vhost = operation.seq, local.caller.vhost
-                # An old client does not say which of its operations it repeats.
+                # Older clients do not indicate which operations are retries.
                 is_repeated = local.others != SEQ_MAX and local.may_be_done(seq)
                 if why := self._rejection(operation, plan, vhost, is_repeated=is_repeated):
                     self._refuse_for_now(local, seq, why)
@@ -222,7 +222,8 @@ class Operations:
             self._expect(local, operation, plan)
             self._send(local, operation.seq, plan)
         elif isinstance(plan, Unneeded) and local.may_be_done(operation.seq):
-            self._send(local, operation.seq, [plan.send])  # so that no earlier copy is done later
+            # keeps an earlier copy from applying later
+            self._send(local, operation.seq, [plan.send])
         elif isinstance(plan, Unneeded) and fresh:
             local.say(p.Confirmed((operation.seq,)))
         elif isinstance(plan, Stale | Unneeded):
@@ -277,7 +278,7 @@ class Operations:
         self._questions.ask(session, seq, query, told)
 
     def _gather(self, local: LocalSession, seq: int, plan: Gather) -> None:
-        """Ask all questions of an operation, and answer it when the last part has come."""
+        """Send all queries of an operation, and respond once every part has been answered."""
         session, wanted = local.caller.session, len(plan.queries)
         if not wanted:
             self._say(local, plan.join([]))
@@ -285,12 +286,12 @@ class Operations:
         gathered = local.gathered.get(seq)
         if gathered is None or gathered.queries != plan.queries:
             gathered = local.gathered[seq] = Gathered(plan.queries)
-        answers = gathered.answers  # a repeated operation keeps the answers that have come
+        answers = gathered.answers  # a retry keeps the responses already received
 
         def told(part: int, answer: msgspec.Raw | Refusal) -> None:
             local = self._sessions.by_session.get(session)
             if local is None or local.gathered.get(seq) is not gathered:
-                return  # another part was refused
+                return  # another part was rejected
             if isinstance(answer, Refusal):
                 del local.gathered[seq]
                 if not plan.passes(answer.code, answer.text):
@@ -316,20 +317,20 @@ class Operations:
 
     @staticmethod
     def _expect(local: LocalSession, operation: ClientOperation, sends: list[Send]) -> None:
-        """Note the places whose answers count.
+        """Record the targets that must confirm an operation.
 
-        Queues and bindings come and go, and a repeated operation goes to the places of today. So
-        other places may still answer an earlier copy.
+        A retry is routed by the current queues and bindings, so other targets may still respond to
+        an earlier copy. Their responses must not count.
         """
         seq = operation.seq
         if len(sends) > 1 or (operation.carries and local.may_be_done(seq)):
             local.missing[seq] = {send.place for send in sends}
 
     def _refuse_for_now(self, local: LocalSession, seq: int, why: str = FULL) -> None:
-        """Refuse an operation because there is no room.
+        """Reject an operation for lack of capacity.
 
-        An operation is not refused if a shard may have done an earlier copy, or may still do it.
-        The client repeats such an operation until it is answered.
+        If a shard may have applied an earlier copy, or may still apply one, no rejection is sent.
+        The client then retries until it gets a response.
         """
         if not local.may_be_done(seq):
             local.rejected[seq] = why
@@ -351,9 +352,9 @@ class Operations:
                 self.answered(local, place, ConfirmRecord(p.MEMORY_SHARD, 0, []), seq)
 
     def take(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
-        """Put a session's command into the inbox of a shard led here, or let a service do it.
+        """Add a command to the inbox of a locally led shard, or pass it to `before_log`.
 
-        topology: the applied index of shard 0 by which the command was routed.
+        `topology` is the metadata shard's applied index at the time the command was routed.
         """
         before_log = self._before_log.get(command[1]) if command[0] < ARRAY_16 else None
         if before_log is None:

@@ -1,8 +1,8 @@
-"""Who has paused a queue, and when, as far as the audit logs of the nodes know.
+"""Attribution of queue pauses to a user and a time, based on the nodes' audit logs.
 
-The replicated state says only that a queue is paused. The user and the time are for people, and may
-be missing: a node keeps only its last records, a node that is down does not answer, and a policy
-that pauses queues leaves no such record.
+The replicated state records only that a queue is paused. The user and time are informational and
+may be missing: nodes keep only recent records, a node may be down, and pausing through a policy
+leaves no such record.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from broker.wire.access import GUEST, AuditRecord
 from broker.wire.status import QueueStatus
 
 DID = "pause queue"
-"""What the audit log calls a pause, and its end."""
+"""The audit log's action name for both pausing and resuming a queue."""
 
 
 class PauseDecision(msgspec.Struct, frozen=True, array_like=True):
-    """Somebody has paused a queue, or has ended its pause."""
+    """An audited pause or resume of a queue."""
 
     vhost: str
     name: str
-    at: str  #: time of day, UTC
+    at: str  #: ISO 8601 timestamp in UTC
     user: str
     paused: bool
 
 
 def decisions(records: Iterable[AuditRecord]) -> list[PauseDecision]:
-    """Return the last decision about each queue. records: those of a node, the oldest first."""
+    """Return each queue's latest pause or resume from audit records ordered oldest first."""
     last: dict[tuple[str, str], PauseDecision] = {}
     for record in records:
         if record.did == DID and record.outcome.startswith("done"):
@@ -43,9 +43,9 @@ def decisions(records: Iterable[AuditRecord]) -> list[PauseDecision]:
 def with_pauses(
     queues: list[QueueStatus], known: Iterable[list[PauseDecision]]
 ) -> list[QueueStatus]:
-    """Return the queues. Each paused one says since when it is paused, and by whom.
+    """Return `queues` with the time and user of the pause added to each paused queue.
 
-    known: the decisions that each node has reported.
+    `known` contains the pauses and resumes that each node reported.
     """
     last: dict[tuple[str, str], PauseDecision] = {}
     for each in sorted((each for of_node in known for each in of_node), key=lambda one: one.at):

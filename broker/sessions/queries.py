@@ -1,17 +1,16 @@
-"""Clients' questions (reads), which the leader of the shard or the keeper of the queue answers.
+"""Read-only queries, served by a shard's leader or by the node that hosts a memory queue.
 
-    ask --> asked <--- again: silence, another leader, or the client repeats --+
+    ask --> pending <--- resend: timeout, leader change or client retry -------+
               |                                                                |
-              +--> Question --> waiting --begin: one read a turn--> reading ---+ lost with its term
-                                  | (in memory, any state: at once)    |
-                                  v                                    v granted, and applied
-            told <-- Answered <-- served, so many a turn <-----------+
+              +--> Question --> waiting --begin: one ReadIndex--> reading -----+ term ended
+                                  | (memory queue or stale read)       |
+                                  v                                    v confirmed and applied
+        callback <-- Answered <-- served, up to a limit per iteration <+
 
-A question changes nothing, so nodes may send and answer the same question any number of times. The
-answer comes from a state that is no older than the question's arrival. To ensure this, the leader
-confirms that it still leads, by a round of heartbeats that begins after the question has come. All
-questions of a turn share one round. Some kinds of questions need no round: any state will do,
-because the client that asks hears of every later state. See `register`.
+Queries have no side effects, so they can be sent and served any number of times. By default they
+are linearizable: the leader confirms its leadership with a heartbeat round that starts after the
+query arrives, and all queries in one loop iteration share that round. Some kinds skip the round
+because a stale result is acceptable: the client is notified of every later change. See `register`.
 """
 
 from __future__ import annotations
@@ -40,10 +39,10 @@ from raftlog.errors import ReadRefused
 from raftlog.ready import Role
 
 SILENT_MS: Final = 1000
-"""After this time without an answer a question is sent again."""
+"""Timeout after which a query without a response is resent."""
 
 WEIGHT_PER_TURN: Final = 64
-"""Largest total weight of the questions served in one turn, so that commits need not wait long."""
+"""Maximum total weight of the queries served per loop iteration, to keep commit latency low."""
 
 FULL: Final = (
     "too many requests for views are waiting (questions_max, questions_bytes_max): try again later"
@@ -54,18 +53,18 @@ T = TypeVar("T")
 
 
 class View(NamedTuple):
-    """The newest state of one shard, from which a handler answers a question."""
+    """The current state of a shard, as passed to a query handler."""
 
     shard: int
     machine: ShardMachine
     message: Callable[[int], Enqueue]
-    """Return the command that carried a message. The message must be alive."""
+    """Returns the `Enqueue` command of a live message."""
     bytes_read: Callable[[], int]
-    """Return how many bytes were read for messages so far: a handler limits its reads by this."""
+    """Returns the total bytes read for messages, which a handler uses to bound its reads."""
 
 
 def client_of(cluster: Cluster, session: int) -> dict[str, str]:
-    """The node that serves a session, and its client's `host` and `pid` as the client says."""
+    """Return a session's `node`, and the `host` and `pid` that its client reported."""
     record = cluster.registry.get(session)
     if record is None:
         return {}
@@ -74,10 +73,9 @@ def client_of(cluster: Cluster, session: int) -> dict[str, str]:
 
 
 class DeferredAnswer:
-    """What a handler returns if it cannot answer yet. The service calls `tell` once, or never.
+    """Returned by a query handler that will respond later, by calling `tell` at most once.
 
-    If the service drops this object, for example because the shard has another leader, the question
-    is sent again.
+    If the service drops this object, for example after a leader change, the query is resent.
     """
 
     __slots__ = ("tell",)
@@ -99,18 +97,18 @@ class _Kind(NamedTuple):
 
 @dataclass(slots=True)
 class _OwnQuery:
-    """A question of a client of this node. Other nodes know the question by its `number`."""
+    """A pending query from this node, identified to peers by its `number`."""
 
     number: int
     key: tuple[int, int, int]
     query: Query
     told: OnAnswer
-    asked_of: str  #: name of the node; "" while no leader is known
+    asked_of: str  #: name of the target node; "" while no leader is known
     asked_ms: int
 
 
 class _Waiting(NamedTuple):
-    """A question that this node is to answer."""
+    """A query that is waiting to be served by this node."""
 
     node: str
     number: int
@@ -120,7 +118,7 @@ class _Waiting(NamedTuple):
 
 
 class _Round(NamedTuple):
-    """A read of a shard, shared by all questions that came before it."""
+    """A ReadIndex request, shared by all queries to a shard that arrived before it."""
 
     shard: int
     term: int
@@ -129,7 +127,7 @@ class _Round(NamedTuple):
 
 @dataclass(slots=True)
 class _Load:
-    """The number of questions, and their size in bytes."""
+    """The count and total size of a set of pending queries."""
 
     count: int = 0
     bytes: int = 0
@@ -144,19 +142,19 @@ class _Load:
 
 
 class Questions:
-    """Sends questions for the clients of this node, and answers questions about its shards."""
+    """Sends the queries of this node's clients, and serves queries to the shards it leads."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions) -> None:
         self._cluster, self._sessions = cluster, sessions
         self._kinds: dict[str, _Kind] = {}
-        # Numbers of an earlier boot must differ from those of this boot.
+        # Query numbers must not collide with those from before a restart.
         self._count = (cluster.boot & 0x7FFF_FFFF) << 32
         self._asked: dict[int, _OwnQuery] = {}
         self._numbers: dict[tuple[int, int, int], int] = {}
         self._asked_load = _Load()
-        self._waiting: dict[int, list[_Waiting]] = {}  # by shard: questions for the next round
-        self._reading: dict[bytes, _Round] = {}  # by the context of the read
-        self._granted: list[tuple[bytes, int]] = []  # (context, index to be applied)
+        self._waiting: dict[int, list[_Waiting]] = {}  # by shard, for the next read round
+        self._reading: dict[bytes, _Round] = {}  # by read context
+        self._granted: list[tuple[bytes, int]] = []  # (read context, read index)
         self._due: deque[_Waiting] = deque()
         self._waiting_load = _Load()
         self._rounds = 0
@@ -170,32 +168,28 @@ class Questions:
         *,
         newest: bool = True,
     ) -> None:
-        """Register how questions of one kind are answered.
+        """Register the handler for a kind of query.
 
-        question: the type to which `Query.data` is decoded.
-
-        handler: returns plain data, a `Refusal` or a `DeferredAnswer`. It changes no machine and
-        does a
-        bounded amount of work. Its answer has at most some 100 KiB.
-
-        weight: the handler's part of `WEIGHT_PER_TURN`. 1 stands for at most some 10 microseconds.
-
-        newest: the answer must come from a state that is no older than the question. Otherwise a
-        leader in service answers within the turn, even if it has a successor of which it has not
-        heard yet.
+        Args:
+            kind: The name of the query kind.
+            question: The type into which `Query.data` is decoded.
+            handler: Returns plain data, a `Refusal` or a `DeferredAnswer`. It must not modify
+                state, must do bounded work, and must return at most about 100 KiB.
+            weight: The handler's share of `WEIGHT_PER_TURN`; 1 is up to about 10 microseconds.
+            newest: Whether the read must be linearizable. If False, a leader in service
+                responds in the same loop iteration, even if it has unknowingly been deposed.
         """
         assert kind not in self._kinds and 0 < weight <= WEIGHT_PER_TURN
         self._kinds[kind] = _Kind(msgspec.msgpack.Decoder(question), handler, weight, newest)
 
-    # --- asking ---------------------------------------------------------------------------
+    # --- sending --------------------------------------------------------------------------
 
     def ask(self, session: int, seq: int, query: Query, told: OnAnswer, part: int = 0) -> None:
-        """Ask a question on behalf of a session's operation. `told` gets the answer, once.
+        """Send a query for a session's operation, and call `told` once with the response.
 
-        If the same question is asked again under the same (session, seq, part), the new `told`
-        replaces the old one, and the question is sent again if that helps. Another question under
-        the same key replaces the old question, and does not get the old answer. A question is also
-        forgotten with its operation, and with the `LocalSession`.
+        Repeating the same query under the same (session, seq, part) replaces the callback and
+        resends the query if necessary. A different query under that key replaces the old one, whose
+        response is discarded. A query is also discarded with its operation or its `LocalSession`.
         """
         key = (session, seq, part)
         number = self._numbers.get(key)
@@ -216,7 +210,7 @@ class Questions:
         self._send(asked)
 
     def ask_for_node(self, query: Query, told: OnAnswer) -> Callable[[], None]:
-        """Ask on behalf of this node, without a client. Call what is returned to give up."""
+        """Send a query on behalf of this node. Return a function that cancels it."""
         key = (0, self._count + 1, 0)
         self.ask(*key[:2], query, told)
 
@@ -227,13 +221,10 @@ class Questions:
         return give_up
 
     def ask_again(self) -> None:
-        """Send unanswered questions again, and forget those whose answer no client needs.
-
-        The node calls this now and then.
-        """
+        """Resend pending queries and discard obsolete ones. Called periodically."""
         for asked in list(self._asked.values()):
             if asked.number not in self._asked:
-                continue  # the answer to a question before this one has answered it too
+                continue  # completed as a side effect of an earlier query in this loop
             session, seq, _ = asked.key
             local = self._sessions.by_session.get(session)
             if session and (local is None or seq < local.caller.floor):
@@ -247,7 +238,7 @@ class Questions:
                 self._drop(round.questions)
 
     def answered(self, record: Answered) -> None:
-        """Take another node's answer."""
+        """Handle the response to a query and invoke its callback."""
         asked = self._asked.get(record.number)
         if asked is not None:
             self._forget(asked)
@@ -288,22 +279,22 @@ class Questions:
     # --- serving --------------------------------------------------------------------------
 
     def asked(self, peer: RemoteNode, record: Question) -> None:
-        """Take a question of another node."""
+        """Accept a query from a peer."""
         self._take(_Waiting(peer.node, record.number, record.shard, record.kind, record.data))
 
     def has_work(self) -> bool:
-        """Return whether `begin` or `serve` would do anything."""
+        """Return whether any queries are waiting for `begin` or `serve`."""
         return bool(self._waiting or self._due)
 
     def begin(self) -> None:
-        """Begin one read of each shard, for all questions that came since the last turn."""
+        """Start one ReadIndex request per shard for the queries received since the last call."""
         if not self._waiting:
             return
         waiting, self._waiting = self._waiting, {}
         for number, questions in waiting.items():
             shard = self._cluster.shards.get(number)
             if shard is None or shard.raft.role is not Role.LEADER:
-                self._drop(questions)  # the new leader is asked before long
+                self._drop(questions)  # they will be resent to the new leader
                 continue
             self._rounds += 1
             context = b"%d" % self._rounds
@@ -315,11 +306,11 @@ class Questions:
                 self._reading[context] = _Round(number, shard.raft.term, questions)
 
     def grant(self, context: bytes, index: int) -> None:
-        """Note the index that this node must apply before a read counts."""
+        """Record the read index that must be applied before a read can be served."""
         self._granted.append((context, index))
 
     def serve(self) -> None:
-        """Answer the questions that may be answered, within `WEIGHT_PER_TURN`."""
+        """Serve the queries that are ready, up to a total weight of `WEIGHT_PER_TURN`."""
         if self._granted:
             granted, self._granted = self._granted, []
             for context, index in granted:
@@ -355,7 +346,7 @@ class Questions:
         if not at_once:
             shard = self._cluster.shards.get(question.shard)
             if shard is None or shard.raft.role is not Role.LEADER:
-                return  # the question is soon sent again, to another node
+                return  # the sender will retry with the current leader
             kind = self._kinds.get(question.kind)
             at_once = kind is not None and not kind.newest and shard.in_service
         if self._is_full(self._waiting_load, question):
@@ -401,7 +392,8 @@ class Questions:
         if question.node == self._cluster.node:
             self.answered(record)
         elif (peer := self._cluster.peers.get(question.node)) is not None:
-            # Heartbeats and messages must not wait behind a backup. Its link has no detour.
+            # Send backup data on a separate connection so that it cannot delay heartbeats and
+            # messages. That connection works only if the peer is directly reachable.
             is_apart = question.kind == QUESTION and self._cluster.reaches(peer)
             (peer.parts if is_apart else peer.records).append(record)
 
@@ -422,15 +414,18 @@ def _leads(shard: Shard, term: int) -> bool:
 
 
 class BackupQuestions:
-    """Asks the leaders of shards for parts of a backup, for the node's HTTP server."""
+    """Fetches backup data from shard leaders on behalf of the node's HTTP server."""
 
     def __init__(self, questions: Questions, shards: int, wake: Callable[[], None]) -> None:
-        """shards: of the cluster. wake: has the node send what waits."""
+        """Create the fetcher. `shards` is the shard count; `wake` wakes the node to send."""
         self.shards = shards
         self._questions, self._wake = questions, wake
 
     def ask(self, shard: int, request: BackupRequest, told: OnAnswer) -> Callable[[], None]:
-        """`told` gets a `BackupAnswer`, encoded. Call what is returned to give up."""
+        """Request backup data from a shard, and return a function that cancels the request.
+
+        `told` is called with the encoded `BackupAnswer`.
+        """
         give_up = self._questions.ask_for_node(ask(shard, QUESTION, request), told)
         self._wake()
         return give_up

@@ -1,7 +1,7 @@
-"""The roles of users: which role each operation needs, and what the user of a session may see.
+"""Role-based access control: the role that each operation requires, and what a user can see.
 
-The role is that of the session's user in the session's virtual host. As long as clients need not
-log in, all of them have the highest role.
+A session has the role of its user in its virtual host. While security is off, every session has the
+highest role.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from broker.wire.features import Feature
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
 
 LEAST: Final[Mapping[type, Role]] = {
-    # What applications and their workers do, if nothing else is said below.
+    # Regular application and worker operations, unless overridden below.
     **dict.fromkeys(get_args(p.ServiceOperation), Role.APP),
     p.DeclareExchange: Role.APP,
     p.DeleteExchange: Role.APP,
@@ -31,11 +31,11 @@ LEAST: Final[Mapping[type, Role]] = {
     p.DeleteQueue: Role.APP,
     p.BindQueue: Role.APP,
     p.UnbindQueue: Role.APP,
-    # Sessions: a client may say who it is, and go.
+    # Session management.
     p.Hello: Role.NOBODY,
     p.Goodbye: Role.NOBODY,
     p.Describe: Role.MONITOR,
-    # Names and numbers.
+    # Read-only access to names and statistics.
     p.Inspect: Role.MONITOR,
     p.FindTasks: Role.MONITOR,
     p.ListKeys: Role.MONITOR,
@@ -47,7 +47,7 @@ LEAST: Final[Mapping[type, Role]] = {
     p.ShowHistory: Role.MONITOR,
     p.ListGoneWorkers: Role.MONITOR,
     p.ListDeploys: Role.MONITOR,
-    # What concerns the applications of others.
+    # Operations that affect other users' applications.
     p.SetPolicy: Role.OPERATOR,
     p.DeletePolicy: Role.OPERATOR,
     p.PauseQueue: Role.OPERATOR,
@@ -61,17 +61,17 @@ LEAST: Final[Mapping[type, Role]] = {
     p.SetSecurity: Role.ADMIN,
     p.KeepHistory: Role.ADMIN,
 }
-"""The least role for each operation."""
+"""The minimum role that each operation requires."""
 
 OF_ADMINS: Final = ("users", "security")
-"""What `Inspect` shows only to admins."""
+"""`Inspect` kinds that are restricted to admins."""
 
 OF_ALL: Final = ("status",)
-"""What `Inspect` shows only to users with a role in all virtual hosts: it is about the nodes."""
+"""`Inspect` kinds that describe the nodes, and so require a role in all virtual hosts."""
 
 
 def refusal(operation: p.AnyOperation, user: str, role: Role, vhost: str) -> str:
-    """Return the text for a user whose role does not allow an operation."""
+    """Return the error message for an operation that a user's role does not permit."""
     needed = LEAST[type(operation)].name.lower()
     has = role.name.lower() if role else "no role"
     return (
@@ -84,24 +84,24 @@ KEEP_MS_MAX: Final = 366 * 24 * 3_600_000
 
 
 class AccessRules:
-    """Plans the operations about users, and hides what a user may not see."""
+    """Resolves the roles of sessions, and validates and routes user management operations."""
 
     def __init__(self, cluster: Cluster, sessions: LocalSessions) -> None:
         self._cluster, self._access, self._sessions = cluster, cluster.access, sessions
 
     def role(self, session: int, vhost: str) -> Role:
-        """Return what a session of this node may do in a virtual host, or in all of them: `*`."""
+        """Return a local session's role in a virtual host, or in all of them for `*`."""
         record, local = self._cluster.registry.get(session), self._sessions.by_session.get(session)
         user = record.user if record is not None else ""
         role = self._access.role(user, vhost)
         if user == NODE and local is not None and local.link is not None and local.link.is_own:
-            # The node's HTTP server looks by itself who has asked. With this session it counts
-            # messages, lists names, and settles what programs took before they had to log in.
+            # The HTTP server authorizes requests itself. It uses this session to count messages,
+            # list names, and settle messages that were fetched before security was enabled.
             return max(role, Role.APP)
         return role
 
     def plan(self, caller: Caller, operation: AccessOperation, fresh: bool) -> Plan:
-        """Return what to do about an operation."""
+        """Validate an access management operation and return its routing plan."""
         if fault := self._fault(operation):
             return p.RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, fault)
         if isinstance(operation, p.EndSession):
@@ -125,15 +125,15 @@ class AccessRules:
         return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
 
     def users(self) -> list[Any]:
-        """Return all users as plain data."""
+        """Return all users as plain, serializable data."""
         return [msgspec.to_builtins(view) for view in self._access.views()]
 
     def sees(self, session: int, vhost: str) -> bool:
-        """Return whether the user of a session may see names and numbers of a virtual host."""
+        """Return whether a session's user may view a virtual host's names and statistics."""
         return self.role(session, vhost) >= Role.MONITOR
 
     def inspect_fault(self, session: int, what: str) -> str:
-        """Return why a session's user may not see a list at all; "" if he may see some of it."""
+        """Return an error if a session's user may not inspect `what` at all, otherwise ""."""
         role = self.role(session, EVERYWHERE)
         needed = (
             Role.ADMIN if what in OF_ADMINS else Role.MONITOR if what in OF_ALL else Role.NOBODY
@@ -143,7 +143,7 @@ class AccessRules:
         return f"'{what}' needs the role {needed.name.lower()} in all virtual hosts (*)"
 
     def _fault(self, operation: AccessOperation) -> str:
-        """Return what is wrong with an operation; "" if nothing is."""
+        """Return an error message if a user management operation is invalid, otherwise ""."""
         if not isinstance(operation, p.SetUser | p.DeleteUser):
             return ""
         limits, name = self._cluster.config, operation.name

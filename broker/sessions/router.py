@@ -1,13 +1,12 @@
-"""Decides which shard or node gets a client's operation, by this node's copy of the topology.
+"""Routing of client operations to shards and nodes, based on this node's copy of the topology.
 
-A place is the number of a shard, or the name of the node that keeps a memory queue. If this
-copy of the topology does not know a name, another node may have declared the name a moment ago.
-Then the answer is `STALE`: the caller reads the newest topology and asks again (`fresh`).
+A *place* is a routing target: a shard number, or the name of the node that hosts a memory queue. If
+a name is unknown, another node may have just declared it. The router then returns `STALE`, and the
+caller reads the latest topology and routes again with `fresh` set.
 
-An operation that takes several steps is a saga. A saga is a generator: it yields what to send,
-receives each answer, and returns the client's answer. Each step may be repeated, because a client
-repeats unanswered operations, perhaps at another node. Each machine does a (session, seq) only
-once.
+An operation with several steps is a *saga*: a generator that yields each command to send, receives
+each response, and returns the client's response. Any step may be repeated, because clients retry
+operations, possibly on another node. State machines apply each (session, seq) only once.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from broker.wire.settings import unknown_setting
 
 
 class Router:
-    """Finds the plan for each operation. Services plan all that is not about the topology."""
+    """Produces the routing plan for each operation, delegating to the services where needed."""
 
     def __init__(self, cluster: Cluster, access: AccessRules, services: Services) -> None:
         self._cluster, self._access = cluster, access
@@ -55,7 +54,7 @@ class Router:
         }
 
     def plan(self, caller: Caller, operation: ClientOperation, *, fresh: bool) -> Plan:
-        """Return what to do about an operation. No operation of a client makes this raise."""
+        """Return the routing plan for an operation. Invalid operations yield a rejection."""
         try:
             return self._routes[type(operation)](caller, operation, fresh)
         except OperationRefused as refused:
@@ -87,9 +86,10 @@ class Router:
         return [send]
 
     def _too_early(self, operation: p.PauseQueue | p.SetPolicy) -> str:
-        """Return why nodes of an earlier version keep a queue from being paused; "" if none do.
+        """Return an error if nodes with an older version prevent pausing, otherwise "".
 
-        Once a queue was paused, all of them know what that is, and one may be down.
+        Once any queue has been paused, all nodes are known to support it, so the check is skipped
+        even if a node is down.
         """
         pauses = isinstance(operation, p.PauseQueue) or "paused" in operation.settings
         if not pauses or self._topology.has_paused:
@@ -97,7 +97,7 @@ class Router:
         return self._cluster.lacks(Feature.PAUSES)
 
     def _limit(self, caller: Caller, operation: p.SetPolicy) -> Plan:
-        """Set a policy with limits on running tasks or their starts."""
+        """Plan a `SetPolicy` operation that sets concurrency or rate limits."""
         settings = with_canonical_rates(operation.settings)
         operation = msgspec.structs.replace(operation, settings=settings)
         if fault := limits_fault(operation.settings):
@@ -107,7 +107,7 @@ class Router:
         return [Send(TOPOLOGY, encode(command_for(operation, caller, has_limits=True)))]
 
     def _list(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
-        """List parts of the newest topology, so that a client sees its own changes."""
+        """List objects from the latest topology, so that a client reads its own writes."""
         seq, what, arguments = operation.seq, operation.what, operation.arguments
         if what != USERS and (wrong := filter_fault(what, arguments)):
             return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, wrong)
@@ -121,10 +121,10 @@ class Router:
         )
 
     def _look(self, caller: Caller, operation: p.DeclareExchange, fresh: bool) -> Plan:
-        """Answer a passive declaration. It changes nothing, so it needs no entry in a log.
+        """Respond to a passive exchange declaration without writing a log entry.
 
-        Unfinished operations of the same session may still change the answer. If there are any, the
-        declaration goes through the log.
+        Used only if the session has no unfinished operations, which could change the result.
+        Otherwise the declaration goes through the log.
         """
         if not fresh:
             return STALE
@@ -136,4 +136,4 @@ class Router:
 
 
 USERS: Final = "users"
-"""What `Inspect` calls the list of users."""
+"""The `Inspect` kind that lists users."""

@@ -1,17 +1,17 @@
-"""The contract between a node and its services: queues, results, locks and caches.
+"""The interface between a node and its services: queues, results, locks and caches.
 
-A machine keeps a service's state in the log of a shard. A `Service` does everything else that the
-service needs on a node. This is the life of an operation:
+A service's replicated state lives in a state machine in each shard, and its `Service` class
+implements everything else. An operation passes through these hooks:
 
-    client --> route         at the client's node: which shard is given a command, or is asked
-               before_log    at the shard's leader: a command that may have to wait
-               (the log, and the machine of the shard on every replica)
-               carry_out     at the leader: what the machine wants done outside
-               after_log     at the leader: a command that was applied
-    client <-- answer
+    client --> route         on the client's node: selects the shard for a command or query
+               before_log    on the shard's leader: may delay the command
+               (the log, and the shard's state machine on every replica)
+               carry_out     on the leader: executes the state machine's effects
+               after_log     on the leader: reacts to an applied command
+    client <-- response
 
-Each service lists the types that each of these methods handles. If a service does not override a
-method of `Service`, the node never calls that method.
+Each service declares the types that these hooks handle. The node never calls a hook that a service
+does not override.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from broker.wire.plans import Caller, Place, Plan
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The parts of a node that its services may use."""
+    """The node components that are available to services."""
 
     cluster: Cluster
     sessions: LocalSessions
@@ -43,97 +43,99 @@ class Host:
     reads: TopologyReads
     clock: AwakeClock
     ask_nodes: Callable[[str, Callable[[Any], None]], None]
-    """Ask all nodes for what they know best, and get it as one `Known`: `Inspector.ask`."""
+    """Queries all nodes and passes the merged `Known` to a callback. See `Inspector.ask`."""
 
 
 class Service:
-    """Base class of the services. Each method is a hook that does nothing here.
+    """Base class for services. Subclasses override the hooks that they need.
 
-    A service that has something to do before the next frames leave calls `Cluster.defer`.
+    To run work before the next outgoing frames are sent, a service calls `Cluster.defer`.
     """
 
     machine: ClassVar[type[Machine] | None] = None
-    """The machine that keeps the service's state in each shard."""
-    operations: ClassVar[tuple[type, ...]] = ()  #: operations of clients that `route` handles
+    """The state machine class that holds the service's state in each shard."""
+    operations: ClassVar[tuple[type, ...]] = ()  #: client operations that `route` handles
     delayed: ClassVar[tuple[type[Command], ...]] = ()  #: commands that `before_log` handles
-    effects: ClassVar[tuple[type, ...]] = ()  #: effects of the machine that `carry_out` handles
+    effects: ClassVar[tuple[type, ...]] = ()  #: effects that `carry_out` handles
     commands: ClassVar[tuple[type[Command], ...]] = ()
-    """Applied commands that `after_log` is told of."""
+    """Commands that `after_log` handles."""
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
-        """Decide what to do about a client's operation.
+        """Return the routing plan for a client operation.
 
-        fresh: the topology at hand is the newest one.
+        `fresh` means that the local topology has just been brought up to date.
         """
         raise NotImplementedError
 
     def register(self, questions: Questions) -> None:
-        """Register a handler for each kind of question about this service."""
+        """Register the service's query handlers."""
 
     def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
-        """Put a session's command into the inbox of a shard that this node leads, now or later.
+        """Add a session's command to the inbox of a locally led shard, possibly after a delay.
 
-        topology: the applied index of shard 0 by which the command was routed.
+        `topology` is the metadata shard's applied index at the time the command was routed.
         """
         raise NotImplementedError
 
     def carry_out(self, entry: AppliedEntry, effect: Any) -> None:
-        """Carry out an effect of the service's machine, as the leader of its shard."""
+        """Execute an effect of the service's state machine. Called on the shard's leader."""
 
     def after_log(self, entry: AppliedEntry, command: Any) -> None:
-        """React to a command that was applied, as the leader of its shard."""
+        """React to an applied command. Called on the shard's leader."""
 
     def lead(self, shard: Shard) -> None:
-        """Take over a shard: this node leads the shard and has applied all of its log."""
+        """Take over a shard after this node has become its leader and applied its log."""
 
     def follow(self, number: int) -> None:
-        """Forget what this node knew as a shard's leader: it leads the shard no more."""
+        """Discard the leader state of a shard that this node no longer leads."""
 
     def transferred(self, source: int, place: Place, seqs: list[int]) -> None:
-        """Note that another place has done commands that a shard led here had sent.
+        """Handle confirms from `place` for commands that the locally led shard `source` sent.
 
-        A shard sends such commands in its own name, as session -(shard + 1).
+        A shard sends such commands as session -(shard + 1).
         """
 
     def misrouted(self, source: int, place: Place, seqs: list[int]) -> None:
-        """Note that such commands have reached a place that does not have their queue."""
+        """Handle commands from shard `source` whose queue was not found at `place`."""
 
     def resynced(self, number: int) -> None:
-        """Repeat what was sent to a shard: its leader has changed, or frames were lost."""
+        """Resend pending commands to a shard after a leader change or lost frames."""
 
     def metadata_changed(self, applied: AppliedEntry) -> None:
-        """React to an entry of shard 0. Every node applies these entries."""
+        """React to an entry of the metadata shard. Called on every node."""
 
     def metadata_restored(self) -> None:
-        """Look at all of shard 0 again, because a checkpoint has replaced its entries."""
+        """Reconcile with the metadata shard after it was restored from a snapshot."""
 
     def tick(self) -> None:
-        """Do what depends on this node's clock. The node calls this some 20 times a second."""
+        """Run time-based work. Called about 20 times per second."""
 
     def look_after(self) -> None:
-        """Search, once a second, for work that events may have missed."""
+        """Check for work that events may have missed. Called once a second."""
 
     def holds(self, session: int) -> bool:
-        """Return whether a session would lose messages here if it moved to another node."""
+        """Return whether a session would lose messages by moving to another node."""
         return False
 
     def held(self, session: int) -> list[tuple[int, bool]]:
-        """Return how many messages each consumer of a session has, in this node's shards, and
-        whether their tasks are lost with it."""
+        """Return an (in-flight count, lost) pair for each consumer of a session in local shards.
+
+        `lost` is True if the consumer's tasks are lost, rather than requeued, when the session
+        ends.
+        """
         return []
 
     def look(self) -> Callable[[], dict[str, Any]]:
-        """Take a snapshot of what people are shown of the service.
+        """Capture the service's status and return a function that builds `NodeStatus` fields.
 
-        The returned function turns the snapshot into fields of `NodeStatus`. Any thread may call
-        the function.
+        The returned function can be called from any thread.
         """
         return dict
 
     def known(self, what: str) -> dict[str, Any]:
-        """Return what this node knows better than other nodes: fields of `Known`.
+        """Return the `Known` fields for which this node is authoritative.
 
-        A node that answers a question about the whole cluster asks every node for this.
+        Called on every node to build a cluster-wide status.
         """
         return {}
 
@@ -147,7 +149,7 @@ Given = ParamSpec("Given")
 
 
 class Services:
-    """All services of a node, with a table of the services that implement each hook."""
+    """A node's services, with a dispatch table for each hook."""
 
     def __init__(self, services: Iterable[Service]) -> None:
         self.all = every = tuple(services)
@@ -157,7 +159,7 @@ class Services:
         )
         delayed: dict[type, BeforeLog] = _owned((each.delayed, each.before_log) for each in every)
         self.before_log = {tag_of(kind): before_log for kind, before_log in delayed.items()}
-        """By the tag of the command. The node reads the tag without decoding the command."""
+        """Hooks by command tag, which the node can read without decoding the command."""
         self.after_log: dict[type, tuple[EntryHandler, ...]] = {
             kind: tuple(each.after_log for each in every if kind in each.commands)
             for kind in {kind for each in every for kind in each.commands}
@@ -179,7 +181,7 @@ class Services:
     def _with(
         self, hook: Callable[Concatenate[Service, Given], Answer]
     ) -> tuple[Callable[Given, Answer], ...]:
-        """Return the methods of the services that implement a hook."""
+        """Return the bound methods of the services that override `hook`."""
         name = hook.__name__
         return tuple(
             getattr(each, name) for each in self.all if getattr(type(each), name) is not hook
@@ -187,7 +189,7 @@ class Services:
 
 
 def _owned(parts: Iterable[tuple[tuple[type, ...], T]]) -> dict[type, T]:
-    """Return the method for each type. Each type belongs to exactly one service."""
+    """Map each type to its handler, asserting that only one service claims it."""
     owners: dict[type, T] = {}
     for kinds, method in parts:
         for kind in kinds:
@@ -197,7 +199,7 @@ def _owned(parts: Iterable[tuple[tuple[type, ...], T]]) -> dict[type, T]:
 
 
 def tag_of(kind: type[Command]) -> int:
-    """Return the number that identifies a kind of command in its encoded bytes."""
+    """Return the numeric tag that identifies a command type in its encoding."""
     tag = kind.__struct_config__.tag
     assert isinstance(tag, int), kind
     return tag

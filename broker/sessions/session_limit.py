@@ -1,4 +1,4 @@
-"""Keeps some sessions free for others if one user has opened most of them."""
+"""A per-user session quota, which keeps one user from exhausting the cluster's sessions."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from typing import Final
 from broker.cluster.cluster import Cluster
 
 FREE_FOR_OTHERS: Final = 10
-"""The last tenth of all sessions is not for a user who has most of them."""
+"""The last 1/`FREE_FOR_OTHERS` of `sessions_max` is withheld from a user who holds over half."""
 
 
 def too_many_sessions(cluster: Cluster, user: str) -> str:
-    """Return why a user may open no further session; "" if he may.
+    """Return an error message if a user may not open another session, otherwise "".
 
-    One program that opens sessions without end would lock out all others, the admin too.
+    Without this quota, an application that leaks sessions could lock out all other users, including
+    the admin.
     """
     registry, most = cluster.registry, cluster.shard_zero.machine.limits.sessions_max
     if not cluster.access.on or len(registry) < most - most // FREE_FOR_OTHERS:

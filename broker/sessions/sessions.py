@@ -1,13 +1,14 @@
-"""The clients of this node: their connections (links), and their sessions.
+"""The connections (links) and sessions of this node's clients.
 
-The node of a session is the one that the session's client is connected to.
+A session is hosted by the node to which its client is connected.
 
-    link:     said Hello --> waiting for shard 0 --> in service (one session) --> lost
-    session:  in service <--> link lost (grace runs) --> closed by an entry on shard 0
-                    \\--> moved: the client resumed at another node
+    link:     Hello received --> waiting for a session --> in service (one session) --> lost
+    session:  in service <--> disconnected (grace period) --> closed by a metadata shard entry
+                    \\--> moved: the client resumed it on another node
 
-The registry on shard 0 is the record of all sessions. A `LocalSession` only adds what this node
-owes the client: answers that are not sent yet, and operations that need several answers.
+The registry in the metadata shard is the authoritative record of all sessions. A `LocalSession`
+adds only node-local state, such as unsent responses and operations that are waiting for several
+responses.
 """
 
 from __future__ import annotations
@@ -25,13 +26,15 @@ from broker.wire.commands import SessionOpen, SessionResume
 from broker.wire.plans import Caller, Place, Query, Saga, Send
 
 HELD_PER_SECOND = 8
-"""How many `AttachSession` operations a session may send to one shard in a second. A client sends
-one after each new leader, new link or gap."""
+"""Maximum number of `AttachSession` operations per second from one session to one shard.
+
+A client sends one after each leader change, reconnection or gap.
+"""
 
 
 @dataclass(slots=True)
 class Running:
-    """A saga (an operation in several steps), and the step whose answer the saga waits for."""
+    """A saga (multistep operation) in progress, and the step that is awaiting a response."""
 
     saga: Saga
     step: Send
@@ -39,7 +42,7 @@ class Running:
 
 @dataclass(slots=True)
 class Gathered:
-    """An operation that asks several questions, with the answers that have come, by part."""
+    """An operation that consists of several queries, with the responses received so far."""
 
     queries: list[Query]
     answers: dict[int, msgspec.Raw] = field(default_factory=dict)
@@ -47,72 +50,82 @@ class Gathered:
 
 @dataclass(slots=True)
 class ClientLink:
-    """A client's connection to this node, known by its ZeroMQ identity."""
+    """A client's connection to this node, identified by its ZeroMQ identity."""
 
-    number: int  #: unique in this boot; entries on shard 0 name the link by this number
+    number: int  #: unique since startup; identifies the link in metadata shard entries
     identity: bytes
-    hello: SessionOpen | SessionResume | None  #: request to shard 0 without an answer yet
+    hello: SessionOpen | SessionResume | None  #: the pending session request, if any
     asked_ms: int
-    user: str = ""  #: who the client says it is; its session may be of somebody else
-    logged_in: bool = False  #: with a user and a password that are right
-    is_safe: bool = False  #: nobody between the client and this node can read along
-    is_own: bool = False  #: this node's HTTP server asks for its users, and can use no other node
-    others: int = 0  #: other links may have sent operations below this seq
-    session: int = 0  #: 0: shard 0 has not given the link a session yet
+    user: str = ""  #: the user named by the client, which may differ from the session's
+    logged_in: bool = False  #: authenticated with a valid user and password
+    is_safe: bool = False  #: safe from eavesdropping: encrypted or local
+    is_own: bool = False  #: opened by this node's HTTP server, so it cannot fail over
+    others: int = 0  #: operations below this seq may have been sent on earlier links
+    session: int = 0  #: 0 until the metadata shard has assigned a session
     unread: int = 0  #: bytes sent since the client's last frame
     nodes: list[str] = field(default_factory=list)
-    """The nodes that the client was last told; see `NodeAddresses`."""
+    """The node addresses last sent to the client; see `NodeAddresses`."""
 
 
 @dataclass(slots=True)
 class LocalSession:
-    """A session of this node, with the answers that this node owes the client."""
+    """A session hosted on this node, with its pending responses."""
 
     caller: Caller
     epoch: int
-    since: int  #: epoch in which the link began; answers to earlier epochs are late
+    since: int  #: epoch in which the link was attached; earlier responses are stale
     grace_ms: int
-    link: ClientLink | None  #: None: the link was lost
+    link: ClientLink | None  #: None while the client is disconnected
     lost_ms: int = 0  #: when the link was lost
     asked: int = 0
-    """The highest seq that the client has sent by this link. After a reconnection a client repeats
-    all unanswered operations, in order. So an answer to a higher seq belongs to an operation that
-    the client sent elsewhere. Only the node that took the operation there knows which answers the
-    operation needs. This node ignores the answer, and the answer comes again."""
+    """The highest seq received on the current link.
+
+    After reconnecting, a client resends all pending operations in order, so a response with a
+    higher seq belongs to an operation that was sent to another node. Only that node has the list of
+    responses that the operation needs. This node ignores the response, which is repeated after the
+    retry.
+    """
     others: int = 0  #: `ClientLink.others` of the session's link
     repeated: set[int] = field(default_factory=set)
-    """Seqs that the client has sent by this link more than once."""
+    """Seqs that were received more than once on the current link."""
     rejected: dict[int, str] = field(default_factory=dict)
-    """Why operations were rejected on this link before they reached a log. The client may repeat
-    one before it has read the rejection, and that copy must not be stored."""
-    role: int = Role.ADMIN  #: of the session's user in its virtual host
-    closing: str = ""  #: why the session is to end, if that is decided
+    """Reasons for rejecting operations on this link before they reached a log, by seq.
+
+    The client may retry an operation before it reads the rejection, and that copy must not be
+    stored.
+    """
+    role: int = Role.ADMIN  #: the user's role in the session's virtual host
+    closing: str = ""  #: the reason, if the session is being closed
     confirms: list[int] = field(default_factory=list)
     answers: list[bytes] = field(default_factory=list)
     missing: dict[int, set[Place]] = field(default_factory=dict)
-    """By seq: the places that have not confirmed a publish yet. Only publishes to several places
-    and repeated publishes are listed."""
+    """The targets that have not yet confirmed a publish, by seq.
+
+    Tracked only for publishes that have several targets or are retries.
+    """
     sagas: dict[int, Running] = field(default_factory=dict)
     unwritten: tuple[int, Send] | None = None
-    """The seq and the command of a declaration that changes nothing. It is written all the same if
-    a later operation changes the topology before the client has the answer. Otherwise a repeated
-    declaration could undo that change."""
+    """The seq and command of a redundant declaration that was not written to the log.
+
+    It is written after all if a later operation changes the topology before the client has the
+    response. Otherwise a retry of the declaration could undo that change.
+    """
     info: dict[str, Any] = field(default_factory=dict)
-    """What the client has said about itself with `Describe`."""
+    """The information that the client has reported with `Describe`."""
     gathered: dict[int, Gathered] = field(default_factory=dict)
     uses: dict[int, int] = field(default_factory=dict)
-    """Number of operations by shard since the last beat; see `Affinity`."""
+    """Number of operations per shard since the last heartbeat; see `Affinity`."""
     held_ms: dict[int, deque[int]] = field(default_factory=dict)
-    """By shard: when the last `AttachSession` operations came."""
+    """Times of the most recent `AttachSession` operations, by shard."""
     due: list[LocalSession] = field(default_factory=list, repr=False, compare=False)
-    """`LocalSessions.due` of this node."""
+    """A reference to this node's `LocalSessions.due`."""
 
     def may_be_done(self, seq: int) -> bool:
-        """Return whether shards may have done, and may answer, an earlier copy."""
+        """Return whether a shard may have received an earlier copy of operation `seq`."""
         return seq < self.others or seq in self.repeated
 
     def may_hold(self, shard: int, now_ms: int) -> bool:
-        """Return whether another `AttachSession` for this shard is within `HELD_PER_SECOND`."""
+        """Count an `AttachSession` for a shard. Return False if it exceeds the rate limit."""
         times = self.held_ms.setdefault(shard, deque(maxlen=HELD_PER_SECOND))
         if len(times) == HELD_PER_SECOND and now_ms - times[0] < 1000:
             return False
@@ -120,26 +133,26 @@ class LocalSession:
         return True
 
     def say(self, answer: AnyAnswer) -> None:
-        """Send an answer with this turn's frame. Confirms come after all other answers."""
+        """Queue a response for the next frame. Confirms are sent after all other responses."""
         if isinstance(answer, Confirmed):
             self.confirm(answer.seqs)
         else:
             self.pass_on((encode_answer(answer),))
 
     def pass_on(self, answers: Iterable[bytes]) -> None:
-        """Send encoded answers with this turn's frame."""
+        """Queue already encoded responses for the next frame."""
         if not (self.answers or self.confirms):
             self.due.append(self)
         self.answers += answers
 
     def confirm(self, seqs: Iterable[int]) -> None:
-        """Confirm operations with this turn's frame."""
+        """Queue confirms for the next frame."""
         if not (self.answers or self.confirms):
             self.due.append(self)
         self.confirms += seqs
 
     def frame(self) -> bytes | None:
-        """Return all answers of this turn in one frame. None: there is no answer, or no link."""
+        """Drain the queued responses into one frame. Return None if empty or disconnected."""
         answers, confirms = self.answers, self.confirms
         if not answers and not confirms:
             return None
@@ -149,7 +162,7 @@ class LocalSession:
         return join_answers(answers) if self.link is not None else None
 
     def retire(self, floor: int) -> None:
-        """Forget operations below the floor, because the client has their answers."""
+        """Discard the state of operations below the floor, whose responses the client has."""
         for table in (self.missing, self.sagas, self.gathered):
             if table:
                 for seq in [seq for seq in table if seq < floor]:
@@ -164,17 +177,17 @@ class LocalSession:
 
 @dataclass(slots=True)
 class LocalSessions:
-    """All links of this node, and all sessions of this node."""
+    """All connections and sessions of this node's clients."""
 
     by_identity: dict[bytes, ClientLink] = field(default_factory=dict)
     by_number: dict[int, ClientLink] = field(default_factory=dict)
     by_session: dict[int, LocalSession] = field(default_factory=dict)
     due: list[LocalSession] = field(default_factory=list)
-    """Sessions with answers or confirms to send. Those without any need no look in each turn."""
+    """Sessions with queued responses, so that idle sessions cost nothing per loop iteration."""
     _links: int = 0
 
     def open_link(self, identity: bytes, now_ms: int) -> ClientLink:
-        """Create a link, and forget an old link with the same identity."""
+        """Create a link, replacing any existing link with the same identity."""
         old = self.by_identity.get(identity)
         if old is not None:
             self.drop_link(old, now_ms)
@@ -184,7 +197,7 @@ class LocalSessions:
         return link
 
     def drop_link(self, link: ClientLink, now_ms: int) -> None:
-        """Forget a lost link. The grace period of the link's session begins."""
+        """Remove a lost link and start the grace period of its session."""
         self.by_identity.pop(link.identity, None)
         self.by_number.pop(link.number, None)
         local = self.by_session.get(link.session)
@@ -196,12 +209,12 @@ class LocalSessions:
             local.confirms.clear()
 
     def tell_all(self, answer: bytes) -> None:
-        """Give an encoded answer to every client of this node."""
+        """Queue an encoded notification for every client of this node."""
         for local in self.by_session.values():
             local.pass_on((answer,))
 
     def take_due(self) -> list[LocalSession]:
-        """Return the sessions that have had something to say since the last call."""
+        """Return the sessions that have queued responses since the last call."""
         if not self.due:
             return []
         due = [each for each in self.due if self.by_session.get(each.caller.session) is each]
@@ -209,7 +222,7 @@ class LocalSessions:
         return due
 
     def drop_session(self, session: int) -> LocalSession | None:
-        """Forget a session that has ended or has moved to another node."""
+        """Remove and return a session that has ended or moved to another node."""
         local = self.by_session.pop(session, None)
         if local is not None and local.link is not None:
             self.by_identity.pop(local.link.identity, None)

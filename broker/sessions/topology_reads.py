@@ -1,8 +1,8 @@
-"""Operations that wait for a read of the newest topology.
+"""Linearizable reads of the metadata shard, for operations that need the latest topology.
 
-wait --> begin (a read of shard 0, for all that wait) --> granted at an index
-             ^                                                |
-             +-- again: nobody led, or the answer was lost    +--> served once that is applied
+wait --> begin (one ReadIndex for all waiters) --> read index granted
+             ^                                          |
+             +-- again: no leader, or response lost     +--> served once it is applied
 """
 
 from __future__ import annotations
@@ -14,45 +14,45 @@ from broker.shard.shard import Shard
 from raftlog.errors import ReadRefused
 
 Waiting: TypeAlias = Callable[[], None]
-"""The function to call when this node has the newest topology."""
+"""A callback to run once this node has the latest topology."""
 
 
 class TopologyReads:
-    """Reads shard 0 for operations that this node's copy of the shard could not answer."""
+    """Defers operations until the local replica of the metadata shard is up to date."""
 
     def __init__(self, shard_zero: Shard) -> None:
         self._shard = shard_zero
         self._waiting: list[Waiting] = []
         self._begun: dict[int, list[Waiting]] = {}
-        """Read context -> the operations that wait for the read."""
-        self._granted: list[tuple[int, int]] = []  # (context, index to be applied)
+        """Read context -> the callbacks that are waiting for that read."""
+        self._granted: list[tuple[int, int]] = []  # (read context, read index)
         self._count = 0
 
     def __bool__(self) -> bool:
-        """Return whether there is a read to begin, or an operation to serve."""
+        """Return whether any callback is waiting for `begin` or `served`."""
         return bool(self._waiting or self._granted)
 
     def wait(self, then: Waiting) -> None:
-        """Call a function after the next read."""
+        """Register a callback to run after the next read completes."""
         self._waiting.append(then)
 
     def begin(self) -> None:
-        """Begin one read for all operations that wait."""
+        """Start one ReadIndex request for all waiting callbacks."""
         if self._waiting:
             self._count += 1
             self._begun[self._count], self._waiting = self._waiting, []
             try:
                 self._shard.raft.read_index(self._count)
             except ReadRefused:
-                pass  # no node leads: `again` is called before long
+                pass  # no leader; `again` will retry
 
     def grant(self, context: object, index: int) -> None:
-        """Note the index that this node must apply before a read counts."""
+        """Record the read index that must be applied before a read can be served."""
         assert isinstance(context, int)
         self._granted.append((context, index))
 
     def served(self) -> list[Waiting]:
-        """Return the functions that may be called now."""
+        """Remove and return the callbacks whose read index has been applied."""
         served: list[Waiting] = []
         later = []
         for context, index in self._granted:
@@ -64,7 +64,7 @@ class TopologyReads:
         return served
 
     def again(self) -> None:
-        """Forget all unfinished reads. Their operations wait for the next read."""
+        """Abandon all unfinished reads and move their callbacks to the next read."""
         waiting = [item for items in self._begun.values() for item in items]
         self._begun.clear()
         self._waiting = waiting + self._waiting
