@@ -54,7 +54,9 @@ def common(default: T, help: str) -> T:
 
 def founding(default: int, what: str, more: str = "") -> int:
     """Define a replicated limit. The setting supplies only a new cluster's initial value."""
-    return setting(default, f"{what} a new cluster; later: raftmq cluster limits.{more}")
+    return setting(
+        default, f"Initial limit on {what}. Change it later with `raftmq cluster limits`.{more}"
+    )
 
 
 def secret(help: str) -> str:
@@ -81,111 +83,125 @@ def alone(node_id: str = "n1", peer_port: int = PEER_PORT) -> tuple[Peer, ...]:
 class Config:
     """The settings of a node. An invalid value raises a `ConfigError` that names the option."""
 
-    node_id: str = common("n1", "This node's name, one of --cluster-nodes.")
+    node_id: str = common("n1", "Name of this node. It must appear in --cluster-nodes.")
     cluster_nodes: tuple[Peer, ...] = common(
         alone(),
-        "All nodes, as n1:host:peer-port,n2:host:peer-port,... Without it, this is the only one.",
+        "All cluster members, as n1:host:peer-port,n2:host:peer-port,... If omitted, this "
+        "node forms a single-node cluster.",
     )
     cluster_name: str = common("raftmq", "Name of the cluster. It must be the same on all nodes.")
     join: str = common(
         "",
-        "Peer addresses of nodes in an existing cluster that this new node will join, as "
-        "host:port,... Used only at its first start.",
+        "Peer addresses of an existing cluster to join, as host:port,... Used only on the "
+        "node's first start.",
     )
     zone: str = common(
         "",
-        "What may fail together with this node: its machine, rack or data centre, as a name. A "
-        "shard has at most one copy in each zone if there are enough zones.",
+        "Name of this node's failure domain, such as its machine, rack or data center. A "
+        "shard's replicas are placed in different zones if there are enough.",
     )
     data_dir: str = common("raftmq-data", "Directory for this node's data.")
 
     host: str = common("127.0.0.1", "Address to listen on for clients.")
-    port: int = common(PORT, "The port for clients.")
-    peer_host: str = common("127.0.0.1", "Address to listen on for the other nodes.")
-    peer_port: int = common(PEER_PORT, "The port for the other nodes.")
+    port: int = common(PORT, "Port to listen on for clients.")
+    peer_host: str = common("127.0.0.1", "Address to listen on for other nodes.")
+    peer_port: int = common(PEER_PORT, "Port to listen on for other nodes.")
     http_host: str = common("127.0.0.1", "Address to listen on for HTTP.")
-    http_port: int = common(HTTP_PORT, "The port for HTTP.")
+    http_port: int = common(HTTP_PORT, "Port to listen on for HTTP.")
     http_names: str = setting(
-        "", "More host names that browsers may use, for example of a proxy, as name,name,..."
+        "",
+        "Additional host names that browsers may use, such as a reverse proxy's, as name,name,...",
     )
-    advertise_host: str = common("", "Address that clients should use, if it is not --host.")
+    advertise_host: str = common("", "Address to advertise to clients, if different from --host.")
 
     tls_cert: str = common(
-        "", "Certificate of this node with its chain, a PEM file: all ports then speak TLS too."
+        "", "PEM file with this node's certificate chain. Enables TLS on all ports."
     )
-    tls_key: str = common("", "Its key, a PEM file without a password.")
+    tls_key: str = common("", "PEM file with the certificate's unencrypted private key.")
     tls_ca: str = common(
-        "", "CA of all nodes' certificates, a PEM file; without it the CAs of the system count."
+        "", "PEM file with the CA that issued the nodes' certificates. Defaults to the system CAs."
     )
 
     cluster_secret: str = secret(
-        "A secret of 16 characters or more by which the nodes know one another. It must be the "
-        "same on all nodes. Set it as a variable, not as an option."
+        "Shared secret of at least 16 characters that nodes use to authenticate each other. "
+        "It must be the same on all nodes. Set it as an environment variable, not as an "
+        "option."
     )
     cluster_secret_file: str = common(
-        "", "File with this secret. Of several lines the first is said, and all are believed."
+        "",
+        "File containing the cluster secret. If it has several lines, the node uses the first "
+        "and accepts any of them.",
     )
     admin_password: str = secret(
-        "Password of the user admin in a new cluster. Set it as a variable, not as an option."
+        "Initial password of the admin user in a new cluster. Set it as an environment "
+        "variable, not as an option."
     )
-    admin_password_file: str = common("", "File with this password.")
+    admin_password_file: str = common("", "File containing the admin password.")
     require_security: bool = common(
         False,
-        "Do not start while everybody who reaches this node could use it. It is always allowed "
-        "to listen on 127.0.0.1 alone.",
+        "Refuse to start without TLS and the secrets that security needs, unless the node "
+        "listens only on 127.0.0.1.",
     )
     hold_upgrades: bool = setting(
         False,
-        "After an upgrade, use no new features until `raftmq cluster finalize`, so that the nodes "
-        "can still return to the earlier version.",
+        "After an upgrade, keep new features disabled until `raftmq cluster finalize`, so "
+        "that the nodes can still be rolled back.",
     )
     reset_admin: bool = setting(
-        False, "Give the user admin the password of --admin-password-file again, at this start."
+        False, "Reset the admin user's password to the one in --admin-password-file on this start."
     )
 
     # --- shards and timing -------------------------------------------------------------
 
     shards: int = common(
-        8, "Number of shards over which queues are spread. It can never be changed."
+        8, "Number of shards that queues are distributed across. It cannot be changed later."
     )
     replication_factor: int = setting(
-        3, "Number of nodes that store each shard. It can never be changed."
+        3, "Number of replicas of each shard. It cannot be changed later."
     )
-    tick_ms: int = setting(50, "Length of a tick; the two settings below count in ticks.")
-    heartbeat_ticks: int = setting(4, "Ticks between heartbeats of a shard's leader.")
+    tick_ms: int = setting(
+        50, "Duration of a tick, the unit of --heartbeat-ticks and --election-ticks."
+    )
+    heartbeat_ticks: int = setting(4, "Ticks between heartbeats from a shard's leader.")
     election_ticks: int = setting(
-        20, "Ticks without a heartbeat until a follower asks for an election."
+        20, "Ticks without a heartbeat before a follower starts an election."
     )
     batch_delay_ms: int = setting(
-        10, "Longest delay for batching acknowledgements and third copies; 0 turns batching off."
+        10,
+        "Maximum delay for batching acknowledgements and replication beyond the majority; 0 "
+        "disables batching.",
     )
-    beat_ms: int = setting(1000, "Time between heartbeats to each client.")
+    beat_ms: int = setting(1000, "Interval between heartbeats to each client.")
     grace_ms: int = setting(
         5000,
-        "How long a disconnected client keeps its session, unless the client asks for "
-        "another time.",
+        "Default grace period: how long a disconnected client's session is kept. Clients can "
+        "request a different value.",
     )
-    grace_ms_max: int = setting(600_000, "Longest such time that a client can ask for.")
+    grace_ms_max: int = setting(600_000, "Maximum grace period that a client can request.")
     grace_pause_ms_max: int = setting(
         10_000,
-        "How much longer a disconnected client keeps its session while the cluster is too busy "
-        "to let it in, or has no leader.",
+        "Maximum extension of the grace period while the cluster has no leader or is too busy "
+        "to accept the reconnect.",
     )
-    link_lost_ms: int = setting(3000, "Time without a heartbeat until a connection counts as lost.")
-    leave_ms: int = setting(2000, "How long a stopping node may take to hand over its shards.")
+    link_lost_ms: int = setting(
+        3000, "Time without a heartbeat after which a connection is considered lost."
+    )
+    leave_ms: int = setting(2000, "Time allowed for transferring shard leadership during shutdown.")
     hello_ms_max: int = setting(
-        10_000, "How long a new client may wait until shard 0 has a leader."
+        10_000,
+        "Maximum time that a connecting client waits for the metadata shard (shard 0) to have "
+        "a leader.",
     )
     move_client_uses_min: int = setting(
         20,
-        "Operations between two heartbeats from which a client moves to the node that leads its "
-        "queues; 0: clients never move.",
+        "Minimum operations per heartbeat interval for a client to be moved to the node that "
+        "leads its queues; 0 disables moves.",
     )
     move_client_uses_max: int = setting(
-        2000, "A client with more operations between two heartbeats does not move."
+        2000, "Clients with more operations per heartbeat interval than this are not moved."
     )
     audit_ms: int = setting(
-        60_000, "Time between comparisons of a shard's copies; 0 turns them off."
+        60_000, "Interval between consistency audits of a shard's replicas; 0 disables them."
     )
 
     # --- limits on client requests ---------------------------------------------------------
@@ -193,146 +209,170 @@ class Config:
     # outcome of `apply`, so they are stored in the replicated log.
 
     frame_bytes_max: int = setting(
-        64 << 20, "Largest frame; a connection that sends a larger one is closed."
+        64 << 20, "Maximum frame size. A connection that sends a larger frame is closed."
     )
-    body_bytes_max: int = setting(16 << 20, "Largest body of a message.")
+    body_bytes_max: int = setting(16 << 20, "Maximum size of a message body.")
     header_bytes_max: int = setting(
-        1 << 20, "Most bytes of properties, options or arguments in one operation."
+        1 << 20, "Maximum size of the properties, options or arguments in one operation."
     )
-    name_bytes_max: int = setting(255, "Longest name or routing key.")
-    key_bytes_max: int = setting(512, "Longest key of a result, a chord or a cached value.")
-    window_max: int = setting(65_535, "Messages that one consumer may have.")
-    queues_max: int = founding(10_000, "Queues of")
-    exchanges_max: int = founding(10_000, "Exchanges of")
-    bindings_max: int = founding(100_000, "Bindings of")
+    name_bytes_max: int = setting(255, "Maximum length of a name or routing key.")
+    key_bytes_max: int = setting(512, "Maximum length of a result, chord or cache key.")
+    window_max: int = setting(65_535, "Maximum unacknowledged messages per consumer.")
+    queues_max: int = founding(10_000, "queues")
+    exchanges_max: int = founding(10_000, "exchanges")
+    bindings_max: int = founding(100_000, "bindings")
     sessions_max: int = founding(
         10_000,
-        "Sessions of",
-        " With security on, one user alone can open nine tenths of them: if all programs share a "
-        "user, that is the limit.",
+        "sessions",
+        " With security enabled, a single user can open at most 90% of them, so that is the "
+        "effective limit if all clients share a user.",
     )
-    consumers_per_session_max: int = founding(1000, "Consumers of one session in")
+    consumers_per_session_max: int = founding(1000, "consumers per session")
     results_per_shard_max: int = founding(
-        1_000_000, "Results, counters, chords and their parts in one shard of"
+        1_000_000, "results, counters, chords and chord parts per shard"
     )
-    parts_per_chord_max: int = founding(100_000, "Parts of one chord in")
+    parts_per_chord_max: int = founding(100_000, "parts per chord")
     watched_per_session_max: int = setting(
-        100_000, "Results for which one client may wait at this node."
+        100_000, "Maximum results that one client can wait for on this node."
     )
-    watched_max: int = setting(1_000_000, "Results for which all clients may wait at this node.")
-    lease_ttl_ms_min: int = setting(500, "Shortest ttl of a lock.")
-    lease_ttl_ms_max: int = setting(3_600_000, "Longest ttl of a lock.")
-    lock_delay_ms_max: int = setting(60_000, "Longest delay of a lock.")
-    lock_name_bytes_max: int = setting(256, "Longest name of a lock, or of a domain.")
-    lock_note_bytes_max: int = setting(256, "Longest note of a lock.")
-    cache_lease_ms_min: int = setting(500, "Shortest lease for cached keys.")
+    watched_max: int = setting(
+        1_000_000, "Maximum results that all clients together can wait for on this node."
+    )
+    lease_ttl_ms_min: int = setting(500, "Minimum TTL of a lock.")
+    lease_ttl_ms_max: int = setting(3_600_000, "Maximum TTL of a lock.")
+    lock_delay_ms_max: int = setting(
+        60_000, "Maximum time that a lock can stay blocked after its lease expires."
+    )
+    lock_name_bytes_max: int = setting(256, "Maximum length of a lock or domain name.")
+    lock_note_bytes_max: int = setting(256, "Maximum length of a lock's note.")
+    cache_lease_ms_min: int = setting(500, "Minimum lease duration for cached keys.")
     cache_lease_ms_max: int = setting(
         60_000,
-        "Longest lease for cached keys. A write may have to wait that long for a client that "
-        "does not answer.",
+        "Maximum lease duration for cached keys. An unresponsive client can delay a write by "
+        "this long.",
     )
     cache_value_bytes_max: int = setting(
-        1 << 20, "Largest value in a cache; at most --body-bytes-max."
+        1 << 20, "Maximum size of a cached value, capped by --body-bytes-max."
     )
     cached_per_session_max: int = setting(
-        100_000, "Keys of one shard that a client can keep copies of."
+        100_000, "Maximum keys per shard that one client can cache locally."
     )
     cached_max: int = setting(
         1_000_000,
-        "Copies of one shard's keys in all clients together. Above this limit clients keep "
-        "no new copies.",
+        "Maximum cached copies per shard across all clients. Beyond this limit, clients do "
+        "not cache additional keys.",
     )
     volatile_messages_max: int = setting(
-        10_000, "Ready messages in one exclusive queue; more are dropped."
+        10_000, "Maximum ready messages in an exclusive queue. Excess messages are dropped."
     )
 
     # --- node resource limits -------------------------------------------------------------
 
     unconfirmed_bytes_max: int = setting(
-        256 << 20, "Bytes that wait to enter one shard's log; more are refused."
+        256 << 20,
+        "Maximum bytes waiting to be appended to one shard's log. Further writes are rejected.",
     )
     session_bytes_max: int = setting(
-        128 << 20, "Bytes of one client that wait to enter a shard's log; more are refused."
+        128 << 20,
+        "Maximum bytes from one client waiting to be appended to a shard's log. Further "
+        "writes are rejected.",
     )
     large_bytes_per_s: int = setting(
-        20 << 20, "Rate at which a node reads messages over 2 MiB while other clients are active."
+        20 << 20,
+        "Rate limit for reading messages larger than 2 MiB while other clients are active.",
     )
     questions_max: int = setting(
-        10_000, "Requests for views of queues that wait at this node; more are refused."
+        10_000,
+        "Maximum pending queue inspection requests on this node. Further requests are rejected.",
     )
-    questions_bytes_max: int = setting(16 << 20, "Bytes of such requests; more are refused.")
+    questions_bytes_max: int = setting(
+        16 << 20,
+        "Maximum total size of pending queue inspection requests. Further requests are rejected.",
+    )
     unread_bytes_max: int = setting(
-        256 << 20, "Bytes that wait until a client reads them; a client with more is disconnected."
+        256 << 20, "Maximum bytes buffered for a slow client before it is disconnected."
     )
     proposed_bytes_max: int = setting(
-        2 << 20, "Bytes of one shard that can wait for a majority at the same time."
+        2 << 20, "Maximum bytes per shard that are awaiting replication to a majority."
     )
     entry_bytes_max: int = setting(
-        1 << 20, "Bytes of commands in one log entry; a single command can be larger."
+        1 << 20,
+        "Maximum total size of the commands in a log entry. A single command may exceed it.",
     )
-    entry_commands_max: int = setting(10_000, "Commands in one log entry.")
+    entry_commands_max: int = setting(10_000, "Maximum commands in a log entry.")
     replay_commands_max: int = setting(
-        200_000, "Commands of all shards that a restart has to repeat; more cause a checkpoint."
+        200_000,
+        "Maximum commands, across all shards, to replay on restart. Exceeding it triggers a "
+        "checkpoint.",
     )
     log_bytes_max: int = setting(
-        64 << 20, "Log of one shard since its last checkpoint; more causes the next checkpoint."
+        64 << 20,
+        "Maximum growth of a shard's log since its last checkpoint. Exceeding it triggers a "
+        "checkpoint.",
     )
     sweep_entries_max: int = setting(
-        512, "Records of one shard that are searched in a tick for space to free."
+        512, "Maximum records per shard and tick that are scanned to reclaim space."
     )
     store_bytes_max: int = setting(
-        64 << 30, "Limit for the data file. Near it, the cluster rejects new messages."
+        64 << 30,
+        "Maximum size of the data file. Near this limit, the cluster rejects new messages.",
     )
     spare_bytes: int = setting(
         64 << 20,
-        "Reserve on the disk and in the data file, at most a tenth of each. With less free, the "
-        "cluster rejects new messages, and workers use the rest to drain the backlog. 0: the node "
-        "rejects nothing, and stops when it cannot write.",
+        "Space to keep free on the disk and in the data file, capped at 10% of each. Below "
+        "it, the cluster rejects new messages so that workers can use the remaining space to "
+        "drain the backlog. With 0, nothing is rejected and the node stops when a write "
+        "fails.",
     )
     memory_bytes_max: int = setting(
         0,
-        "Memory that the node may use. At three quarters, the cluster rejects new messages. 0: the "
-        "limit of its container or systemd unit, or else the machine's memory.",
+        "Memory limit for the node. At 75% of it, the cluster rejects new messages. 0 uses "
+        "the limit of the container or systemd unit, or else the machine's memory.",
     )
     journal_bytes: int = setting(
-        1 << 20, "Size of the journal, which makes small writes fast; 0 turns it off."
+        1 << 20, "Size of the journal, which speeds up small writes; 0 disables it."
     )
     write_thread_us: int = setting(
         5000,
-        "If writes to the disk take so long, a thread waits for them and the node goes on; 0: "
-        "always.",
+        "Disk write latency at which writes move to a background thread; 0 always uses the thread.",
     )
     scrub_bytes_per_s: int = setting(
-        4 << 20, "Old records that are checked for damage in a second; 0 turns the checks off."
+        4 << 20, "Rate at which old records are checked for corruption; 0 disables the checks."
     )
-    scrub_pass_ms: int = setting(3_600_000, "Shortest time between two checks of all old records.")
+    scrub_pass_ms: int = setting(
+        3_600_000, "Minimum interval between full corruption checks of old records."
+    )
     mapped_bytes_max: int = setting(
-        96 << 20, "Pages of the data file in the node's memory; more are released."
+        96 << 20,
+        "Maximum size of the data file's pages kept in the node's memory. Excess pages are "
+        "released.",
     )
     recent_results: int = setting(
         4096,
-        "Results of one shard that stay in memory; older ones are only on disk. Values below 2048 "
-        "make smaller blocks, whose index needs more memory.",
+        "Number of recent results per shard kept in memory; older ones are only on disk. "
+        "Values below 2048 produce smaller blocks, whose index uses more memory.",
     )
-    cache_bytes_max: int = setting(64 << 20, "Recent messages of all shards in memory.")
+    cache_bytes_max: int = setting(
+        64 << 20, "Size of the in-memory cache of recent messages, shared by all shards."
+    )
     snapshot_bytes_per_s: int = setting(
-        64 << 20, "Limit for the copy of the data that a new or late node receives."
+        64 << 20, "Rate limit for transferring a snapshot to a new or lagging node."
     )
     snapshot_part_bytes: int = setting(
-        512 << 10, "Size of one part of this copy; a single message can be larger."
+        512 << 10, "Size of one snapshot chunk. A single message may exceed it."
     )
 
     def __post_init__(self) -> None:
         if not self.tls_cert and (self.tls_key or self.tls_ca):
             given = "--tls-key" if self.tls_key else "--tls-ca"
-            raise ConfigError(f"{given} is set without --tls-cert: name the certificate's file too")
+            raise ConfigError(f"{given} requires --tls-cert: specify the certificate file too")
         self._check_numbers()
         self._check_cluster()
         self._check_fit()
         if self.zone and not NODE_NAME.fullmatch(self.zone):
             raise ConfigError(
                 f"--zone {self.zone!r} is not a valid name: use 1 to 64 letters, digits, dots, "
-                "dashes and underscores, a letter or digit first"
+                "dashes and underscores, starting with a letter or digit"
             )
 
         for name in SECRETS:
@@ -364,8 +404,8 @@ class Config:
         for name in split_names(self.http_names):
             if not HOST_NAME.fullmatch(name):
                 raise ConfigError(
-                    f"--http-names: {name!r} is not a host name: write only names, without "
-                    "http:// and port, as in mq.example.com,queues.example.com"
+                    f"--http-names: {name!r} is not a host name: omit the scheme and port, "
+                    "as in mq.example.com,queues.example.com"
                 )
         if self.join:
             self._check_join()
@@ -377,18 +417,18 @@ class Config:
             if peer.host in WILDCARDS or not HOST_NAME.fullmatch(peer.host):
                 # This includes the node's own address, which its peers connect to.
                 raise ConfigError(
-                    f"--cluster-nodes: {peer.host!r} of {peer.id} is not a host that other nodes "
-                    "can connect to: use its host name or address. (--peer-host sets the address "
-                    "to listen on)"
+                    f"--cluster-nodes: {peer.host!r} of {peer.id} is not an address that other "
+                    "nodes can connect to: use the node's host name or IP address (--peer-host "
+                    "sets the listen address)"
                 )
         if self.node_id not in ids:
             raise ConfigError(
                 f"--node-id {self.node_id!r} is not one of --cluster-nodes ({', '.join(ids)}): "
-                "use one of these names. To add a node to a cluster that exists, run "
+                "use one of these names. To add a node to an existing cluster, run "
                 "`raftmq cluster add`, and start the node with --join instead"
             )
         if len(set(ids)) != len(ids):
-            raise ConfigError(f"--cluster-nodes names a node twice: {', '.join(ids)}")
+            raise ConfigError(f"--cluster-nodes lists a node twice: {', '.join(ids)}")
         addresses = {(peer.host, peer.peer_port) for peer in self.cluster_nodes}
         if len(addresses) != len(ids):
             raise ConfigError(
@@ -396,14 +436,14 @@ class Config:
             )
         if len({raft_id(id) for id in ids}) != len(ids):
             raise ConfigError(
-                f"--cluster-nodes: rename one of {', '.join(ids)}, because their internal ids are "
-                "equal"
+                f"--cluster-nodes: rename one of {', '.join(ids)}, because their internal ids "
+                "collide"
             )
         own = self.peer(self.node_id)
         if own.peer_port != self.peer_port:
             raise ConfigError(
-                f"--peer-port {self.peer_port} is not the port {own.peer_port} that "
-                f"--cluster-nodes gives for {self.node_id}: make them equal"
+                f"--peer-port {self.peer_port} does not match port {own.peer_port} in "
+                f"--cluster-nodes for {self.node_id}: use the same port in both"
             )
         self._check_own_ports()
 
@@ -430,13 +470,13 @@ class Config:
         """Check pairs of related settings, where the first sets a lower bound on the second."""
         # A frame must hold the largest body plus its headers and routing fields.
         message_bytes = self.body_bytes_max + self.header_bytes_max + FRAME_OVERHEAD_BYTES
-        bounds = "they are the lowest and the highest value allowed"
-        ticks = "a follower must receive a heartbeat before it asks for an election"
+        bounds = "the maximum cannot be below the minimum"
+        ticks = "a follower must receive a heartbeat before it starts an election"
         slow = "a leader cancels a snapshot after 5 seconds without a request"
         part, log = self.snapshot_part_bytes // 4, "the log must accept the largest message"
         for low, high, least, why in (
             ("heartbeat_ticks", "election_ticks", self.heartbeat_ticks + 1, ticks),
-            ("grace_ms", "grace_ms_max", None, "the second setting is the limit for the first"),
+            ("grace_ms", "grace_ms_max", None, "the default cannot exceed the maximum"),
             ("lease_ttl_ms_min", "lease_ttl_ms_max", None, bounds),
             ("cache_lease_ms_min", "cache_lease_ms_max", None, bounds),
             ("snapshot_part_bytes", "snapshot_bytes_per_s", part, slow),
@@ -447,7 +487,7 @@ class Config:
             if getattr(self, high) < least:
                 raise ConfigError(
                     f"{option(high)} {getattr(self, high)} is too small for {option(low)} "
-                    f"{getattr(self, low)}: make it {least} or more; {why}"
+                    f"{getattr(self, low)}: set it to at least {least}; {why}"
                 )
 
     def text_fault(self, field: str, text: str, limit: str) -> str:
@@ -547,7 +587,7 @@ def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:
     """Parse `n1:host:port,n2:host:port,...`. Raise `ConfigError` for an invalid entry."""
     if ";" in text:
         raise ConfigError(
-            "--cluster-nodes: separate the nodes by commas, not by semicolons: "
+            "--cluster-nodes: separate the nodes with commas, not semicolons: "
             "name:host:peer-port,name:host:peer-port"
         )
     _refuse_login("--cluster-nodes", text)
@@ -558,12 +598,12 @@ def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:
         number = _port(port)
         if not id or not host or not number:
             raise ConfigError(
-                f"--cluster-nodes: {part!r} is not valid; write name:host:peer-port, as in "
+                f"--cluster-nodes: {part!r} is not valid; expected name:host:peer-port, as in "
                 "n1:192.0.2.1:7651"
             )
         peers.append(Peer(id, host.strip("[]"), number))
     if not peers:
-        raise ConfigError("--cluster-nodes is empty: write each node as name:host:peer-port")
+        raise ConfigError("--cluster-nodes is empty: list each node as name:host:peer-port")
     return tuple(peers)
 
 
@@ -575,11 +615,11 @@ def parse_addresses(text: str) -> tuple[Peer, ...]:
         host, port = split_address(part)
         if not host:
             raise ConfigError(
-                f"--join: {part!r} is not valid; write host:peer-port, as in 192.0.2.1:7651"
+                f"--join: {part!r} is not valid; expected host:peer-port, as in 192.0.2.1:7651"
             )
         peers.append(Peer("", host, port))
     if not peers:
-        raise ConfigError("--join is empty: write a node of the cluster as host:peer-port")
+        raise ConfigError("--join is empty: specify a cluster member as host:peer-port")
     return tuple(peers)
 
 
@@ -595,7 +635,7 @@ def _refuse_login(option: str, text: str) -> None:
     """Reject credentials in an address list, before an error message can quote a password."""
     if "@" in text:
         raise ConfigError(
-            f"{option}: remove the user and the password, because nodes do not use them"
+            f"{option}: remove the user name and password; peer addresses do not take credentials"
         )
 
 

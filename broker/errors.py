@@ -75,9 +75,9 @@ class StateDiffers(RaftMQError):
     def __init__(self, node: str, shard: int, index: int, seen: str) -> None:
         super().__init__(
             f"the state of shard {shard} on node {node} after entry {index} differs from the "
-            f"other replicas ({seen}). The other nodes continue. Do not start this node again: "
-            "keep its directory for inspection, remove the node from the cluster and add one "
-            "under a new name, with an empty directory"
+            f"other replicas ({seen}). The other nodes keep running. Do not restart this node. "
+            "Keep its data directory for inspection, remove the node from the cluster, and add a "
+            "replacement with a new name and an empty data directory"
         )
         self.shard = shard
         self.index = index

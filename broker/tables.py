@@ -48,7 +48,7 @@ def table(
         for cells in zip(*(column.lines(bool(rows)) for column in columns), strict=True)
     ]
     if missing:
-        lines.append(f"(too narrow for {', '.join(missing)})")
+        lines.append(f"(hidden to fit: {', '.join(missing)})")
     return "\n".join(lines)
 
 

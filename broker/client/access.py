@@ -90,7 +90,7 @@ class AccessCalls(Session):
         """
         keep_ms = int(checked_seconds("keep_old", keep_old, 0.0) * 1000)
         if keep_old > KEEP_S_MAX:
-            raise InvalidArgument(f"keep_old {keep_old:g} is more than {KEEP_S_MAX:g} seconds")
+            raise InvalidArgument(f"keep_old {keep_old:g} exceeds {KEEP_S_MAX:g} seconds")
         self._set_user(name, password, grants, keep_ms=keep_ms, new=False, timeout=timeout)
 
     def delete_user(self, name: str, *, timeout: float | None = None) -> None:
@@ -151,7 +151,7 @@ def _number(vhost: str, role: str | None) -> int:
 def _hash_of(password: object) -> PasswordHash:
     """Validate and hash a new password. Error messages never include the password."""
     if not isinstance(password, str) or not password or not password.isprintable():
-        raise InvalidArgument("a password must be a text of printable characters, not empty")
+        raise InvalidArgument("the password must be a non-empty string of printable characters")
     data = password.encode()
     if len(data) > PASSWORD_BYTES:
         raise InvalidArgument(f"the password has {len(data)} bytes; the limit is {PASSWORD_BYTES}")

@@ -160,8 +160,8 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
     def _call_about_tasks(self, build: Build, timeout: float | None) -> Any:
         core = self.io_thread(timeout).core
         if core.feature is not None and core.feature < Feature.TASK_RECORDS:
-            why = f"node {core.node} runs a version without one; update the nodes"
-            raise PreconditionFailed(f"the cluster keeps no history of tasks yet: {why}")
+            why = f"node {core.node} runs an earlier version of RaftMQ; upgrade the nodes"
+            raise PreconditionFailed(f"task history is not available yet: {why}")
         return self.call(build, timeout)
 
     # --- caches ---------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class Client(Publishing, TopologyCalls, Messages, KeyCalls, BlockingLocks, Acces
         for option, value, other in zip(options._fields, options, known, strict=True):
             if value != other:
                 name_of = option.removesuffix("_ms")
-                text = f"{name_of} is {value!r}, but this client created it before with {other!r}"
+                text = f"{name_of} is {value!r}, but the cache was already created with {other!r}"
                 raise ConfigError(f"cache {name!r}: {text}")
         if timeout is not None:
             checked_seconds("timeout", timeout, 0.0)

@@ -369,7 +369,7 @@ def _wait_for(io: IoThread, call: Call, timeout: float) -> None:
     waiter = io.platform.waiter()
     call.waiters.append(waiter)
     if not (call.is_done() or waiter.wait(timeout) or call.is_done()):
-        text = f"{ASKED_MAX} operations are still waiting for an answer, so this one was not sent"
+        text = f"{ASKED_MAX} operations are still pending, so this one could not be sent"
         raise DeadlineExceeded(f"{text} within {timeout:g} s")
 
 

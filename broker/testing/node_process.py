@@ -45,7 +45,7 @@ def serving_node() -> Iterator[str]:
                 _stop(process)
         log.seek(0)
         text = log.read()[-LOG_CHARACTERS:]
-    raise Unavailable(f"the node for tests did not start within {START_S:g} s:\n{text}")
+    raise Unavailable(f"the test node did not start within {START_S:g} s:\n{text}")
 
 
 def _free_ports() -> list[int]:

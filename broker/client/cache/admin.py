@@ -73,5 +73,5 @@ class Caches:
 def _check_cache(cache: str, prefix: str = "") -> None:
     check_name("cache", cache)
     if not cache:
-        raise InvalidArgument("the name of the cache is empty")
+        raise InvalidArgument("the cache name is empty")
     check_text("prefix", prefix)

@@ -288,11 +288,11 @@ def checked_options(
     if not name or "\0" in name:
         raise InvalidArgument(f"name {name!r} is empty or contains a NUL character")
     if isinstance(capacity_bytes, bool) or not isinstance(capacity_bytes, int):
-        raise ConfigError(f"capacity_bytes is {capacity_bytes!r}; it must be a whole number")
+        raise ConfigError(f"capacity_bytes is {capacity_bytes!r}; it must be an integer")
     if capacity_bytes < 0:
         raise ConfigError(f"capacity_bytes is {capacity_bytes}; it cannot be negative")
     if policy not in POLICIES:
-        raise ConfigError(f"policy is {policy!r}; there are: {', '.join(POLICIES)}")
+        raise ConfigError(f"policy is {policy!r}; it must be one of {', '.join(POLICIES)}")
     if type(volatile) is not bool:
         raise ConfigError(f"volatile is {volatile!r}; it must be true or false")
     serializer_of(serializer)
@@ -306,4 +306,4 @@ def _ms(option: str, seconds: float) -> int:
     try:
         return round(checked_seconds(option, seconds, 0.001) * 1000)
     except InvalidArgument as error:
-        raise ConfigError(f"{error}; the longest is {SECONDS_MAX:g} seconds") from None
+        raise ConfigError(f"{error}; the maximum is {SECONDS_MAX:g} seconds") from None

@@ -69,7 +69,7 @@ class CacheCoherence(Part):
         See `CopyTable` for `lock` and `wake`.
         """
         if not self.shards:
-            raise NotImplementedByBroker("this cluster has no caches: its nodes are too old")
+            raise NotImplementedByBroker("this cluster does not support caches: upgrade its nodes")
         table = CopyTable(options, partial(self._lease, options), self.now_ms, lock, wake)
         return self.tables.setdefault(options.name, table)
 
@@ -109,7 +109,7 @@ class CacheCoherence(Part):
 
     def drop(self, ask: CacheAsk) -> None:
         """Abandon a request. An operation that was already sent may still be applied."""
-        ask.fail(DeadlineExceeded("the caller stopped waiting for this answer"))
+        ask.fail(DeadlineExceeded("the caller abandoned the request"))
 
     def calls(self) -> list[CacheAsk]:
         """Return all pending cache requests."""

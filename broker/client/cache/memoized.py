@@ -109,8 +109,8 @@ def _text_of(option: str, name: str, value: Any) -> str:
         return _text(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgument(
-            f"{option}: argument {name!r} cannot be part of a key ({error}): name only the "
-            "arguments that matter, or pass a function that returns the key"
+            f"{option}: argument {name!r} cannot be part of a key ({error}): list only the "
+            "relevant arguments, or pass a function that returns the key"
         ) from error
 
 
@@ -130,7 +130,7 @@ def _text(value: Any) -> str:
     for kind in _PLAIN:
         if isinstance(value, kind):
             return f"{kind.__name__}({value})"
-    raise TypeError(f"{type(value).__name__} is not plain data")
+    raise TypeError(f"{type(value).__name__} is not a supported type")
 
 
 _BOUND: Final = ("self", "cls")
@@ -158,13 +158,13 @@ def _name_of(function: Callable[..., Any]) -> str:
     name = f"{function.__module__}.{function.__qualname__}"
     if function.__name__ == "<lambda>":
         raise InvalidArgument(
-            f"name: all lambdas in that place are called {name}, so set name= for this one"
+            f"name: the lambda has no unique name ({name}); pass name= to identify it"
         )
     if "<locals>" in name and getattr(function, "__closure__", None):
         around = ", ".join(function.__code__.co_freevars)
         raise InvalidArgument(
-            f"name: {name} uses variables of the function around it ({around}), so there may be "
-            "several with different results: set name= for this one"
+            f"name: {name} is a closure over {around}, so its instances may return different "
+            "results; pass name= to identify this one"
         )
     return name
 

@@ -258,7 +258,7 @@ def _add(by: int, initial: int | None, ttl_ms: int) -> Edit:
             return Edited(_nothing_to_add_to("this key"))
         total = before + by
         if not -NUMBER_MAX <= total <= NUMBER_MAX:
-            return Edited(InvalidArgument(f"the result {total} does not fit into 64 bits"))
+            return Edited(InvalidArgument(f"the result {total} does not fit in 64 bits"))
         return Edited(total, True, total, ttl_ms or None)
 
     return edit
@@ -272,4 +272,4 @@ def _touch(ttl_ms: int) -> Edit:
 
 
 def _nothing_to_add_to(key: str) -> NotFound:
-    return NotFound(f"{key!r} has no value to add to; pass an initial number")
+    return NotFound(f"{key!r} has no value to increment; pass an initial value")

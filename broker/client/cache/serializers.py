@@ -38,7 +38,7 @@ class Serializer(NamedTuple):
 
 def _checked_bytes(value: object) -> bytes:
     if not isinstance(value, bytes):
-        raise TypeError(f"it is of type {type(value).__name__}, and this cache stores bytes")
+        raise TypeError(f"this cache stores only bytes, not {type(value).__name__}")
     return value
 
 
@@ -62,7 +62,7 @@ def _as_json(value: object) -> bytes:
 
 def _check_finite(value: object) -> None:
     if isinstance(value, float) and not isfinite(value):
-        raise ValueError(f"JSON has no {value}")
+        raise ValueError(f"JSON cannot represent {value}")
     if isinstance(value, dict):
         value = value.values()  # keys are always encoded as strings
     elif not isinstance(value, list | tuple):
@@ -88,7 +88,7 @@ def serializer_of(name: str) -> Serializer:
         return SERIALIZERS[name]
     except (KeyError, TypeError):
         known = ", ".join(SERIALIZERS)
-        raise ConfigError(f"serializer is {name!r}; there are: {known}") from None
+        raise ConfigError(f"serializer is {name!r}; it must be one of {known}") from None
 
 
 def encoded(serializer: Serializer, value: Any) -> bytes | int:

@@ -20,13 +20,13 @@ CYCLE_SAID_MAX = 12
 """Maximum number of cycle members in a message. `Deadlock.cycle` has all that the cluster sent."""
 
 LEASE_RAN_OUT = (
-    "its lease expired before a renewal reached the cluster, so another client may hold it by now"
+    "its lease expired before a renewal reached the cluster, so another client may now hold it"
 )
 BROKEN = "an operator released it"
-FORGOTTEN = "the cluster does not know this hold any more"
+FORGOTTEN = "the cluster no longer has a record of it"
 CLOSED = "the client was closed, which released the lock"
-INHERITED = "the parent process holds it, and this process is a fork"
-_LATE = "its lease was not renewed in time, so another client may hold it now or get it soon"
+INHERITED = "it was acquired by the parent process before the fork"
+_LATE = "its lease was not renewed in time, so another client may hold it now or acquire it soon"
 _REASONS = {LockOutcome.LOST: LEASE_RAN_OUT, LockOutcome.BROKEN: BROKEN}
 
 
@@ -37,12 +37,12 @@ def reason_of(outcome: int) -> str:
 
 def session_over(error: RaftMQError) -> str:
     """Return the explanation for locks that were lost because the session ended."""
-    return f"the session of its client has ended ({error}); create a new client"
+    return f"the client's session has ended ({error}); create a new client"
 
 
 def lock_of(domain: str, name: str) -> str:
     """Format a lock's name and domain for an error message."""
-    return f"lock {name!r} of domain {domain!r}" if domain else f"lock {name!r}"
+    return f"lock {name!r} in domain {domain!r}" if domain else f"lock {name!r}"
 
 
 def late_text(ttl_ms: int) -> str:
@@ -62,11 +62,11 @@ def lost(hold: Hold, reason: str | None = None) -> LockError:
     if reason is None:
         reason = hold.lost or late_text(hold.lease.ttl_ms)
     text = (
-        f"{lock_of(domain, name)} with token {hold.token} is lost: {reason}"
+        f"{lock_of(domain, name)} with token {hold.token} was lost: {reason}"
         if hold.lost
-        else f"{lock_of(domain, name)} with token {hold.token} is in doubt: {reason}"
+        else f"{lock_of(domain, name)} with token {hold.token} may be lost: {reason}"
     )
-    text += ". Stop what it protects; to go on, release it and acquire it again"
+    text += ". Stop the work it protects. To continue, release the lock and acquire it again"
     return LockLost(text, name=name, domain=domain, token=hold.token)
 
 
@@ -84,12 +84,12 @@ def not_holder(key: Key) -> NotHolder:
 
 def who_holds(error: NotHolder, view: LockView | None) -> NotHolder:
     """Return a copy of `error` that also names the current holders, taken from `view`."""
-    return NotHolder(f"{error}. Now {_holders(view)}", name=error.name, domain=error.domain)
+    return NotHolder(f"{error}. Currently {_holders(view)}", name=error.name, domain=error.domain)
 
 
 def _holders(view: LockView | None) -> str:
     if view is None or not view.holders:
-        return "nobody holds it"
+        return "it has no holder"
     first = view.holders[0]
     others = f", and by {view.held - 1} more" if view.held > 1 else ""
     return (
@@ -102,7 +102,7 @@ def busy(request: LockCall) -> LockTimeout:
     """Return the error for a non-blocking request that found the lock busy."""
     domain, name, _ = request.key
     text = (
-        f"{lock_of(domain, name)} is not free: other clients hold it or wait for it. "
+        f"{lock_of(domain, name)} is busy: other clients hold it or are waiting for it. "
         f"{_left(request)}"
     )
     return LockTimeout(f"{text}. {_looking(domain, name)}", name=name, domain=domain)
@@ -122,14 +122,14 @@ def timed_out(request: LockCall, wait: float | None, *, unanswered: bool) -> Loc
     within = "in time" if wait is None else f"within {wait:g} s"
     if unanswered:
         text = (
-            f"the cluster has not answered {within} whether {lock_of(domain, name)} is "
+            f"the cluster did not confirm {within} whether {lock_of(domain, name)} was "
             f"{_wanted(request)}. {_left(request)}{_late(request)}. Check with `raftmq status` "
             "that the cluster has a majority, then try again"
         )
     else:
         text = (
             f"{lock_of(domain, name)} was not {_wanted(request)} {within}: other clients hold it "
-            f"or wait for it. {_left(request)}. {_looking(domain, name)}"
+            f"or are waiting for it. {_left(request)}. {_looking(domain, name)}"
         )
     return LockTimeout(text, name=name, domain=domain)
 
@@ -144,16 +144,16 @@ def _left(request: LockCall) -> str:
     """Describe what the owner still holds after the request failed."""
     if not isinstance(request, Convert):
         return "The lock is not held"
-    return f"The lock is still held in mode {request.hold.mode.name.lower()}"
+    return f"The lock is still held in {request.hold.mode.name.lower()} mode"
 
 
 def _late(request: LockCall) -> str:
     """Describe what happens if the cluster grants the request after the timeout."""
     if not isinstance(request, Convert):
-        return "; if the cluster still grants it, the client releases it at once"
+        return "; if it is granted later, the client releases it immediately"
     if request.mode is Mode.EXCLUSIVE:
-        return "; if the cluster still upgrades it, the client downgrades it at once"
-    return ", until the cluster hears of this"
+        return "; if it is upgraded later, the client downgrades it immediately"
+    return ", until the downgrade reaches the cluster"
 
 
 def deadlock(key: Key, cycle: Iterable[Participant] | None, session: int) -> Deadlock:
@@ -165,17 +165,17 @@ def deadlock(key: Key, cycle: Iterable[Participant] | None, session: int) -> Dea
         of = around[(at + 1) % len(around)]
         mode = Mode(one[4]).name.lower()
         by = f"which {_owner(of, session)} " + (
-            f"holds with token {of[5]}" if of[5] else "waits for before it"
+            f"holds with token {of[5]}" if of[5] else "requested earlier"
         )
         lines.append(f"{_owner(one, session)} waits for {lock_of(one[2], one[3])} ({mode}), {by}")
-    text = f"waiting for {lock_of(domain, name)} would be a deadlock"
+    text = f"waiting for {lock_of(domain, name)} would deadlock"
     if lines:
         text += ": " + "; ".join(lines)
     if len(around) > CYCLE_SAID_MAX:
-        text += f"; and so on, {len(around)} members or more"
+        text += f"; ... (at least {len(around)} owners in the cycle)"
     text += (
-        ". This wait was cancelled, and all locks that this client holds are still held. Release "
-        "them, then start again. To avoid deadlocks, always acquire locks in the same order"
+        ". The request was canceled, but this client still holds its other locks. Release "
+        "them and retry. To avoid deadlocks, always acquire locks in the same order"
     )
     return Deadlock(text, name=name, domain=domain, cycle=around)
 

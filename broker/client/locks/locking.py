@@ -172,7 +172,7 @@ class Locking(Generic[SomeLock, SomeElection]):
         on_lost: OnLost[SomeLock] | None = None,
         confirm: bool = False,
     ) -> SomeLock:
-        """Create a semaphore that up to `limit` owners can hold at once.
+        """Create a semaphore that up to `limit` owners can hold concurrently.
 
         All users of the semaphore must pass the same limit. See `Locking` for the other arguments.
         """

@@ -359,7 +359,7 @@ class LockRequests(Part):
 
     def _not_released(self, release: Release, error: RaftMQError) -> None:
         if isinstance(error, PreconditionFailed | NotFound):
-            self._lose(release.hold, f"the cluster says: {error}")
+            self._lose(release.hold, f"the cluster rejected the release: {error}")
             error = errors.lost(release.hold)
         release.fail(error)
         self._release_done(release)
@@ -472,7 +472,7 @@ class LockRequests(Part):
         self._leave_lease(request)
         request.stage = Stage.SETTLED
         if error is None and request.dropped:
-            error = ClientClosed("the caller stopped waiting for this answer")
+            error = ClientClosed("the caller abandoned the request")
         place = self._places.get(request.key)
         if place is not None and request in place.requests:
             place.requests.remove(request)

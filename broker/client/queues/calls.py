@@ -59,7 +59,7 @@ class Pending(Call):
 
 
 class Pipeline:
-    """Publishes a batch of messages and waits for all of their confirms at once.
+    """Publishes a batch of messages and waits for all of their confirms together.
 
     A pipeline is not thread-safe.
     """
@@ -201,7 +201,7 @@ class Publishing(Session):
     def pipeline(self, window: int | None = None) -> Pipeline:
         """Return a new `Pipeline` that allows up to `window` unconfirmed messages."""
         if window is not None and window <= 0:
-            raise ConfigError(f"window is {window}; it must be above 0")
+            raise ConfigError(f"window is {window}; it must be greater than 0")
         return Pipeline(
             self,
             window=self._publish_window if window is None else window,

@@ -204,7 +204,8 @@ class Channel:
         """
         if not delivery.message.may_hold:
             raise InvalidArgument(
-                "the message cannot hold its key: it was fetched, or a node runs an older version"
+                "cannot put the key on hold: the message was fetched with get, or a node runs an "
+                "earlier version of RaftMQ"
             )
         self._live().submit(self._consuming.hold, delivery, hold_ms_of(seconds), has_begun)
 

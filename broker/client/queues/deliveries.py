@@ -232,7 +232,7 @@ class Delivery:
 
     def _settle(self, outcome: Outcome) -> None:
         channel = self.consumer.channel
-        assert channel is not None, "only a session core without a client has no channels"
+        assert channel is not None, "the consumer has no channel"
         channel.settle((self,), outcome)
 
     def __repr__(self) -> str:

@@ -60,7 +60,9 @@ class KeyCalls(Session):
                 default.
         """
         if running == 0:
-            raise InvalidArgument("running is 0; it must be 1 or more. To stop a key, hold it")
+            raise InvalidArgument(
+                "running is 0; it must be at least 1. To pause a key, put it on hold"
+            )
         given = p.SetKey(0, queue, _checked(key), weight, running or 0, rate or "")
         self._about_keys(given, timeout)
 
@@ -82,14 +84,14 @@ class KeyCalls(Session):
         # an unknown operation would end the session
         if core.feature is not None and core.feature < Feature.KEYS:
             why = f"node {core.node} runs an earlier version of RaftMQ: upgrade it first"
-            raise PreconditionFailed(f"the cluster knows no keys yet: {why}")
+            raise PreconditionFailed(f"fairness keys are not available yet: {why}")
         return self.call(lambda seq: msgspec.structs.replace(operation, seq=seq), timeout)
 
 
 def hold_ms_of(seconds: object) -> int:
     """Convert a hold duration to milliseconds. Raise `InvalidArgument` if it is out of range."""
     if not isinstance(seconds, int | float) or not 0 <= seconds * 1000 <= HOLD_MS_MAX:
-        raise InvalidArgument(f"a hold lasts from 0 seconds to 31 days, not {seconds!r}")
+        raise InvalidArgument(f"a hold must last between 0 seconds and 31 days, not {seconds!r}")
     return round(seconds * 1000)
 
 

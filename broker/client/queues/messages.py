@@ -228,7 +228,7 @@ class Messages(Session):
 
 def _checked_ids(task_ids: Iterable[str]) -> list[str]:
     if isinstance(task_ids, str | bytes):
-        raise InvalidArgument("task_ids is one string; it must be a list of ids")
+        raise InvalidArgument("task_ids must be a list of ids, not a single string")
     ids = list(task_ids)
     for at, id in enumerate(ids):
         check_text(f"task_ids[{at}]", id)
@@ -237,5 +237,5 @@ def _checked_ids(task_ids: Iterable[str]) -> list[str]:
 
 def _milliseconds(field: str, seconds: float | None) -> int:
     if seconds is not None and not 0 <= seconds < 1e12:
-        raise InvalidArgument(f"{field} is {seconds}; it must be a number of seconds, 0 or more")
+        raise InvalidArgument(f"{field} is {seconds}; it must be a non-negative number of seconds")
     return int((seconds or 0) * 1000)

@@ -51,7 +51,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         if isinstance(error.__cause__, StopIteration) and str(error).startswith("coroutine "):
             raise error.__cause__ from None
         raise
-    assert yielded is None, "a blocking call has yielded"
+    assert yielded is None, "a blocking call must not suspend"
     return results[0]
 
 

@@ -89,7 +89,7 @@ def check_key(field: str, key: str) -> None:
 def checked_keys(keys: Iterable[str]) -> list[str]:
     """Return `keys` as a list. Raise `InvalidArgument` if any key is invalid."""
     if isinstance(keys, str | bytes):
-        raise InvalidArgument("keys is one string; it must be a list of keys")
+        raise InvalidArgument("keys must be a list of keys, not a single string")
     names = list(keys)
     for at, key in enumerate(names):
         check_key(f"keys[{at}]", key)
@@ -183,15 +183,13 @@ def payload_of(content: Content) -> bytes:
 def check_message(mandatory: bool, priority: Any, options: dict[str, Any] | None) -> None:
     """Validate the `mandatory`, `priority` and `options` arguments of a publish. (Hot path.)"""
     if not isinstance(priority, int) or isinstance(priority, bool):
-        raise InvalidArgument(f"priority must be a whole number, not {priority!r}")
+        raise InvalidArgument(f"priority must be an integer, not {priority!r}")
     if not 0 <= priority <= PRIORITY_MAX:
         raise InvalidArgument(f"priority {priority} is not between 0 and {PRIORITY_MAX}")
     if type(mandatory) is not bool:
         raise InvalidArgument(f"mandatory must be true or false, not {mandatory!r}")
     if options is not None and not _is_plain(options):
-        raise InvalidArgument(
-            "options must be a dict with strings as keys and plain data as values"
-        )
+        raise InvalidArgument("options must be a dict with string keys and serializable values")
 
 
 def _named(text: str, operation: AnyOperation) -> str:

@@ -42,7 +42,7 @@ def duration(text: str, unit_s: float = 1.0) -> float:
     found = _PART.findall(text) if _DURATION.fullmatch(text) else []
     parts = [(digits, unit_ms(unit) or 0) for digits, unit in found]
     if not parts or not all(length_ms for _, length_ms in parts):
-        raise ValueError("not a duration: write 90s, 15m, 1h30m, 2h or 1d")
+        raise ValueError("not a duration: use a value such as 90s, 15m, 1h30m, 2h or 1d")
     if any(length_ms == 1 and _THOUSANDS.fullmatch(digits) for digits, length_ms in parts):
         raise _ambiguous("milliseconds", "60000ms or 60s")
     return sum(float(digits) * (length_ms / 1000) for digits, length_ms in parts)
@@ -59,7 +59,9 @@ def size(text: str) -> int:
         return int(text)
     found = _PART.fullmatch(text)
     if found is None or found[2].lower() not in _BYTES:
-        raise ValueError("not a size: write 1000000, 10MB (of 1000 kB) or 10MiB (of 1024 KiB)")
+        raise ValueError(
+            "not a size: use a value such as 1000000, 10MB (decimal) or 10MiB (binary)"
+        )
     unit = _BYTES[found[2].lower()]
     if unit == 1 and _THOUSANDS.fullmatch(found[1]):
         raise _ambiguous("bytes", "60000 or 60kB")
@@ -67,4 +69,4 @@ def size(text: str) -> int:
 
 
 def _ambiguous(unit: str, examples: str) -> ValueError:
-    return ValueError(f"ambiguous: {unit} take no decimal or thousands separator; write {examples}")
+    return ValueError(f"ambiguous: {unit} take no decimal or thousands separator; use {examples}")

@@ -224,7 +224,7 @@ class IoThread:
             if not waiter.wait(ends - time.monotonic()):
                 raise DeadlineExceeded(
                     f"{group.under_way} messages ({group.bytes_under_way} bytes) are still not "
-                    f"confirmed after {timeout:g} s, so this one was not sent"
+                    f"confirmed after {timeout:g} s, so this message was not sent"
                 )
             self.check()
 
@@ -278,7 +278,7 @@ class IoThread:
         except RaftMQError as error:
             self._end(error)
         except Exception as error:  # noqa: BLE001 - the thread ends here: all callers get the error
-            failure = Unavailable(f"the client's own I/O failed: {error!r}")
+            failure = Unavailable(f"the client's I/O thread failed: {error!r}")
             failure.__cause__ = error
             self._end(failure)
         else:
@@ -476,8 +476,7 @@ class IoThread:
             except ProtocolError as error:
                 self._lose(
                     now,
-                    f"{link.node} is not a port for clients, or its version is too different: "
-                    f"{error}",
+                    f"{link.node} is not a client port, or runs an incompatible version: {error}",
                 )
                 return
             core.receive(answers)
@@ -490,7 +489,7 @@ class IoThread:
         if core.in_service:
             self._dialer.learn(core.nodes)
         if core.denied is not None:
-            self._lose(now, f"{link.node} refused the session: {core.denied.text}")
+            self._lose(now, f"{link.node} rejected the session: {core.denied.text}")
         elif link.down:
             self._refused_only = self._refused_only and link.refused
             self._lose(now, f"{link.node} is {link.fault}")
@@ -535,10 +534,10 @@ class IoThread:
     def _timeout_reason(self, link: Link, now: int) -> str:
         if now < self._attempt_ends and self._dialer.failures:
             return self._last_failure  # this attempt was cut short, so report the previous one
-        what = "did not open the session" if self._hello_sent else "did not answer the handshake"
+        what = "did not open the session" if self._hello_sent else "did not complete the handshake"
         # A heartbeat proves that the address is a node's client port.
         is_known = self.core.why or (self._hello_sent and self._heard > self._hello_sent_at)
-        hint = "check that this is a node's port for clients, unless the node is only busy"
+        hint = "the node may be busy, or this may not be a node's client port"
         return f"{link.node} {what} in time{'' if is_known else f': {hint}'}"
 
     def _send_hello(self, link: Link, now: int) -> None:
@@ -665,7 +664,7 @@ class Mailbox(Generic[T]):
 def no_answer(timeout: float | None, why: str = "") -> DeadlineExceeded:
     """Return the error for a call that got no response within `timeout` seconds."""
     within = "" if timeout is None else f" within {round(timeout, 3):g} s"
-    text = f"no answer{within}; the operation may have been done or not"
+    text = f"no response{within}; the operation may or may not have been applied"
     return DeadlineExceeded(f"{text} ({why})" if why else text)
 
 

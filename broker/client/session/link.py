@@ -30,10 +30,10 @@ SILENCE_MS = 3_000
 GOODBYE_LINGER_MS = 1_000
 
 NOT_REACHABLE = "not reachable"
-_CHECK_PORT = f"check that this is a node's port for clients (--port, by default {PORT})"
-NOT_A_CLIENT_PORT = f"reachable, but speaks another protocol: {_CHECK_PORT}"
+_CHECK_PORT = f"check that this is a node's client port (--port, default {PORT})"
+NOT_A_CLIENT_PORT = f"reachable, but uses a different protocol: {_CHECK_PORT}"
 CLOSED_EARLY = (
-    f"reachable, but closes new connections: it may be busy. If it goes on like this, {_CHECK_PORT}"
+    f"reachable, but closes new connections: it may be busy. If this persists, {_CHECK_PORT}"
 )
 
 _UP = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)

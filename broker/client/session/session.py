@@ -61,7 +61,7 @@ def check_above_0(**settings: float) -> None:
     """Raise `ConfigError` if any of the given settings is not positive."""
     for setting, value in settings.items():
         if value <= 0:
-            raise ConfigError(f"{setting} is {value}; it must be above 0")
+            raise ConfigError(f"{setting} is {value}; it must be greater than 0")
 
 
 class Session:
@@ -251,7 +251,7 @@ class Session:
             if io is not None and io.pid != os.getpid():
                 if io.core.is_bound:
                     raise ClientClosed(
-                        "this client has consumers in the parent process, so create a new client "
+                        "this client has consumers in the parent process; create a new client "
                         "in this process"
                     )
                 io = None

@@ -3,7 +3,7 @@
     asleep --woken--> queued, blocked on its own lock --> runs one iteration --> asleep
 
 A thread that is waiting for the global interpreter lock (GIL) wakes every 5 ms to request it. When
-a node fails, the I/O threads of all its clients wake at once, and with hundreds of threads this
+a node fails, the I/O threads of all its clients wake together, and with hundreds of threads this
 contention costs more CPU than the actual work. A thread that waits in this queue uses no CPU.
 
 The queue is purely an optimization and protects no data. It has no shared lock, because the holder

@@ -33,7 +33,7 @@ from broker.wire.zmtp import Wire, ZmtpError, framed, heading, opening
 HANDSHAKE_S = 5.0
 """Timeout for each of the node's replies during the TLS handshake.
 
-It is long because all clients of a failed node reconnect at once, and a node handles handshakes
+It is long because all clients of a failed node reconnect together, and a node handles handshakes
 sequentially.
 """
 RECEIVE_BYTES = 64 << 10

@@ -29,7 +29,7 @@ PORT_MAX = 65535
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?\]")
 _PORT = re.compile(r":0*([0-9]{1,5})")
 _ESCAPES = (
-    "in a user name, a password or a virtual host write '/' as %2F, '@' as %40, '?' as %3F, "
+    "in a user name, password or virtual host, encode '/' as %2F, '@' as %40, '?' as %3F, "
     "'#' as %23, ';' as %3B"
 )
 
@@ -92,12 +92,12 @@ def parse_url(url: str) -> Address:
     login, _, hosts = authority.rpartition("@")
     user, _, password = login.partition(":")
     if "@" in login:
-        raise ConfigError(f"URL user: there is more than one '@' before the host; {_ESCAPES}")
+        raise ConfigError(f"URL user: more than one '@' before the host; {_ESCAPES}")
     if "@" in path:
         # If the password contains a '/', what looks like the host is really the user name.
-        raise ConfigError(f"URL user: there is an '@' after the first '/'; {_ESCAPES}")
+        raise ConfigError(f"URL user: unexpected '@' after the first '/'; {_ESCAPES}")
     if password and "password_file" in options:
-        raise ConfigError("URL query: there is a password before the host too: remove one of them")
+        raise ConfigError("URL query: password_file cannot be combined with a password in the URL")
     return Address(
         nodes=parse_nodes(hosts),
         vhost=unquote(path.rstrip("/")) or "/",
@@ -114,13 +114,13 @@ def _options(query: str, *, tls: bool) -> dict[str, str]:
     for part in filter(None, query.split("&")):
         name, _, value = part.partition("=")
         if name not in URL_OPTIONS or not value:
-            text = "expected ?ca=FILE&cert=FILE&key=FILE&password_file=FILE, or some of them"
+            text = "the supported options are ca=FILE, cert=FILE, key=FILE and password_file=FILE"
             raise ConfigError(f"URL query: {text}; {_ESCAPES}")
         if name in TLS_OPTIONS and not tls:
-            raise ConfigError("URL query: ca, cert and key are for TLS: begin with raftmqs://")
+            raise ConfigError("URL query: ca, cert and key require TLS: use raftmqs://")
         found[name] = unquote(value)
     if "key" in found and "cert" not in found:
-        raise ConfigError("URL query: key is given without cert")
+        raise ConfigError("URL query: key requires cert")
     return found
 
 
@@ -139,7 +139,7 @@ def parse_nodes(hosts: str) -> tuple[str, ...]:
         port = _PORT.fullmatch(tail) if tail else None
         number = PORT if not tail else int(port[1]) if port else 0
         if not 0 < number <= PORT_MAX:
-            text = f"expected host:port, port a number from 1 to {PORT_MAX}"
+            text = f"expected host:port with a port from 1 to {PORT_MAX}"
             raise ConfigError(f"URL port of host {place}: {text}; {_ESCAPES}")
         nodes[f"{match.group()}:{number}"] = None
     return tuple(nodes)

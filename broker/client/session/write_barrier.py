@@ -38,7 +38,9 @@ class WriteBarrier:
             self._connect()
         except (OSError, zmq.ZMQError) as error:
             self.close()
-            logger.warning("cannot wait for writes, so a crash may lose the last ones: %s", error)
+            logger.warning(
+                "cannot flush socket writes; a crash may lose recent messages: %s", error
+            )
 
     def _connect(self) -> None:
         sender, receiver = self._sockets

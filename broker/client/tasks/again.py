@@ -157,9 +157,9 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
     """
     wanted = replace(wanted, states=wanted.states or FAILED)
     if not set(wanted.states) <= set(FAILED):
-        raise InvalidArgument("only failed tasks can run again: failure, rejected and lost")
+        raise InvalidArgument("only tasks in the states failure, rejected and lost can be retried")
     began_ms = int(time.time() * 1000)
-    kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs to go"))
+    kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs left"))
     contents = ((run, content_in(message)) for run, message in islice(kept, RUNS_MAX + 1))
     runs = [
         FailedRun.of(run, has_message=content is not None, content=content)
@@ -167,7 +167,7 @@ def choose(client: Client, wanted: TaskFilter, say: Say = _quiet) -> Selection:
     ]
     if len(runs) > RUNS_MAX:
         raise InvalidArgument(
-            f"more than {RUNS_MAX:,} failed runs meet this: divide them with since and until"
+            f"more than {RUNS_MAX:,} failed runs match: narrow the range with since and until"
         )
     until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms or began_ms)
     return judged(client, Selection(replace(wanted, until_ms=until_ms)), runs, say)
@@ -305,13 +305,13 @@ def _searches(client: Client, runs: Sequence[FailedRun], say: Say) -> Iterator[T
         whole = TaskFilter(since_ms=min(run.ended_ms for run in named), states=_ENDS, task=name)
         later = client.tasks.history(whole, limit=1, within=0).left
         if len(named) * (SEARCH_US + later * PASS_US) > later * READ_US:
-            say(f"looking for later runs of {name}, in {later:,} runs")
+            say(f"searching {later:,} runs for later runs of {name}")
             yield whole
             done += len(named)
             continue
         for run in named:
-            say(f"looking for later runs: {done:,} of {len(runs):,}")
-            # A text search for the id also matches the task's children, including its retry.
+            say(f"searching for later runs: {done:,} of {len(runs):,}")
+            # A free-text search for the id also matches the task's children, including its retry.
             yield replace(whole, since_ms=run.ended_ms, text=run.task_id)
             done += 1
 
@@ -341,7 +341,7 @@ def send(client: Client, chosen: Selection, say: Say = _quiet) -> None:
         try:
             send_once(client, chosen, some)
         except Refused as error:
-            rest = "some tasks may be sent by now, and the same filters send only the rest"
+            rest = "some tasks may have been sent; repeat with the same filters to send the rest"
             raise type(error)(f"{error}; {rest}", error.code) from error
         say(f"sent {total - len(left):,} of {total:,} tasks")
     # The remaining runs have been dropped from the history since they were selected.

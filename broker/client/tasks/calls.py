@@ -216,7 +216,7 @@ class Tasks:
         least_ms = FINE_MS if is_recent else COARSE_MS
         step_ms = least_ms if step_ms is None else step_ms
         if step_ms <= 0 or step_ms % least_ms:
-            why = "10 s" if is_recent else "5 minutes, for more than the last hour"
+            why = "10 s" if is_recent else "5 minutes for periods beyond the last hour"
             raise InvalidArgument(f"step_ms is {step_ms}; it must be a multiple of {why}")
         slice_ms = FINE_MS if step_ms % COARSE_MS else COARSE_MS
         # Skip intervals that start before the oldest slice, because they would be incomplete.
