@@ -83,20 +83,20 @@ class CacheCounts:
 
 
 SUMS: Final = {
-    "reads": "Keys that clients read from the leader, because they had no copy.",
-    "writes": "Writes of keys by clients.",
+    "reads": "Keys that clients read from the leader because they had no cached copy.",
+    "writes": "Cache writes by clients.",
     "expired": "Keys that expired.",
-    "invalidations": "Copies that sessions were told to drop.",
-    "heeded": "Copies that sessions have confirmed as dropped.",
+    "invalidations": "Invalidations sent to sessions.",
+    "heeded": "Invalidations that sessions have acknowledged.",
     "recalls": "Keys recalled from sessions that owned them.",
-    "lapses": "Leases that expired while a write waited for them.",
-    "fencings": "Sessions that lost changes in memory, because their lease expired.",
+    "lapses": "Leases that expired while a write was waiting for their session.",
+    "fencings": "Sessions that lost in-memory changes because their lease expired.",
 }
 
 _CLIENT_SUMS: Final = {
-    "hits": "Reads from the copies of clients of this node.",
-    "misses": "Keys that clients of this node read from a leader.",
-    "lost": "Changes in the memory of clients of this node that were lost.",
+    "hits": "Reads that this node's clients served from their cached copies.",
+    "misses": "Keys that this node's clients read from a leader.",
+    "lost": "In-memory changes that this node's clients lost.",
 }
 
 
@@ -108,13 +108,13 @@ def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
     yield from _client_families(counts.clients)
     yield filled(
         CounterMetricFamily(
-            "raftmq_cache_turns", "Changes of the state of keys.", labels=["was", "is"]
+            "raftmq_cache_turns", "State transitions of cache keys.", labels=["was", "is"]
         ),
         (((was.name.lower(), to.name.lower()), count) for (was, to), count in counts.turns.items()),
     )
     rounds = HistogramMetricFamily(
         "raftmq_cache_round_seconds",
-        "How long writes waited until all copies were dropped, or the owner had returned the key.",
+        "Time that writes waited for all copies to be invalidated or for a key to be recalled.",
         labels=["what"],
     )
     for state, taken in counts.rounds.items():
@@ -129,11 +129,13 @@ def cache_families(counts: CacheCounts, status: NodeStatus) -> Iterator[Metric]:
     )
     yield GaugeMetricFamily(
         "raftmq_cache_copies",
-        "Known copies of keys in shards that this node leads.",
+        "Cached copies of keys in shards that this node leads.",
         value=status.cache.copies,
     )
     yield GaugeMetricFamily(
-        "raftmq_cache_sessions", "Sessions that have such copies.", value=len(status.cache.sharers)
+        "raftmq_cache_sessions",
+        "Sessions that have cached copies of keys in shards that this node leads.",
+        value=len(status.cache.sharers),
     )
 
 
@@ -141,9 +143,11 @@ def _client_families(clients: dict[str, int]) -> Iterator[Metric]:
     """Yield metrics for the counters that this node's clients report every few seconds."""
     for name, text in _CLIENT_SUMS.items():
         yield CounterMetricFamily(f"raftmq_cache_{name}", text, value=float(clients[name]))
-    gone = CounterMetricFamily("raftmq_cache_gone", "Copies that ended, by reason.", labels=["why"])
+    gone = CounterMetricFamily(
+        "raftmq_cache_gone", "Cached copies that were dropped, by reason.", labels=["why"]
+    )
     steps = CounterMetricFamily(
-        "raftmq_cache_steps", "Changes of the states of copies.", labels=["was", "is"]
+        "raftmq_cache_steps", "State transitions of cached copies.", labels=["was", "is"]
     )
     for name, count in clients.items():
         kind, _, what = name.partition(".")

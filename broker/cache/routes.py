@@ -131,9 +131,9 @@ def _names_fault(caller: plans.Caller, operation: CacheOperation, config: Config
     if cache is None:
         return ""
     if not cache:
-        return "cache is empty: name it"
+        return "the cache name must not be empty"
     if "\0" in cache or "\0" in caller.vhost:
-        return "cache has a NUL in its name, or its virtual host has"
+        return "cache and virtual host names must not contain a NUL character"
     if fault := config.text_fault("cache", cache, "name_bytes_max"):
         return fault
     if isinstance(operation, p.ReadCache):
@@ -160,7 +160,7 @@ def _numbers_fault(operation: CacheOperation, config: Config) -> str:
         low, high = config.cache_lease_ms_min, config.cache_lease_ms_max
         if not low <= ttl_ms <= high:
             limits = "(cache_lease_ms_min, cache_lease_ms_max)"
-            return f"ttl_ms {ttl_ms} of the lease is not between {low} and {high} {limits}"
+            return f"lease ttl_ms {ttl_ms} is not between {low} and {high} {limits}"
     elif ttl_ms == -1 and isinstance(operation, p.ReturnCached):
         pass  # keep the current TTL
     elif not 0 <= ttl_ms <= TTL_MS_MAX:

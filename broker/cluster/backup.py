@@ -121,7 +121,7 @@ class BackupSource:
         """Return the next part of a shard."""
         shard = self._cluster.shards.get(number)
         if shard is None:
-            return Refusal(Code.NOT_FOUND, f"shard {number} is not here")
+            return Refusal(Code.NOT_FOUND, f"this node has no replica of shard {number}")
         answer = self._reader.answer(shard, request, self._cluster.unix_ms)
         if not request.only_bodies and not isinstance(answer.part, BodiesPart):
             shard.pulled_ms = self._cluster.now_ms  # delays log compaction

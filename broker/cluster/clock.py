@@ -135,11 +135,11 @@ class Clock:
         if self._is_doubted:
             self._is_doubted = False
             cluster.log(
-                f"this node uses its own clock again, although {doubts} other nodes report that "
-                f"it is {(unix_ms - most) // 1000} s ahead, because too few nodes are connected "
-                "to be sure. Correct the clock"
+                "this node is using its own clock again because too few nodes are connected to "
+                f"form a majority, but {doubts} other nodes report that it is "
+                f"{(unix_ms - most) // 1000} s ahead. Correct the clock"
                 if doubts
-                else "the clock of this node agrees with the other nodes again"
+                else "this node's clock agrees with the other nodes again"
             )
         return unix_ms
 
@@ -147,7 +147,6 @@ class Clock:
         if not self._is_doubted:
             self._is_doubted = True
             self._cluster.log(
-                f"the clock of this node is {ahead_ms // 1000} s ahead of most other nodes, so "
-                "this node does not use it until they agree. Correct it, and synchronize the "
-                "clocks of all nodes with NTP"
+                f"this node's clock is {ahead_ms // 1000} s ahead of most other nodes and will be "
+                "ignored until they agree. Correct it, and synchronize all nodes with NTP"
             )

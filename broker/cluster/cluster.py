@@ -201,7 +201,7 @@ class Cluster:
             if node.name == self.node or (peer is not None and peer.features >= feature):
                 continue
             if peer is None or not peer.boot:
-                return f"node {node.name} has not been heard since this node started: start it"
+                return f"node {node.name} has been unreachable since this node started: start it"
             return f"node {node.name} runs an earlier version of RaftMQ: upgrade it first"
         return ""
 
@@ -452,9 +452,9 @@ class Cluster:
         """Return a human-readable reason why the node cannot serve clients."""
         if self.disk_speed.is_stalled:
             seconds = self.disk_speed.writing_ms // 1000
-            text = f"the disk of node {self.node} has not finished a write for {seconds} s"
+            text = f"a disk write on node {self.node} has been stalled for {seconds} s"
         elif self.unreached:
-            text = f"the other nodes get no messages from node {self.node}"
+            text = f"the other nodes are not receiving messages from node {self.node}"
         elif self.shard_zero.receiving:
             text = f"node {self.node} is still catching up with the other nodes"
         else:

@@ -80,7 +80,7 @@ class MalformedFrames:
         self._counters.malformed_frames += 1
         if now_ms - self._began_ms >= MINUTE_MS:
             if self._left_out:
-                self._log(f"{self._left_out} more frames were dropped as malformed")
+                self._log(f"{self._left_out} more malformed frames were dropped")
             self._began_ms, self._lines, self._left_out = now_ms, 0, 0
         if self._lines < LINES_PER_MINUTE:
             self._lines += 1

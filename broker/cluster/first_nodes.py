@@ -87,7 +87,9 @@ class FirstNodes:
         unlike = self._unlike()
         for nodes in unlike.values():
             if len(nodes) >= majority(len(self._others) + 1):
-                raise ConfigError(f"{self._difference(nodes)}. This node has stored nothing yet")
+                raise ConfigError(
+                    f"{self._difference(nodes)}. This node has not stored any data yet"
+                )
         alike = 1 + len(self._said) - sum(map(len, unlike.values()))
         is_decided = not unlike or alike >= majority(len(self._others) + 1)
         if is_decided and (is_late or len(self._said) == len(self._others)):
@@ -105,9 +107,9 @@ class FirstNodes:
         for name, own in self._limits.items():
             if limits.get(name, own) != own:
                 self._other_limits[name] = (
-                    f"--{name.replace('_', '-')} is {own} on {self._node}, and {limits[name]} on "
-                    f"{node}: the cluster begins with one of them, and `raftmq cluster limits` "
-                    "changes it"
+                    f"--{name.replace('_', '-')} is {own} on {self._node} but {limits[name]} on "
+                    f"{node}: the cluster will start with one of these values; use `raftmq "
+                    "cluster limits` to change it"
                 )
 
     def _unlike(self) -> dict[tuple[object, ...], list[str]]:
@@ -125,8 +127,8 @@ class FirstNodes:
         own, theirs = _founded(self._own), _founded(said)
         option = next(name for name in own if own[name] != theirs[name])
         return (
-            f"{option} is {own[option]} on {self._node}, and {theirs[option]} on "
-            f"{' and '.join(nodes)}: make it the same on all first nodes of the cluster"
+            f"{option} is {own[option]} on {self._node} but {theirs[option]} on "
+            f"{' and '.join(nodes)}: use the same value on all founding nodes"
         )
 
 
@@ -140,4 +142,4 @@ def _refuse_other_numbers(cluster: ClusterIdentity, own: ClusterIdentity, node: 
     try:
         cluster.check_given(own.founded())
     except ConfigError as error:
-        raise ConfigError(f"{error}. Node {node} has this cluster already") from error
+        raise ConfigError(f"{error}. Node {node} already belongs to this cluster") from error

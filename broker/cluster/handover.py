@@ -29,8 +29,8 @@ from broker.wire.placement import succession
 from raftlog.node import RawNode
 from raftlog.ready import Role
 
-_ISOLATED = "has lost the leader of shard 0, so other nodes take over the shards that it leads"
-_FOUND = "has found a leader of shard 0 again"
+_ISOLATED = "lost contact with the leader of shard 0 and is transferring leadership of its shards"
+_FOUND = "regained contact with the leader of shard 0"
 
 
 class Leaving:
@@ -70,24 +70,27 @@ class Leaving:
             if peer.write_us and cluster.can_lead(peer) and not cluster.is_drained(peer.node)
         ]
         if disk.judge(cluster.now_ms, others_us):
-            takes = f"takes {disk.write_us / 1000:.0f} ms for a write"
+            takes = f"has a write latency of {disk.write_us / 1000:.0f} ms"
             cluster.log(f"the disk of node {cluster.node} {takes}, {self._what_follows()}")
             self._leadership.announce()
         if disk.may_stall and disk.judge_stall(
             max(cluster.majority_write_us(shard.raft) for shard in cluster.shards.values())
         ):
-            cluster.log(f"{cluster.why_not_serving()}, so the node waits and serves nobody")
+            cluster.log(
+                f"{cluster.why_not_serving()}; the node is not serving clients until the write "
+                "completes"
+            )
             self._leadership.announce()
 
     def _what_follows(self) -> str:
         """Return a log phrase that describes how the node reacts to its disk speed."""
         cluster = self._cluster
         if not cluster.disk_speed.is_slow:
-            return "so it leads shards again"
+            return "so the node can lead shards again"
         led = [shard.raft for shard in cluster.shards.values() if shard.raft.role is Role.LEADER]
         if all(map(self._hands_over, led)):
-            return "so other nodes take over its shards"
-        return "but it keeps the shards whose other disks are slow too"
+            return "so the node is transferring leadership of its shards"
+        return "but the node keeps leading the shards whose other replicas are also slow"
 
     def _must_go(self) -> bool:
         """Return whether any other node would be a better leader than this one."""

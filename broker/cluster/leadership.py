@@ -43,7 +43,7 @@ class ShardLeadership:
         cluster.counters.elections += 1
         cluster.counters.handovers += shard.raft.handed_over
         self._in_service_since[number] = cluster.now_ms
-        cluster.log(f"node {cluster.node} leads shard {number} in term {term}")
+        cluster.log(f"node {cluster.node} is now the leader of shard {number} in term {term}")
         cluster.leaders.lead(number, term, cluster.node)
         self._tell([(number, term)])
         self._limits.bring_in_line(shard)

@@ -34,12 +34,12 @@ class PeerLog:
         if not silent:
             cluster.log(f"node {cluster.node} is connected to all other nodes")
         elif len(silent) < len(others):
-            cluster.log(f"node {cluster.node} cannot reach {places}; it keeps trying")
+            cluster.log(f"node {cluster.node} cannot reach {places}; retrying")
         else:
             cluster.log(
-                f"node {cluster.node} cannot reach any other node ({places}) and keeps trying: "
-                "check that they are running and that --cluster-nodes has their peer ports. If "
-                "both are right, look into their logs: they may ignore this node"
+                f"node {cluster.node} cannot reach any other node ({places}); retrying. Check "
+                "that they are running and that --cluster-nodes lists their peer ports. If so, "
+                "check their logs: they may be rejecting this node"
             )
 
     def _tell_unknown(self) -> None:
@@ -52,8 +52,8 @@ class PeerLog:
         self._unknown = []
         if unknown:
             cluster.log(
-                f"--cluster-nodes names {' and '.join(unknown)}, but the cluster has no such node: "
-                f"to add it, run `raftmq cluster add {unknown[0]} HOST:PEERPORT`"
+                f"--cluster-nodes lists {' and '.join(unknown)}, but the cluster has no such "
+                f"node: to add it, run `raftmq cluster add {unknown[0]} HOST:PEERPORT`"
             )
 
     def _tell_detours(self) -> None:
@@ -69,7 +69,7 @@ class PeerLog:
                 peer = cluster.peers[node]
                 cluster.log(
                     f"nodes {cluster.node} and {node} at {join_address(peer.host, peer.port)} "
-                    f"cannot reach each other, at least in one direction, so node {by} forwards "
+                    f"cannot reach each other in at least one direction, so node {by} is relaying "
                     "their messages. Check the network between them"
                 )
         for node in before:

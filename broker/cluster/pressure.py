@@ -85,19 +85,19 @@ def shortage_text(
 
     `vhost` is the recipient's virtual host. Queues in other virtual hosts are not named.
     """
-    cause, remedy = _CAUSES.get(gauge.resource, (f"it is short of {gauge.resource}", "add some"))
+    cause, remedy = _CAUSES.get(gauge.resource, (f"it is low on {gauge.resource}", "add capacity"))
     cause = cause.format(capacity=bytes_text(gauge.capacity))
-    text = f"node {node} {NO_SPACE_FOR} {what}, because {cause}"
+    text = f"node {node} {NO_SPACE_FOR} {what} because {cause}"
     if largest is None:
         return f"{text}: {_REMEDIES[QUEUE]}, or {remedy}"
     if largest.name and vhost not in (None, largest.vhost):
-        owner = "a queue of another virtual host"
+        owner = "a queue in another virtual host"
     else:
         size = bytes_text(size_in(gauge.resource, largest))
         count = f"{largest.count:,} messages, " if largest.kind == QUEUE else ""
         owner = f"{owner_text(largest)} ({count}about {size})"
     first = f"{_REMEDIES[largest.kind]}, or " if largest.kind in _REMEDIES else ""
-    return f"{text}. Its largest user is {owner}: {first}{remedy}"
+    return f"{text}. The largest share is used by {owner}: {first}{remedy}"
 
 
 class Known(NamedTuple):

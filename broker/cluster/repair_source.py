@@ -58,7 +58,7 @@ class RepairSource:
                 part.bodies.append((id, body))
                 size += len(body)
         self._cluster.log(
-            f"sends {len(part.entries)} entries and {len(part.bodies)} bodies of shard "
+            f"sending {len(part.entries)} entries and {len(part.bodies)} bodies of shard "
             f"{pull.group} to node {peer.node}, which is repairing its data directory"
         )
         peer.records.append(part)

@@ -158,7 +158,7 @@ class Auditor:
             cluster.counters.audits_different += 1
             cluster.log(
                 f"the replicas of shard {shard.number} differ after entry {index} ({seen}). If a "
-                "majority agrees, the node that differs stops by itself. If not, all nodes "
+                "majority agrees, the diverged node stops automatically. Otherwise all nodes "
                 "continue, and an operator must compare them"
             )
 

@@ -52,7 +52,7 @@ def next_move(
     reachable members, including the leader.
     """
     if is_joint(membership):
-        return NothingToDo("a membership change is ending")
+        return NothingToDo("waiting for a membership change to complete")
     wanted = {*target.voters, *target.learners}
     there = members(membership)
     for node in membership.learners:
@@ -73,7 +73,7 @@ def next_move(
         if heir is not None:
             return HandOver(heir)
         if not coming:
-            return NothingToDo("no other voter has all of the log")
+            return NothingToDo("no other voter has caught up with the log")
         going = []  # add the new voters first, so that one of them can take over
     after = (voters - set(going)) | set(coming)
     if len(after.intersection(live)) < majority(len(after)):

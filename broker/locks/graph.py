@@ -35,17 +35,17 @@ def lock_text(domain: str, name: str) -> str:
 def graph_text(waits: Waits) -> str:
     """Format each wait with the owners that block it, followed by any cycles."""
     if not waits.edges:
-        return "there are no clients that wait for a lock"
+        return "no clients are waiting for a lock"
     lines: list[str] = []
     for (_, _, request), edges in sorted(_by_wait(waits.edges).items()):
         first = edges[0]
         lines.append(
-            f"{party_text(first.waiter)} waits {age_text(first.waited_ms / 1000)} for "
+            f"{party_text(first.waiter)} has waited {age_text(first.waited_ms / 1000)} for "
             f"{lock_text(first.domain, first.name)} ({first.mode}, request {request})"
         )
         lines += [f"  {_blocker_text(edge)}" for edge in edges]
     if waits.cut:
-        lines.append("... and more; `raftmq lock list --waiting` lists all of them")
+        lines.append("... and more; run `raftmq lock list --waiting` to see all of them")
     for circle in circles(waits.edges):
         lines += ["", _circle_text(circle)]
         lines += [
@@ -57,13 +57,11 @@ def graph_text(waits: Waits) -> str:
 
 def deadlock_text(deadlock: DeadlockView) -> str:
     """Format a deadlock: when it was detected, its victim and the steps of its cycle."""
-    lines = [
-        f"{moment_text(deadlock.at_ms)}  the wait of {party_text(deadlock.victim)} was refused"
-    ]
+    lines = [f"{moment_text(deadlock.at_ms)}  aborted the request of {party_text(deadlock.victim)}"]
     steps = deadlock.cycle
     for at, step in enumerate(steps):
         blocker = steps[(at + 1) % len(steps)]
-        how = f"held with token {blocker.token}" if blocker.token else "behind the wait"
+        how = f"held with token {blocker.token}" if blocker.token else "requested earlier"
         lines.append(
             f"  {party_text(step.by)} waits for {lock_text(step.domain, step.name)} "
             f"({step.mode}), {how} by session {blocker.by.session}, agent {blocker.by.agent}"
@@ -155,7 +153,7 @@ def _place(party: Party) -> Place:
 
 def _blocker_text(edge: WaitEdge) -> str:
     if not edge.token:
-        return f"behind {party_text(edge.blocker)}"
+        return f"queued behind {party_text(edge.blocker)}"
     return f"held by {party_text(edge.blocker)}, token {edge.token}"
 
 
@@ -164,10 +162,11 @@ def _circle_text(circle: list[WaitEdge]) -> str:
     if len(domains) > 1:
         named = ", ".join(f"'{printable(domain)}'" for domain in domains)
         return (
-            f"a circle through the domains {named}, which are on several shards, so that none can "
-            "see it: no one in it gets on. If it stays, `raftmq lock break` one of these:"
+            f"Deadlock across the domains {named}. They are on different shards, so it cannot be "
+            "resolved automatically. If it persists, run `raftmq lock break` on one of these "
+            "locks:"
         )
-    return "a circle; it opens by itself when any other holder releases a permit:"
+    return "Wait cycle, which resolves itself when any other holder releases a permit:"
 
 
 def _label(words: Iterable[str]) -> str:

@@ -25,15 +25,15 @@ WAIT_BOUNDS_MS: Final = (10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000
 
 _TEXTS: Final = {
     "grants": "Locks granted by this node as leader, including upgrades.",
-    "deadlocks": "Waits refused because of a deadlock.",
-    "expirations": "Leases of locks that expired.",
-    "lost": "Holds and waits that ended with an expired lease.",
-    "broken": "Locks that an operator released.",
+    "deadlocks": "Lock requests aborted because of a deadlock.",
+    "expirations": "Lock leases that expired.",
+    "lost": "Held locks and waiting requests that were lost when their lease expired.",
+    "broken": "Locks that an operator force-released.",
 }
 _SIZES: Final = {
     "locks": "Locks that are held, waited for or delayed, in shards that this node leads.",
-    "lock_waiters": "Waits for locks, in shards that this node leads.",
-    "lock_leases": "Open leases of locks, in shards that this node leads.",
+    "lock_waiters": "Waiting lock requests in shards that this node leads.",
+    "lock_leases": "Open lock leases in shards that this node leads.",
 }
 
 
@@ -62,7 +62,7 @@ def lock_families(counts: LockCounts, shards: list[ShardStatus]) -> Iterator[Met
         yield CounterMetricFamily(f"raftmq_lock_{name}", text, value=value)
     yield HistogramMetricFamily(
         "raftmq_lock_wait_seconds",
-        "Duration of waits for locks, whatever their outcome.",
+        "Time that lock requests spent waiting, regardless of their outcome.",
         buckets=counts.waits.buckets(),
         sum_value=counts.waits.sum_ms / 1000,
     )

@@ -38,7 +38,7 @@ def _list_plan(caller: plans.Caller, operation: p.ListLocks, config: Config) -> 
     domain, after, limit = operation.domain, operation.after, operation.limit
     plans.refuse_if(plans.number_fault(operation, (("limit", 1, wire.LOCKS_MAX),)))
     if any(len(text.encode()) > config.lock_name_bytes_max for text in after or ()):
-        plans.refuse_if("after is not the `next` of a page of locks")
+        plans.refuse_if("`after` must be the `next` value of a previous page of locks")
     shards = _shards(caller, domain, config)
     begins = "" if after is None else after[0]
     first = lock_shard(caller.vhost, begins if domain is None else domain, config)
@@ -180,7 +180,7 @@ def _opened(seq: int, send: plans.Send) -> plans.Saga:
 
 def _texts_fault(operation: wire.LocksOperation, config: Config) -> str:
     if getattr(operation, "name", None) == "":
-        return "the name of the lock is empty"
+        return "the lock name must not be empty"
     for field, limit in (
         ("name", "lock_name_bytes_max"),
         ("domain", "lock_name_bytes_max"),
@@ -210,7 +210,7 @@ def _numbers_fault(operation: wire.LocksOperation, config: Config) -> str:
     wait_ms: int = getattr(operation, "wait_ms", 0)
     if not -1 <= wait_ms <= WAIT_MS_MAX:
         text = f"wait_ms {wait_ms} is not between -1 and {WAIT_MS_MAX}"
-        return f"{text}: -1 waits for ever, 0 not at all"
+        return f"{text}: use -1 to wait indefinitely, or 0 not to wait"
     return ""
 
 
@@ -223,7 +223,7 @@ def _listed_fault(operation: wire.LocksOperation) -> str:
         case _:
             return ""
     if len(numbers) > REQUESTS_MAX:
-        return f"{field} are {len(numbers)}; name {REQUESTS_MAX} at a time"
+        return f"too many {field}: {len(numbers)}; the limit is {REQUESTS_MAX} per request"
     for at, number in enumerate(numbers):
         if not 0 <= number <= NUMBER_MAX:
             return f"{field}[{at}] {number} is not between 0 and {NUMBER_MAX}"
@@ -234,17 +234,17 @@ def _mode_fault(operation: wire.LocksOperation) -> str:
     if isinstance(operation, p.ConvertLock):
         if operation.mode not in (wire.Mode.SHARED, wire.Mode.EXCLUSIVE):
             modes = _listed(wire.Mode.SHARED, wire.Mode.EXCLUSIVE)
-            return f"mode {operation.mode} is none to convert to: {modes}"
+            return f"cannot convert a lock to mode {operation.mode}; valid modes are {modes}"
         return ""
     if not isinstance(operation, p.AcquireLock):
         return ""
     mode, limit = operation.mode, operation.limit
     if mode not in wire.Mode.__members__.values():
-        return f"mode {mode} is none of {_listed(*wire.Mode)}"
+        return f"mode {mode} is invalid; valid modes are {_listed(*wire.Mode)}"
     if mode == wire.Mode.PERMIT and not 1 <= limit <= PERMITS_MAX:
-        return f"limit {limit} is not between 1 and {PERMITS_MAX}: so many permits there are"
+        return f"limit {limit} (the number of permits) is not between 1 and {PERMITS_MAX}"
     if mode != wire.Mode.PERMIT and limit:
-        return f"limit {limit} is for mode PERMIT ({wire.Mode.PERMIT}) only: leave it 0"
+        return f"limit {limit} is only valid for mode PERMIT ({wire.Mode.PERMIT}): set it to 0"
     return ""
 
 

@@ -118,12 +118,12 @@ def check_file(path: str, data: bytes, wanted: str) -> None:
     text, found = _text(data), blocks_in(data)
     begun = _BEGIN.findall(text)
     if len(begun) > len(_BLOCK.findall(text)):
-        raise PemFault(f"is cut off: a line -----END {begun[-1]}----- is missing")
+        raise PemFault(f"is truncated: the line -----END {begun[-1]}----- is missing")
     has = found.certificates if wanted == CERTIFICATE else found.keys
     if wanted == KEY and has and "ENCRYPTED" in has[0]:
         raise PemFault(
-            "has a password, which it must not have: write it without with "
-            f"`openssl pkey -in {quote(path)} -out NEW-FILE`"
+            "is password-protected, which is not supported: decrypt it with `openssl pkey -in "
+            f"{quote(path)} -out NEW-FILE`"
         )
     if has:
         return
@@ -132,11 +132,13 @@ def check_file(path: str, data: bytes, wanted: str) -> None:
             command = command.format(path=quote(path))
             raise PemFault(f"is not in PEM format: convert it with `{command}`")
         if kind.endswith("CERTIFICATE REQUEST"):
-            raise PemFault("has the request for a certificate: use what the CA has answered")
+            raise PemFault(
+                "contains a certificate signing request: use the certificate that the CA issued"
+            )
     if found.certificates or found.keys:
         other = CERTIFICATE if found.certificates else KEY
-        raise PemFault(f"has a {other} and no {wanted}: is it the right file?")
-    raise PemFault(f"has no {wanted} in PEM format")
+        raise PemFault(f"contains a {other} but no {wanted}: check that it is the right file")
+    raise PemFault(f"contains no {wanted} in PEM format")
 
 
 _PKCS_12: Final = "PKCS 12"

@@ -128,7 +128,7 @@ def _read(path: str, place: str) -> str:
         with open(expanded(path), "rb") as file:
             data = file.read((BYTES_MAX + 2) * LINES_MAX * 4)
     except OSError as error:
-        raise ConfigError(f"{place}: it cannot be read ({error.strerror})") from error
+        raise ConfigError(f"{place} cannot be read ({error.strerror})") from error
     return decoded(Path(path), data)
 
 
@@ -136,22 +136,24 @@ def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[b
     """Return the nonblank lines, requiring at most `most` lines of at least `least` characters."""
     wanted, one, size = "the password", "the password", ""
     if least > 1:
-        wanted = f"a secret of {least} characters or more"
-        one, size = "the one that counts", "a secret of "
+        wanted = f"a secret of at least {least} characters"
+        one, size = "the current secret", "a secret of "
     lines = [line for line in text.splitlines() if line.strip()]
     if not lines:
-        raise ConfigError(f"{place} is empty: put {wanted} there")
+        raise ConfigError(f"{place} is empty: it must contain {wanted}")
     if len(lines) > most:
-        advice = f": leave only {one}" if most == 1 else f"; the limit is {most}"
+        advice = f": keep only {one}" if most == 1 else f"; the limit is {most}"
         raise ConfigError(f"{place} has {len(lines)} lines{advice}")
     if min(map(len, lines)) < least:
         raise ConfigError(
-            f"{place} has a secret that is too short: use {least} characters or more, for "
-            "example what `openssl rand -base64 24` prints"
+            f"{place} contains a secret that is too short: use at least {least} characters, for "
+            "example the output of `openssl rand -base64 24`"
         )
     found = tuple(line.encode("utf-8", "surrogateescape") for line in lines)
     if max(map(len, found)) > BYTES_MAX:
-        raise ConfigError(f"{place} has {size}more than {BYTES_MAX} bytes: is it the right file?")
+        raise ConfigError(
+            f"{place} contains {size}more than {BYTES_MAX} bytes: check that it is the right file"
+        )
     return found
 
 
@@ -175,7 +177,7 @@ class Secret:
     def look(self) -> bool:
         """Reload the file if it has been replaced. Return whether the secrets changed."""
         before = self.lines
-        kept = "the secrets that were used until now stay in use: %s"
+        kept = "cannot reload the secrets; keeping the previous ones: %s"
         self._files.look(self._load, lambda error: log.error(kept, error))
         return self.lines != before
 

@@ -95,7 +95,7 @@ def fault_of(error: ssl.SSLError) -> TlsFault:
         return TlsFault(_FOUND.get(error.verify_code, Fault.OTHER), error.verify_message)
     reason = error.reason or str(error)
     if reason in _NO_TLS:
-        return TlsFault(Fault.CLEAR_TEXT, "no TLS is spoken there")
+        return TlsFault(Fault.CLEAR_TEXT, "the other side does not use TLS")
     if "_ALERT_" in reason:
         alert = reason.partition("_ALERT_")[2]
         return TlsFault(_TOLD.get(alert, Fault.OTHER), _words(alert), told=True)
@@ -133,7 +133,7 @@ class Tls:
         """
         if not self._begun:
             if data[0] not in (HANDSHAKE, ALERT):
-                raise TlsFault(Fault.CLEAR_TEXT, "no TLS is spoken there")
+                raise TlsFault(Fault.CLEAR_TEXT, "the other side does not use TLS")
             self._begun = True
         if len(data) > PIECE_BYTES:
             pieces = range(0, len(data), PIECE_BYTES)
@@ -245,7 +245,9 @@ def _believe(context: ssl.SSLContext, path: str, name: str) -> None:
             context.load_verify_locations(path)
     except (OSError, ValueError) as error:
         _check(path, name, data, CERTIFICATE)
-        raise ConfigError(f"{name} {path} has a damaged certificate: copy it again") from error
+        raise ConfigError(
+            f"{name} {path} contains a corrupt certificate: copy the file again"
+        ) from error
 
 
 def server_context(trust: Trust, names: Trust) -> ssl.SSLContext:
@@ -274,22 +276,26 @@ def show(context: ssl.SSLContext, trust: Trust, names: Trust) -> None:
             return
     _check(trust.cert, names.cert, cert, CERTIFICATE)
     if not trust.key and not blocks_in(key).keys:
-        raise ConfigError(f"{names.cert} {trust.cert} has no key beside it: set {names.key}")
+        raise ConfigError(f"{names.cert} {trust.cert} contains no private key: set {names.key}")
     _check(trust.key or trust.cert, names.key, key, KEY)
     try:
         is_shown = load_chain(context, blocks_in(cert).certificates, blocks_in(key).keys[0])
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", None) or ""
-        why = _WEAK.get(reason, f"it or its key is damaged: copy both again ({_words(reason)})")
+        why = _WEAK.get(
+            reason, f"the certificate or its key is corrupt: copy both again ({_words(reason)})"
+        )
         raise ConfigError(f"{names.cert} {trust.cert}: {why}") from error
     if not is_shown:
-        raise ConfigError(f"{names.key} {trust.key or trust.cert} is not the key of {trust.cert}")
+        raise ConfigError(
+            f"{names.key} {trust.key or trust.cert} does not match the certificate {trust.cert}"
+        )
 
 
 _WEAK: Final = {
-    "EE_KEY_TOO_SMALL": "its key is too short to be safe: RSA needs 2048 bits or more",
-    "CA_KEY_TOO_SMALL": "the key of its CA is too short to be safe: RSA needs 2048 bits or more",
-    "CA_MD_TOO_WEAK": "it is signed with SHA-1 or MD5, which is not safe: have it issued again",
+    "EE_KEY_TOO_SMALL": "its key is too short to be secure: RSA keys need at least 2048 bits",
+    "CA_KEY_TOO_SMALL": "its CA's key is too short to be secure: RSA keys need at least 2048 bits",
+    "CA_MD_TOO_WEAK": "it is signed with SHA-1 or MD5, which is insecure: have it reissued",
 }
 """Messages for certificates that OpenSSL rejects as too weak."""
 
@@ -300,7 +306,7 @@ def _read(path: str, name: str) -> bytes:
             return file.read(FILE_BYTES_MAX)
     except OSError as error:
         why = error.strerror or error
-        raise ConfigError(f"{name} {path}: it cannot be read ({why})") from error
+        raise ConfigError(f"{name} {path} cannot be read ({why})") from error
 
 
 def _check(path: str, name: str, data: bytes, wanted: str) -> None:
@@ -403,25 +409,33 @@ def sentence(texts: Mapping[Fault, str], fault: TlsFault, *, told: bool, **names
 
 
 _FOR_CLIENTS: Final = {
-    Fault.CLEAR_TEXT: "speaks no TLS: give that node a certificate (--tls-cert, --tls-key), or "
-    "write raftmq:// to go on without encryption",
-    Fault.UNKNOWN_CA: "{unknown} that signed its certificate: name the CA's file with ?ca=FILE in "
-    "the URL, or in {variable}",
-    Fault.WRONG_NAME: "its certificate is not valid for {host}: use a name that it is valid for, "
-    "or have {host} added to it",
-    Fault.EXPIRED: "its certificate has expired: replace the files of --tls-cert and --tls-key "
-    "there",
-    Fault.NOT_YET_VALID: "its certificate is not valid yet: compare the clocks of both machines",
-    Fault.WANTS_CERTIFICATE: "wants a certificate of this program: name its files with "
-    "?cert=FILE&key=FILE in the URL",
-    Fault.OTHER: "TLS fails: {fault}",
+    Fault.CLEAR_TEXT: (
+        "the node does not use TLS: give it a certificate (--tls-cert, --tls-key), or use "
+        "raftmq:// to connect without encryption"
+    ),
+    Fault.UNKNOWN_CA: (
+        "{unknown} that signed its certificate: specify the CA file with ?ca=FILE in the URL or "
+        "in {variable}"
+    ),
+    Fault.WRONG_NAME: (
+        "its certificate is not valid for {host}: connect with a name that it covers, or have "
+        "{host} added to it"
+    ),
+    Fault.EXPIRED: (
+        "its certificate has expired: replace the --tls-cert and --tls-key files on that node"
+    ),
+    Fault.NOT_YET_VALID: "its certificate is not valid yet: check the clocks of both machines",
+    Fault.WANTS_CERTIFICATE: (
+        "it requires a client certificate: specify one with ?cert=FILE&key=FILE in the URL"
+    ),
+    Fault.OTHER: "the TLS handshake failed: {fault}",
 }
 
 
 def client_fault(fault: TlsFault, host: str, *, ca: str = "") -> str:
     """Return a client's error message for a TLS failure. `ca` is the CA file that it trusts."""
     ca = ca or os.environ.get(CA_VARIABLE, "")
-    unknown = f"{ca} has not the CA" if ca else "this system does not know the CA"
+    unknown = f"{ca} does not contain the CA" if ca else "this system does not trust the CA"
     text = sentence(
         _FOR_CLIENTS, fault, told=False, host=host, unknown=unknown, variable=CA_VARIABLE
     )

@@ -231,7 +231,9 @@ class AuditLines:
 
     def _give_up(self, error: OSError) -> None:
         """Stop using the file. The node can continue because its main log has the same lines."""
-        faults.warning("the audit log is not kept for the next start: %s", error)
+        faults.warning(
+            "cannot use the audit log file, so audit records will not survive a restart: %s", error
+        )
         self._path = None
 
 

@@ -355,7 +355,7 @@ class Engine:
 
     def _open_group(self, number: int) -> Shard:
         """Create an empty replica of a shard. The shard's leader will send the data."""
-        self._cluster.log(f"node {self._cluster.node} starts a replica of shard {number}")
+        self._cluster.log(f"node {self._cluster.node} is creating a replica of shard {number}")
         storage = self._store.add_group(number, Membership())
         shard = open_shard(self._config, MACHINES, number, storage, self._random, "")
         self.shards[number] = shard
@@ -428,7 +428,7 @@ class Engine:
             ask = decode_ask(frame)
         except msgspec.DecodeError as error:
             self.counters.malformed_frames += 1
-            return encode_join(JoinAnswer(f"not a question: {error}"))
+            return encode_join(JoinAnswer(f"malformed join request: {error}"))
         return encode_join(self._peers.roster.answer(ask, charter))
 
     def cluster_exists(self) -> bool:

@@ -26,7 +26,7 @@ ON, OFF = b"1", b"0"
 SURE_S: Final = 10.0
 """How long an up-to-date node must see security turned off before it stores that state."""
 
-OPEN: Final = "everybody who reaches this node can read, change and stop everything"
+OPEN: Final = "anyone who can reach this node has full access without logging in"
 
 
 OF_FOUNDERS: Final = "--admin-password-file"
@@ -83,10 +83,10 @@ def refuse_open(config: Config) -> str:
         lacks = [name for name in missing if not (needs_none and name == OF_FOUNDERS)]
         if lacks:
             raise ConfigError(
-                f"--require-security: {OPEN}: set {', '.join(lacks)}, or listen on 127.0.0.1 alone"
+                f"--require-security: {OPEN}: set {', '.join(lacks)}, or listen only on 127.0.0.1"
             )
     if is_on or (is_new and not missing):
-        return "clients of the node must log in"
+        return "clients must log in"
     return f"warning: {open_text(config)}"
 
 

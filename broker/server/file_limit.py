@@ -30,8 +30,8 @@ def shortage(limit: int, sessions_max: int) -> str:
     if limit == resource.RLIM_INFINITY or limit >= sessions_max + SPARE:
         return ""
     return (
-        f"this process can open {limit} files and connections, but sessions_max is "
-        f"{sessions_max}: the node will refuse clients after about {max(limit - SPARE, 0)}. Raise "
-        f"the hard limit to {sessions_max + SPARE} (LimitNOFILE= in a systemd unit, --ulimit "
-        "nofile= of a container)"
+        f"the open file limit is {limit}, but sessions_max is {sessions_max}: the node will "
+        f"reject clients beyond about {max(limit - SPARE, 0)}. Raise the hard limit to "
+        f"{sessions_max + SPARE} (LimitNOFILE= in a systemd unit, --ulimit nofile= for a "
+        "container)"
     )

@@ -67,7 +67,9 @@ async def found(
             await asyncio.sleep(0)  # let the canceled tasks finish
     if step is NextStep.JOIN:
         places = ",".join(join_address(peer.host, peer.peer_port) for peer in others)
-        log.info("other nodes of --cluster-nodes have a cluster already, without this node")
+        log.info(
+            "the other nodes in --cluster-nodes have already created a cluster without this node"
+        )
         return await join(replace(config, join=places), given)
     return None if step is NextStep.WAIT else (config, charter)
 

@@ -105,7 +105,9 @@ def joined(config: Config, charter: ClusterIdentity, given: Collection[str] = ()
     charter.check_given({name: getattr(config, name) for name in given})
     own = next((peer for peer in charter.peers() if peer.id == config.node_id), None)
     if own is None:
-        raise ConfigError(f"the cluster does not list node {config.node_id}: start this node again")
+        raise ConfigError(
+            f"node {config.node_id} is not in the cluster's node list: restart this node"
+        )
     if own.peer_port != config.peer_port:
         raise ConfigError(
             f"{own.id} was added with peer port {own.peer_port}, but --peer-port is "
@@ -149,7 +151,7 @@ async def _ask_all(watch: Watch, config: Config, stopped: asyncio.Event) -> Clus
     peers = parse_addresses(config.join)
     links = [link_to(peer, watch, config, proofs, answers.append) for peer in peers]
     ask, said, count = encode_join(JoinAsk(config.node_id)), "", 0
-    log.info("node %s asks %s to join the cluster", config.node_id, config.join)
+    log.info("node %s is joining the cluster through %s", config.node_id, config.join)
     try:
         while not stopped.is_set():
             text = ""
@@ -165,7 +167,7 @@ async def _ask_all(watch: Watch, config: Config, stopped: asyncio.Event) -> Clus
                         return answer
                     text = answer or text
             faults = dict.fromkeys(link.fault for link in links if link.fault)
-            text = text or "; ".join(["no node answers", *faults])
+            text = text or "; ".join(["no node is responding", *faults])
             if text != said or count % SAY_EVERY == 0:
                 log.info("node %s cannot join yet: %s", config.node_id, text)
             said, count = text, count + 1 if text == said else 1

@@ -95,7 +95,7 @@ class LimitedLog:
         if second != self._second:
             if self._count > LINES_PER_SECOND:
                 missing = self._count - LINES_PER_SECOND
-                self._log.warning("%d similar lines were not logged", missing)
+                self._log.warning("%d similar log messages were suppressed", missing)
             self._second, self._count = second, 0
         self._count += 1
         if self._count <= LINES_PER_SECOND:

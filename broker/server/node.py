@@ -224,8 +224,8 @@ class Node:
     def _end_without_disk(self) -> NoReturn:
         """Exit without closing the store, which an unfinished write is still using."""
         log.error(
-            "node %s ends although its disk has not finished a write; nothing in that write was "
-            "confirmed by this node. Repair the disk, and start the node on the same directory",
+            "node %s is exiting with a disk write still in progress; it has confirmed nothing "
+            "from that write. Repair the disk and restart the node with the same data directory",
             self.config.node_id,
         )
         os._exit(1)
@@ -284,20 +284,20 @@ class Node:
             if self._leave_by is None:  # the shell may send a second SIGHUP
                 self._leave()
         elif self._certificates is None:
-            log.info("SIGHUP has no effect: this node has no certificate to read again")
+            log.info("ignoring SIGHUP: this node has no certificate to reload")
         else:
             self._certificates.look(at_once=True)
             self.engine.counters.certificate_left_s = self._certificates.left_s
 
     def _say_that_it_serves(self) -> None:
         log.info(
-            "node %s serves clients on %s, peers on port %d, HTTP on port %d, data in %s%s",
+            "node %s is serving clients on %s, peers on port %d, HTTP on port %d, data in %s%s",
             self.config.node_id,
             self.config.client_address,
             self.config.peer_port,
             self.config.http_port,
             Path(self.config.data_dir).absolute(),
-            ", which is a new directory" if self._is_new else "",
+            " (new directory)" if self._is_new else "",
         )
         if text := self._exposure.text():
             log.warning("%s", text)
@@ -311,7 +311,9 @@ class Node:
             log.info("node %s is stopping", self.config.node_id)
             self._stop(0)
             return
-        log.info("node %s is stopping; it hands over the shards that it leads", self.config.node_id)
+        log.info(
+            "node %s is stopping after it transfers leadership of its shards", self.config.node_id
+        )
         self._leave_by = self._loop.time() + self.config.leave_ms / 1000
         self.engine.leave()
         self._wake()
@@ -388,8 +390,9 @@ class Node:
         for damage in self._scrubber.run(_boot_ms()):
             counters.damaged_records += 1
             log.error(
-                "%s in %s. This node continues, because it does not need this record now. Stop "
-                "it when you can, and run `raftmq node verify` and `raftmq node repair`",
+                "%s in %s. The node continues to run because it does not currently need this "
+                "record. Stop it when convenient, and run `raftmq node verify` and `raftmq node "
+                "repair`",
                 damage,
                 self.config.data_dir,
             )
@@ -462,7 +465,7 @@ class Node:
         else:
             # This is a bug in the broker. Stopping is safer than continuing with incorrect state.
             log.error(
-                "node %s stops because of an internal error; the other nodes continue",
+                "node %s is stopping because of an internal error; the other nodes continue",
                 self.config.node_id,
                 exc_info=error,
             )
@@ -470,8 +473,8 @@ class Node:
 
     def _say_last(self, error: Exception) -> None:
         frames = self.engine.last_frames(str(error))
-        others = ", the other nodes continue" if frames else ""
-        log.error("node %s stops%s: %s", self.config.node_id, others, error)
+        others = " (the other nodes continue)" if frames else ""
+        log.error("node %s is stopping%s: %s", self.config.node_id, others, error)
         for node, frame in frames:
             self._transport.send_peer(node, frame)
         self._stop(1)
@@ -480,7 +483,7 @@ class Node:
         """Stop this node because it is not, or is no longer, a member of the cluster."""
         log.log(
             logging.ERROR if code else logging.WARNING,
-            "node %s stops: %s",
+            "node %s is stopping: %s",
             self.config.node_id,
             why,
         )
@@ -531,8 +534,8 @@ class Node:
             self._count_write(taken_s)
             if 1000 * taken_s >= STALLED_MS_MIN:
                 log.warning(
-                    "node %s stood still for %.0f s in a write to its disk: the disk hung, or the "
-                    "process or its machine was paused",
+                    "node %s stalled for %.0f s during a disk write: the disk hung, or the "
+                    "process or its machine was suspended",
                     self.config.node_id,
                     taken_s,
                 )
@@ -625,7 +628,7 @@ def _refuse_what_differed(store: LmdbStore) -> None:
     differed = store.read_meta(DIFFERED)
     if differed is not None:
         store.close()
-        raise StateDiffered(f"this node must not be started again: {differed.decode()}")
+        raise StateDiffered(f"this node must not be restarted: {differed.decode()}")
 
 
 def _import_http() -> ModuleType:
@@ -703,9 +706,9 @@ def _faults_of_system(config: Config) -> Iterator[str]:
     kind = remote_file_system(Path(config.data_dir))
     if kind:
         yield (
-            f"--data-dir {config.data_dir} is on a network file system ({kind}), which can damage "
-            "the files of LMDB: use a local disk. The other nodes of the cluster have copies of "
-            "the data"
+            f"--data-dir {config.data_dir} is on a network file system ({kind}), which can "
+            "corrupt LMDB files: use a local disk. In a cluster, the other nodes hold replicas "
+            "of the data"
         )
 
 

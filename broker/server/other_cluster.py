@@ -110,16 +110,16 @@ def _found(
 def _advice(node: str, others: list[str], own: ClusterIdentity) -> str:
     members = " and ".join(name for name, _, _ in own.nodes)
     return (
-        f"{' and '.join(others)} have created another cluster with {node} in its list, and this "
-        f"data directory has the one that {members} began. If the other one is empty, stop its "
-        f"nodes, delete their data directories, and start {node} first: then they can join. "
-        f"Otherwise start {node} with a --cluster-nodes that does not name them"
+        f"{' and '.join(others)} created a second cluster that lists {node}, but this data "
+        f"directory belongs to the cluster created by {members}. If the second cluster is empty, "
+        f"stop its nodes, delete their data directories, and start {node} first so that they can "
+        f"join. Otherwise, remove them from --cluster-nodes on {node}"
     )
 
 
 def _advice_on_address(other: Peer, nodes: list[str]) -> str:
     place = join_address(other.host, other.peer_port)
     return (
-        f"at the address of {' and '.join(nodes)} in --cluster-nodes is a node of another cluster, "
-        f"which has its own {other.id} at {place}: correct the address, or take it out of the list"
+        f"the address of {' and '.join(nodes)} in --cluster-nodes belongs to another cluster, "
+        f"which has its own {other.id} at {place}: correct the address or remove it from the list"
     )

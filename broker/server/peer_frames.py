@@ -222,7 +222,7 @@ class PeerRecords:
         try:
             opened = decode_message(message)
         except MessageInvalid as error:
-            cluster.dropped(f"dropped a malformed Raft message of node {peer.node}: {error}")
+            cluster.dropped(f"dropped a malformed Raft message from node {peer.node}: {error}")
             return
         if opened.sender != peer.raft_id or opened.target != cluster.shard_zero.raft.id:
             return
@@ -288,6 +288,6 @@ class PeerRecords:
         else:
             if number == TOPOLOGY or type(command) not in TOPOLOGY_ONLY:
                 return command
-            text = f"{type(command).__name__} is not for shard {number}"
+            text = f"{type(command).__name__} is not valid for shard {number}"
         self._cluster.dropped(f"dropped a forwarded command: {text}")
         return None

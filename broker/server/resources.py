@@ -181,7 +181,7 @@ class ResourceMonitor:
         if level >= Level.FULL:
             log.warning("%s (pressure level: %s)", pressure.rejection, level.name.lower())
         elif before >= Level.FULL:
-            log.info("node %s accepts new messages again", node)
+            log.info("node %s is accepting new messages again", node)
         elif level > before:
             free = f"{bytes_text(gauge.free)} of {bytes_text(gauge.capacity)}"
             log.warning("node %s is low on %s space: %s free", node, gauge.resource, free)

@@ -181,7 +181,7 @@ class SpaceService(Service):
             f"all {kind}" if kind == REMOVED else f"the oldest {share:.0%} of the {kind}"
             for kind, share in shares.items()
         )
-        cluster.log(f"node {node} is short of {gauge.resource} space: deleting {what}")
+        cluster.log(f"node {node} is low on {gauge.resource} space: deleting {what}")
 
     def _evict_results(self) -> None:
         number, left = self._evictions.popitem()

@@ -173,7 +173,7 @@ class Turns:
 
         The write may also be one that the store started itself, without `begin`.
         """
-        assert not self._disk.is_writing, "two writes at once"
+        assert not self._disk.is_writing, "a write is already in progress"
         self._disk.is_writing = True
         for _, ready in self._readies:
             self._grant(ready)
@@ -230,7 +230,9 @@ class Turns:
         self._promised, promised = True, False
         if self._disk.is_writing:
             if self._disk.is_stalled:
-                self._cluster.log(f"the disk of node {self._cluster.node} has finished its write")
+                self._cluster.log(
+                    f"the stalled disk write on node {self._cluster.node} has completed"
+                )
             self._disk.end_wait()
         for shard, ready in self._readies:
             for message in ready.messages_after:
@@ -305,7 +307,9 @@ class Turns:
         """
         assert not self._readies
         for number in sorted(self._peers.mover.given_up):
-            self._cluster.log(f"node {self._cluster.node} removes its replica of shard {number}")
+            self._cluster.log(
+                f"node {self._cluster.node} is removing its replica of shard {number}"
+            )
             del self._shards[number]
             for follow in self._services.follow:
                 follow(number)
@@ -322,7 +326,7 @@ class Turns:
             shard.retire()
             for follow in self._services.follow:
                 follow(shard.number)
-            cluster.log(f"node {cluster.node} no longer leads shard {shard.number}")
+            cluster.log(f"node {cluster.node} is no longer the leader of shard {shard.number}")
         elif shard.inbox and shard.raft.role is not Role.LEADER:
             shard.inbox.clear()
 
@@ -351,7 +355,7 @@ class Turns:
         initial membership and has no state to restore.
         """
         index, chunks = snapshot.index, shard.storage.chunks_of(snapshot.index)
-        assert chunks or not index, f"a snapshot of shard {shard.number} without its chunks"
+        assert chunks or not index, f"the snapshot of shard {shard.number} has no chunks"
         self._housekeeping.installed(shard)
         mark = Mark(index, snapshot.term, snapshot.membership, chunks if index else 0)
         return write._replace(install=mark)
@@ -362,8 +366,8 @@ class Turns:
             return
         shard.restore(snapshot.index)
         self._cluster.log(
-            f"node {self._cluster.node} has shard {shard.number} up to entry {snapshot.index} "
-            f"from a snapshot"
+            f"node {self._cluster.node} restored shard {shard.number} from a snapshot at index "
+            f"{snapshot.index}"
         )
         if shard is self._cluster.shard_zero:
             self._metadata.restored()

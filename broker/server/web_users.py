@@ -95,7 +95,7 @@ class WebUsers:
         try:
             refusal = await asyncio.wait_for(told, ANSWER_S)
         except asyncio.TimeoutError:
-            text = f"this node could not ask the cluster for the user within {ANSWER_S:g} s"
+            text = f"authentication timed out: the cluster did not respond within {ANSWER_S:g} s"
             raise Unavailable(text) from None
         if refusal is not None:
             kind, text = refusal

@@ -37,7 +37,7 @@ class WriteThread:
 
     def hand_over(self, write: PendingWrite) -> None:
         """Start a background write. Until `done` is called, the store is read-only."""
-        assert self._pending is None, "two writes at once"
+        assert self._pending is None, "a write is already in progress"
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="raftmq-write", daemon=True)
             self._thread.start()

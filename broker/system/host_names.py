@@ -31,7 +31,7 @@ class Lookup:
 
     def __init__(self, late_at: float) -> None:
         self.done = False
-        self.fault = "no DNS server has answered yet"  #: why there is no result; "" on success
+        self.fault = "no DNS server has responded yet"  #: why there is no result; "" on success
         self._late_at = late_at
         self._on_end: list[Callable[[], None]] = []
 
@@ -106,7 +106,7 @@ class Names:
         if lookup.left_s:
             ended.wait(timeout_s)
         if not (numeric(host) or self._known.get(host)):
-            raise OSError(errno.EHOSTUNREACH, f"cannot find host {host}: {lookup.fault}")
+            raise OSError(errno.EHOSTUNREACH, f"cannot resolve host {host}: {lookup.fault}")
 
     def failed(self, host: str, port: int, address: str) -> None:
         """Record that an address was unreachable, so that the next one is tried first."""

@@ -10,14 +10,17 @@ def json_fault(error: json.JSONDecodeError) -> str:
     before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :].lstrip()
     line = before.count("\n") + 1
     if not rest:
-        return f"line {line}: the file ends too early; is a }} missing?"
+        return f"line {line}: unexpected end of file; is a }} missing?"
     if rest.startswith(("//", "/*", "#")):
         place = len(error.doc) - len(rest)
-        return f"line {error.doc.count(chr(10), 0, place) + 1}: JSON has no comments, remove it"
+        return (
+            f"line {error.doc.count(chr(10), 0, place) + 1}: JSON does not allow comments; remove "
+            "the comment"
+        )
     if rest.startswith(("“", "”", "„", "'")):
-        return f'line {error.lineno}: names and texts need straight double quotes (")'
+        return f'line {error.lineno}: keys and strings must use straight double quotes (")'
     if "',' delimiter" in error.msg:
-        return f"line {line}: a comma is missing at its end"
+        return f"line {line}: missing comma at the end of the line"
     if before.endswith(",") or "trailing comma" in error.msg:
-        return f"line {line}: remove the comma at its end"
-    return f"line {error.lineno}: this is not valid JSON ({error.msg})"
+        return f"line {line}: remove the trailing comma"
+    return f"line {error.lineno}: invalid JSON ({error.msg})"

@@ -39,7 +39,7 @@ def decoded(path: Path, data: bytes) -> str:
     if data[:1] == b"\0":
         return data.decode("utf-16-be", "replace")
     if b"\0" in data:
-        raise ConfigError(f"{path} is not a text file: save it as text, in UTF-8")
+        raise ConfigError(f"{path} is not a text file: save it as UTF-8 text")
     return data.decode("utf-8", "surrogateescape")
 
 

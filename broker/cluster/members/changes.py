@@ -135,12 +135,12 @@ class Changes:
             case kind if kind in LEADER_CHANGES:
                 return self._choose(change)
             case _:
-                return Verdict(Code.INVALID_ARGUMENT, f"there is no change {change.kind!r}")
+                return Verdict(Code.INVALID_ARGUMENT, f"unknown type of change {change.kind!r}")
 
     def _finalize(self) -> Verdict | None:
         cluster = self._cluster
         if cluster.shard_zero.machine.features >= NEWEST:
-            return Verdict(OK, "the upgrade is finalized: the cluster uses all features")
+            return Verdict(OK, "the upgrade is finalized and all features are enabled")
         if why := cluster.outdated_node(NEWEST):
             return _no(why)
         cluster.submit(TOPOLOGY, encode(FeaturesReach(int(NEWEST))))
@@ -151,34 +151,36 @@ class Changes:
         if not NODE_NAME.fullmatch(name):
             text = (
                 f"{name!r} is not a valid node name: use 1 to 64 letters, digits, dots, dashes "
-                "and underscores, a letter or digit first"
+                "and underscores, starting with a letter or digit"
             )
             return Verdict(Code.INVALID_ARGUMENT, text)
         if not change.host or not 0 < change.port <= PORT_MAX:
             given = f"{change.host}:{change.port}"
-            text = f"{given} is not an address: write host and peer port, as in h:7651"
+            text = (
+                f"{given} is not a valid address: specify a host and peer port, such as host:7651"
+            )
             return Verdict(Code.INVALID_ARGUMENT, text)
         if change.host in WILDCARDS:
             text = (
                 f"{change.host} is not an address that other nodes can connect to: use the host "
-                f"of {name} itself"
+                f"name or IP address of {name}"
             )
             return Verdict(Code.INVALID_ARGUMENT, text)
         known = members.get(name)
         if known is not None:
             return self._add_known(known, change)
         if raft_id(name) in map(raft_id, (node.name for node in members)):
-            return _no(f"{name} has the same internal id as another node: choose another name")
+            return _no(f"{name} has the same internal ID as another node: choose a different name")
         for node in members.present:
             if (node.host, node.port) == (change.host, change.port):
                 return _no(
-                    f"{join_address(change.host, change.port)} is {node.name}: use the address of "
-                    "the new node"
+                    f"{join_address(change.host, change.port)} is already used by {node.name}: "
+                    "specify the address of the new node"
                 )
         if not is_loopback(change.host) and all(is_loopback(n.host) for n in members.present):
             return _no(self._why_unreachable(name))
         if len(members.present) >= NODES_MAX:
-            return _no(f"there are {NODES_MAX} nodes, which is the limit: remove one first")
+            return _no(f"the cluster has reached the limit of {NODES_MAX} nodes: remove one first")
         running = self._running()
         if running:
             return _no(running)
@@ -190,27 +192,31 @@ class Changes:
         """Explain that remote nodes cannot join a cluster that listens on loopback addresses."""
         own = self._cluster.members.present[0]
         return (
-            f"other machines cannot reach {own.name}, because the cluster knows it at "
-            f"{join_address(own.host, own.port)}: restart it with --cluster-nodes "
-            f"{own.name}:HOST:{own.port}, where HOST is its address for other machines, and with "
-            f"--peer-host 0.0.0.0. If {name} runs on the same machine, add it at 127.0.0.1"
+            f"other machines cannot reach {own.name} because it is registered at "
+            f"{join_address(own.host, own.port)}: restart it with --peer-host 0.0.0.0 and "
+            f"--cluster-nodes {own.name}:HOST:{own.port}, where HOST is its external address. If "
+            f"{name} runs on the same machine, add it at 127.0.0.1"
         )
 
     def _add_known(self, known: NodeRecord, change: Change) -> Verdict:
         name = known.name
         if known.state is NodeState.REMOVED:
-            return _no(f"{name} was removed, and a name cannot be used again: choose another name")
+            return _no(
+                f"{name} was removed, and node names cannot be reused: choose a different name"
+            )
         if known.state is NodeState.JOINING and (known.host, known.port) == (
             change.host,
             change.port,
         ):
             return Verdict(
                 OK,
-                f"{name} may join: start it with an empty data directory, --node-id {name} and "
-                f"--join with the peer address of a node; then run `raftmq cluster promote {name}`",
+                f"{name} can now join: start it with an empty data directory, --node-id {name} "
+                "and --join set to the peer address of an existing node; then run `raftmq "
+                f"cluster promote {name}`",
             )
         return _no(
-            f"{name} is {known.state.value} at {join_address(known.host, known.port)} already"
+            f"{name} already exists at {join_address(known.host, known.port)} (state: "
+            f"{known.state.value})"
         )
 
     def _promote(self, name: str) -> Verdict | None:
@@ -220,9 +226,9 @@ class Changes:
         if node is None or node.state is NodeState.REMOVED:
             return self._not_listed(name)
         if node.state is NodeState.MEMBER:
-            return Verdict(OK, f"{name} is a member; its share of the shards moves to it")
+            return Verdict(OK, f"{name} is a member and will receive its share of the shards")
         if node.state is NodeState.LEAVING:
-            return _no(f"{name} is leaving: add a new node under another name")
+            return _no(f"{name} is leaving: add a new node with a different name")
         running = self._running()
         if running:
             return _no(running)
@@ -242,7 +248,7 @@ class Changes:
         if peer.features < max(needed, cluster.shard_zero.machine.features):
             return _no(f"node {name} runs an earlier version of RaftMQ: upgrade it first")
         if not cluster.shard_zero.is_level(peer.raft_id):
-            return _no(f"{name} does not have all of shard 0 yet: try again in a moment")
+            return _no(f"{name} is still catching up on shard 0: try again in a moment")
         voters = [*self._voters(), name]
         # Until now every member held every shard. All replicas are being placed for the first time,
         # so they can be placed evenly.
@@ -250,7 +256,7 @@ class Changes:
         is_even = is_first and not cluster.lacks(Feature.EVEN_START)
         fault = self._fault(voters, is_even=is_even)
         if fault:
-            return _no(f"with {name} as a voter {fault}")
+            return _no(f"cannot promote {name}: {fault}")
         cluster.submit(TOPOLOGY, encode(NodePromote(members.version, name, is_even)))
         return None
 
@@ -260,16 +266,16 @@ class Changes:
         if node is None:
             return self._not_listed(name)
         if node.state is NodeState.REMOVED:
-            return Verdict(OK, f"{name} is removed; its data directory may be deleted")
+            return Verdict(OK, f"{name} has been removed; you can delete its data directory")
         if node.state is NodeState.LEAVING:
             return Verdict(
                 OK,
-                f"{name} is leaving: the other nodes copy its data, and if it still runs, it then "
-                "stops by itself; `raftmq cluster members` shows the progress",
+                f"{name} is leaving: its replicas are moving to other nodes, after which it stops "
+                "automatically; run `raftmq cluster members` to see the progress",
             )
         left = [other for other in self._voters() if other != name]
         if not left:
-            return _no(f"cannot remove {name}, because it is the only member")
+            return _no(f"cannot remove {name} because it is the only member")
         running = self._running()
         # Allow removing a failed node during another change, or groups that are moving to it would
         # wait forever.
@@ -277,7 +283,7 @@ class Changes:
             return _no(running)
         fault = self._fault(left)
         if fault:
-            return _no(f"without {name} {fault}")
+            return _no(f"cannot remove {name}: {fault}")
         self._cluster.submit(TOPOLOGY, encode(NodeRemove(members.version, name)))
         return None
 
@@ -319,14 +325,14 @@ class Changes:
         cluster, members = self._cluster, self._cluster.members
         if not cluster.pending_moves():
             if members.is_settled():
-                return Verdict(OK, "each shard goes to the leader that spreads them evenly")
-            text = "copies move until the list is settled; `raftmq cluster members` shows it"
+                return Verdict(OK, "shard leaders will be spread evenly across the nodes")
+            text = "replicas are moving; run `raftmq cluster members` to see the progress"
             return Verdict(OK, text)
         why = cluster.lacks(Feature.EVEN_COPIES) or self._running()
         if not why and (fault := self._fault(self._voters(), is_even=True)):
-            why = f"if copies move, {fault}"
+            why = f"after rebalancing, {fault}"
         if why:
-            return _no(f"copies stay where they are: {why}")
+            return _no(f"cannot move replicas: {why}")
         cluster.submit(TOPOLOGY, encode(CopiesSpread(members.version)))
         return None
 
@@ -335,8 +341,8 @@ class Changes:
         stored = [number for number, kept in cluster.kept.items() if raft_id(name) in kept.voters]
         if missing := sorted(set(shards).difference(stored)):
             return _no(
-                f"{name} does not vote on shard {missing[0]}: choose one of the nodes that "
-                "`raftmq cluster members` shows for this shard"
+                f"{name} is not a voter of shard {missing[0]}: choose one of the nodes that "
+                "`raftmq cluster members` lists for this shard"
             )
         if cluster.is_drained(name):
             return _no(f"{name} is drained: run `raftmq cluster undrain {name}` first")
@@ -346,7 +352,7 @@ class Changes:
         if all(cluster.members.leaders.get(number) == name for number in wanted):
             what = "shard" if len(wanted) == 1 else "shards"
             numbers = ", ".join(map(str, wanted))
-            return Verdict(OK, f"{name} will lead {what} {numbers} in some seconds")
+            return Verdict(OK, f"{name} will lead {what} {numbers} in a few seconds")
         cluster.submit(TOPOLOGY, encode(LeadersChoose(name, wanted)))
         return None
 
@@ -358,8 +364,8 @@ class Changes:
         for number, kept in sorted(cluster.kept.items()):
             if own in kept.voters and not able.intersection(kept.voters) - {own}:
                 return (
-                    f"no other node could lead shard {number}, because they are drained or cannot "
-                    "be reached: start or undrain one of them first"
+                    f"no other node can lead shard {number} because all are drained or "
+                    "unreachable: start or undrain one of them first"
                 )
         return ""
 
@@ -373,7 +379,7 @@ class Changes:
 
     def _not_listed(self, name: str) -> Verdict:
         names = ", ".join(node.name for node in self._cluster.members.present)
-        return Verdict(Code.NOT_FOUND, f"there is no node {name}, only {names}")
+        return Verdict(Code.NOT_FOUND, f"node {name} not found; the cluster's nodes are {names}")
 
     def _running(self) -> str:
         """Describe the change in progress, or return "" if there is none."""
@@ -390,12 +396,11 @@ class Changes:
             for number in range(self._cluster.config.shards)
             if (kept := self._cluster.kept.get(number)) is None or kept.version != members.version
         ]
-        shards = f"shards {', '.join(moving)} are" if moving else "it is"
-        other = "copies are moving" if members.version > 1 else "the cluster is being created"
+        shards = f"shards {', '.join(moving)} have" if moving else "it has"
+        other = "replicas are moving" if members.version > 1 else "the cluster is being created"
         return (
-            f"another change is running ({'; '.join(what) or other}), "
-            f"and {shards} not finished: wait until `raftmq cluster members` shows that the list "
-            "is settled"
+            f"another change is in progress ({'; '.join(what) or other}) and {shards} not "
+            "finished: wait until `raftmq cluster members` shows that it is complete"
         )
 
     def _fault(self, voters: list[str], *, is_even: bool = False) -> str:
@@ -405,20 +410,19 @@ class Changes:
         for number in range(cluster.config.shards):
             kept = cluster.kept.get(number)
             if kept is None:
-                return f"this node does not know yet which nodes store shard {number}: try again"
+                return f"the replicas of shard {number} are not known yet: try again"
             now = [node for node in kept.voters if node in live]
             if len(now) < majority(len(kept.voters)):
                 return (
-                    f"no change is possible now, because only {len(now)} of the "
-                    f"{len(kept.voters)} nodes of shard {number} are running, which is no "
-                    "majority: start the others first"
+                    f"shard {number} has no majority because only {len(now)} of its "
+                    f"{len(kept.voters)} nodes are running: start the others first"
                 )
             after = cluster.replicas(number, voters, is_even=is_even)
             silent = sorted(node for node in after if raft_id(node) not in live)
             if len(after) - len(silent) < majority(len(after)):
                 return (
                     f"shard {number} would have no majority: its nodes would be "
-                    f"{', '.join(sorted(after))}, and {', '.join(silent)} cannot be reached; "
-                    "start or remove these nodes first"
+                    f"{', '.join(sorted(after))}, but {', '.join(silent)} cannot be reached; "
+                    "start or remove the unreachable nodes first"
                 )
         return ""

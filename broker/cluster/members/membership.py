@@ -153,7 +153,11 @@ class NodeList:
             self._refuse(name, "it belongs to another cluster")
             return None
         if frame.target and frame.target != cluster.node:
-            self._refuse(name, f"it is for node '{frame.target}', which used this address before")
+            self._refuse(
+                name,
+                f"its frames are addressed to node '{frame.target}', which previously used this "
+                "address",
+            )
             return None
         if not self.own.is_for_this_disk(frame):
             return None
@@ -166,11 +170,11 @@ class NodeList:
         if peer is None:
             peer = self._unlisted_peer(frame)
             if peer is None:
-                self._refuse(name, "it is not in the list of nodes")
+                self._refuse(name, "it is not a member of the cluster")
                 return None
         known = record.disk if record is not None else b""
         if (known or peer.disk) and frame.disk != (known or peer.disk):
-            self._refuse(name, "its data directory is not the one that the cluster knows")
+            self._refuse(name, "its data directory is not the one registered with the cluster")
             self._dismiss(peer, WIPED_CODE, wiped(name), frame.disk)
             return None
         self._refused.discard(name)
@@ -208,7 +212,7 @@ class NodeList:
         self._cluster.counters.malformed_frames += 1
         if name not in self._refused and len(self._refused) < STRANGERS_MAX:
             self._refused.add(name)
-            self._cluster.log(f"ignores node '{excerpt(name)}', because {why}")
+            self._cluster.log(f"ignoring node '{excerpt(name)}' because {why}")
 
     def _dismiss(self, peer: RemoteNode | None, code: int, text: str, disk: bytes) -> None:
         if peer is None:
@@ -232,8 +236,8 @@ class NodeList:
             return JoinAnswer(f"node {cluster.node} has no connection to the leader of shard 0 yet")
         if record is None:
             return JoinAnswer(
-                f"node {name} is not in the list of nodes: run `raftmq cluster add {name} "
-                "HOST:PEERPORT` with the address at which the other nodes reach it"
+                f"node {name} has not been added to the cluster: run `raftmq cluster add {name} "
+                "HOST:PEERPORT` with the address at which the other nodes can reach it"
             )
         if record.state in (NodeState.REMOVED, NodeState.LEAVING):
             return JoinAnswer(removed(name), final=True)

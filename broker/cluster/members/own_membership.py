@@ -59,8 +59,8 @@ class OwnMembership:
             if frame.target_disk in (b"", disk):
                 return True
             self._cluster.dropped(
-                f"dropped a frame from {frame.sender[:64]!r}, because it is for another data "
-                "directory"
+                f"dropped a frame from {frame.sender[:64]!r} because it is addressed to a "
+                "different data directory"
             )
             return False
         if frame.target_disk:
@@ -91,8 +91,8 @@ class OwnMembership:
     def _doubt(self, sender: str, boot: int) -> None:
         if not self._doubts:
             self._cluster.dropped(
-                f"node {self._cluster.node} ignores the other nodes for now, because node "
-                f"{sender[:64]!r} knows it with another data directory"
+                f"node {self._cluster.node} is temporarily ignoring its peers because node "
+                f"{sender[:64]!r} expects it to have a different data directory"
             )
             self._doubts[sender] = boot
         elif sender in self._doubts or sender in self._others():
@@ -125,16 +125,16 @@ class OwnMembership:
 def removed(name: str) -> str:
     """Return the message for a node that was removed."""
     return (
-        f"node {name} was removed from the cluster: its data directory may be deleted. To use "
-        "this machine in the cluster again, add it under a name that was never used."
+        f"node {name} was removed from the cluster; you can delete its data directory. To use "
+        "this machine in the cluster again, add it under a new name."
     )
 
 
 def wiped(name: str) -> str:
     """Return the message for a node that has an unexpected data directory."""
     return (
-        f"node {name} runs with another data directory than the one that the cluster knows, so "
-        "its votes and acknowledgements do not count. Start it with its own directory. If that "
-        f"is lost, run `raftmq cluster remove {name}`, add this machine under a name that was "
-        "never used, and start it with --join and an empty directory"
+        f"node {name} is not using the data directory that is registered with the cluster, so its "
+        "votes and acknowledgements do not count. Start it with its original directory. If that "
+        f"is lost, run `raftmq cluster remove {name}`, add this machine under a new name, and "
+        "start it with --join and an empty directory"
     )

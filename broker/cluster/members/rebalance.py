@@ -119,13 +119,15 @@ class Rebalance:
         now_ms, number = self._cluster.now_ms, shard.number
         if now_ms - self._handed_over_ms.get(number, -HAND_OVER_MS) >= HAND_OVER_MS:
             self._handed_over_ms[number] = now_ms
-            self._say(shard, f"goes to leader {self._cluster.names.get(to, '?')}")
+            self._say(shard, f"transferring leadership to {self._cluster.names.get(to, '?')}")
             shard.raft.transfer_leader(to)
 
     def _say(self, shard: Shard, text: str) -> None:
         if self._said.get(shard.number, "") != text:
             self._said[shard.number] = text
-            self._cluster.log(f"shard {shard.number}: {text or 'is on the right nodes'}")
+            self._cluster.log(
+                f"shard {shard.number}: {text or 'replicas are on their target nodes'}"
+            )
 
     # --- announcing replicas --------------------------------------------------------------
 

@@ -75,7 +75,7 @@ class LivingBodies:
         data = shard.encoded(id)
         if data is None:
             alive = shard.in_service and shard.machine.ids_between(id, id)
-            assert not alive, f"message {id} has lost its body"
+            assert not alive, f"the body of message {id} is missing"
             return None
         return bytes(data)
 

@@ -44,7 +44,7 @@ class SnapshotReceiver:
             )
             self._transfers[number] = transfer
             cluster.log(
-                f"node {cluster.node} receives a snapshot of shard {number} at "
+                f"node {cluster.node} is receiving a snapshot of shard {number} at index "
                 f"{snapshot.index} from node {peer.node}"
             )
         elif not transfer.stepped:
@@ -68,7 +68,8 @@ class SnapshotReceiver:
             format = format_of(record.data)
             shard = self._cluster.shards[record.group]
             self._end(
-                shard, f"its state has format {format}, but this version only knows format {FORMAT}"
+                shard,
+                f"it has format {format}, but this version only supports formats up to {FORMAT}",
             )
             return
         if transfer.arrived(record, self._cluster.now_ms):
@@ -86,7 +87,7 @@ class SnapshotReceiver:
             elif transfer.stepped:
                 continue
             elif not shard.raft.lacks(transfer.snapshot):
-                self._end(shard, "its log has caught up")
+                self._end(shard, "the replica has caught up from the log")
             elif now_ms - transfer.heard_ms > SILENCE_MS:
                 self._end(shard, f"node {transfer.giver} has stopped sending")
             elif transfer.asked_ms is not None and now_ms - transfer.asked_ms >= ASK_AGAIN_MS:
@@ -109,7 +110,9 @@ class SnapshotReceiver:
         cluster = self._cluster
         del self._transfers[shard.number]
         shard.receiving = ""
-        cluster.log(f"node {cluster.node} cancels the snapshot of shard {shard.number}: {why}")
+        cluster.log(
+            f"node {cluster.node} canceled the snapshot transfer of shard {shard.number}: {why}"
+        )
 
     def _pull(self) -> None:
         """Request the next parts, within the concurrency and rate limits."""
@@ -181,6 +184,6 @@ class SnapshotReceiver:
         cluster.counters.snapshots_received += 1
         if self._transfers.pop(shard.number, None) is not None:
             cluster.log(
-                f"node {cluster.node} has installed a snapshot of shard {shard.number} "
-                f"at {shard.raft.commit}"
+                f"node {cluster.node} installed a snapshot of shard {shard.number} at index "
+                f"{shard.raft.commit}"
             )

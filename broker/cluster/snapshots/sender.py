@@ -49,8 +49,8 @@ class SnapshotSender:
         if index and key not in self._told:
             self._told.add(key)
             cluster.log(
-                f"node {cluster.node} offers node {node} a snapshot of shard {shard.number} "
-                f"at {index}"
+                f"node {cluster.node} offered node {node} a snapshot of shard {shard.number} at "
+                f"index {index}"
             )
 
     def lost(self, node: str) -> None:

@@ -53,8 +53,11 @@ class Certificates:
         """Load the certificate. Raise `ConfigError` if clients or peers would reject it."""
         self._trust = Trust(config.tls_ca, config.tls_cert, config.tls_key)
         self._asked = (
-            (split_address(config.client_address)[0], "as clients are told (--advertise-host)"),
-            (config.peer(config.node_id).host, "as the other nodes do (--cluster-nodes)"),
+            (
+                split_address(config.client_address)[0],
+                "the name advertised to clients (--advertise-host)",
+            ),
+            (config.peer(config.node_id).host, "the name that peers use (--cluster-nodes)"),
         )
         self._warn_at = 0.0
         self._files = WatchedFiles(*self._trust)
@@ -78,14 +81,13 @@ class Certificates:
 
         With `at_once`, invalid files are reported immediately; see `WatchedFiles`.
         """
-        kept = "the certificate that was used until now stays in use: %s"
+        kept = "cannot reload the certificate; keeping the previous one: %s"
         if self._files.look(self._load, lambda error: log.error(kept, error), at_once=at_once):
             log.info("new connections use the new certificate, valid until %s", self._end())
         if self.left_s < WARN_S and time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + DAY_S
             log.warning(
-                "the certificate in %s expires on %s: replace the file; the node need not be "
-                "restarted",
+                "the certificate in %s expires on %s: replace the file; no restart is needed",
                 self._trust.cert,
                 self._end(),
             )
@@ -102,18 +104,20 @@ class Certificates:
             except TlsFault as fault:
                 raise ConfigError(_own_fault(self._trust, fault, host, how)) from fault
             except ValueError as error:
-                raise ConfigError(f"{host} is no valid name to reach this node, {how}") from error
+                raise ConfigError(f"{host}, {how}, is not a valid host name") from error
         self._server, self._peer = server, peer
         self._ends = ssl.cert_time_to_seconds(str(shown["notAfter"]))
 
 
 _OWN: Final = {
-    Fault.UNKNOWN_CA: "is signed by no CA that this system knows: name the file of its CA with "
-    "--tls-ca",
-    Fault.WRONG_NAME: "is not valid for {host}, and that is how to reach this node, {how}: have "
-    "the certificate issued for this name too",
+    Fault.UNKNOWN_CA: (
+        "is not signed by a CA that this system trusts: specify its CA file with --tls-ca"
+    ),
+    Fault.WRONG_NAME: (
+        "is not valid for {host}, {how}: have the certificate reissued to include this name"
+    ),
     Fault.EXPIRED: "has expired: replace it",
-    Fault.NOT_YET_VALID: "is not valid yet: compare this machine's clock",
+    Fault.NOT_YET_VALID: "is not valid yet: check this machine's clock",
     Fault.OTHER: "cannot be used: {fault}",
 }
 
@@ -121,8 +125,9 @@ _OWN: Final = {
 def _own_fault(trust: Trust, fault: TlsFault, host: str, how: str) -> str:
     if fault.fault is Fault.UNKNOWN_CA and trust.ca:
         return (
-            f"--tls-ca {trust.ca} has not the CA that signed --tls-cert {trust.cert}: name the "
-            "file of that CA. If there are CAs between both, add their certificates to --tls-cert"
+            f"--tls-ca {trust.ca} does not contain the CA that signed --tls-cert {trust.cert}: "
+            "specify that CA's file. If there are intermediate CAs, add their certificates to "
+            "--tls-cert"
         )
     text = sentence(_OWN, fault, told=fault.told, host=host, how=how)
     return f"--tls-cert {trust.cert} {text}"
@@ -172,7 +177,7 @@ def _say_of_others(text: str) -> None:
 
 def report_refused(address: str, why: str) -> None:
     """Log that a connection to the peer port failed authentication."""
-    _say_of_others(f"closed a link from {address} to the port for nodes: {why}")
+    _say_of_others(f"rejected a peer connection from {address}: {why}")
 
 
 def report_refusal(text: str) -> None:
@@ -181,16 +186,24 @@ def report_refusal(text: str) -> None:
 
 
 _OF_CLIENTS: Final = {
-    Fault.CLEAR_TEXT: "{address} asks for TLS, and this node has no certificate: set --tls-cert "
-    "and --tls-key here, or write raftmq:// there",
-    Fault.UNKNOWN_CA: "{address} does not know the CA that signed this node's certificate: name "
-    "the CA's file there, with ?ca=FILE in the URL or in RAFTMQ_CA",
-    Fault.REFUSED: "{address} refuses this node's certificate, and does not say why. Perhaps it "
-    "does not know the CA: name the CA's file there. Or it uses a name for which the certificate "
-    "is not valid: use another name there, or have the name added. Or its clock is wrong",
-    Fault.EXPIRED: "{address} finds this node's certificate expired: replace the files of "
-    "--tls-cert and --tls-key, or set the clock of that machine",
-    Fault.OTHER: "{address} asks for TLS, and the handshake fails: {fault}",
+    Fault.CLEAR_TEXT: (
+        "{address} requested TLS, but this node has no certificate: set --tls-cert and "
+        "--tls-key, or use raftmq:// in the client"
+    ),
+    Fault.UNKNOWN_CA: (
+        "{address} does not trust the CA that signed this node's certificate: give the client "
+        "the CA file with ?ca=FILE in the URL or in RAFTMQ_CA"
+    ),
+    Fault.REFUSED: (
+        "{address} rejected this node's certificate without giving a reason. Check that the "
+        "client trusts the CA, that it connects with a name that the certificate covers, and "
+        "that its clock is correct"
+    ),
+    Fault.EXPIRED: (
+        "{address} reports that this node's certificate has expired: replace the --tls-cert and "
+        "--tls-key files, or correct the client's clock"
+    ),
+    Fault.OTHER: "the TLS handshake with {address} failed: {fault}",
 }
 
 
@@ -202,17 +215,22 @@ def report_client(address: str, fault: TlsFault) -> None:
 def report_node(address: str, fault: TlsFault) -> None:
     """Log a failed TLS handshake of a connecting peer. The peer logs the remedy itself."""
     if fault.fault is not Fault.CLEAR_TEXT:
-        _say_of_others(f"the node at {address} asks for TLS, and the handshake fails: {fault}")
+        _say_of_others(f"the TLS handshake with the node at {address} failed: {fault}")
 
 
 _OF_LINKS: Final = {
-    Fault.UNKNOWN_CA: "its certificate is signed by a CA that is not in --tls-ca of this node: "
-    "use one CA for all nodes, or put all into that file",
-    Fault.WRONG_NAME: "its certificate is not valid for this name: have it issued for the name in "
-    "--cluster-nodes",
-    Fault.EXPIRED: "its certificate has expired: replace the files of --tls-cert and --tls-key "
-    "there",
-    Fault.OTHER: "TLS fails: {fault}",
+    Fault.UNKNOWN_CA: (
+        "its certificate is signed by a CA that is not in this node's --tls-ca: use one CA for "
+        "all nodes, or add every CA to that file"
+    ),
+    Fault.WRONG_NAME: (
+        "its certificate is not valid for this name: have it reissued for the name in "
+        "--cluster-nodes"
+    ),
+    Fault.EXPIRED: (
+        "its certificate has expired: replace the --tls-cert and --tls-key files on that node"
+    ),
+    Fault.OTHER: "the TLS handshake failed: {fault}",
 }
 
 
@@ -220,9 +238,9 @@ def report_link(place: str, fault: TlsFault) -> None:
     """Log why TLS failed on an outgoing connection to a peer."""
     if fault.fault is Fault.CLEAR_TEXT:
         _say(
-            f"the node at {place} has no certificate: what this node sends there is not encrypted "
-            "until --tls-cert and --tls-key are set there"
+            f"the node at {place} has no certificate: traffic to it is not encrypted until "
+            "--tls-cert and --tls-key are set on that node"
         )
     else:
         why = sentence(_OF_LINKS, fault, told=False)
-        _say(f"no connection to the node at {place}: {why}")
+        _say(f"cannot connect to the node at {place}: {why}")

@@ -136,7 +136,8 @@ class Outgoing:
             if connection.wire.refusal:
                 place, refusal = join_address(self._host, self._port), connection.wire.refusal
                 self.fault = (
-                    f"the node at {place} closes the link: {excerpt(refusal, REASON_BYTES_MAX)}"
+                    f"the node at {place} rejected the connection: "
+                    f"{excerpt(refusal, REASON_BYTES_MAX)}"
                 )
                 report_refusal(self.fault)
                 return False
@@ -167,7 +168,7 @@ class Outgoing:
         if lookup.left_s:
             await asyncio.wait({ended}, timeout=lookup.left_s)
         if not self._names.addresses(self._host, self._port):
-            self.fault = f"cannot find host {self._host}: {lookup.fault}"
+            self.fault = f"cannot resolve host {self._host}: {lookup.fault}"
 
     async def _connect(self, address: str) -> socket.socket:
         found = socket.getaddrinfo(

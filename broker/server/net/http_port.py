@@ -194,7 +194,7 @@ class Visit(asyncio.Protocol):
         self._server.connection_lost(exc)
 
 
-_TEXT: Final = b'{"error":"the request takes too long to come: send it again, at once and whole"}'
+_TEXT: Final = b'{"error":"timed out while reading the request: send it again without pausing"}'
 _TOO_SLOW: Final = (
     b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\nContent-Type: application/json\r\n"
     b"Content-Length: %d\r\n\r\n%s" % (len(_TEXT), _TEXT)
@@ -270,8 +270,8 @@ class HttpPort:
         if self._loop.time() - self._full_at >= FULL_S:
             self._full_at = self._loop.time()
             log.warning(
-                "the HTTP port has no room for more than %d connections, and %d of them are from "
-                "%s: for each new one, one from there is closed",
+                "the HTTP port has reached its limit of %d connections, %d of which are from %s: "
+                "closing one of those for each new connection",
                 len(self._visits),
                 len(same),
                 visit.address,

@@ -86,15 +86,15 @@ class Proofs:
         if not self.asked() or self.is_right(link):
             return ""
         if not self._said:
-            return "the node that accepts has no secret: set --cluster-secret-file there"
+            return "the accepting node has no cluster secret: set --cluster-secret-file on it"
         if not link.sealed:
             return (
-                "the node that connects does not use TLS: set --tls-cert and --cluster-secret-file "
-                "there"
+                "the connecting node does not use TLS: set --tls-cert and --cluster-secret-file "
+                "on it"
             )
         if not link.proof:
-            return "the node that connects has no secret: set --cluster-secret-file there"
-        return "the secrets of both nodes differ: use the same --cluster-secret-file on all nodes"
+            return "the connecting node has no cluster secret: set --cluster-secret-file on it"
+        return "the cluster secrets do not match: use the same --cluster-secret-file on all nodes"
 
     def _believes(self, proof: bytes) -> bool:
         now = time.monotonic()
