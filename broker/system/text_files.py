@@ -27,7 +27,7 @@ def expanded(path: str) -> str:
 
 
 def decoded(path: Path, data: bytes) -> str:
-    """Decode a text file, detecting its encoding. Invalid UTF-8 bytes become surrogates.
+    """Decode a file's bytes, detecting its encoding. Invalid UTF-8 bytes become surrogates.
 
     Raise `ConfigError` if the file is binary.
     """

@@ -64,7 +64,7 @@ computation. Plaintext clients are not affected because libzmq answers from a na
 HANDSHAKE_BEATS = 10
 """TLS handshake timeout, in heartbeats.
 
-After a node fails, thousands of clients reconnect at once, and one process may own hundreds of
+After a node fails, thousands of clients reconnect together, and one process may own hundreds of
 them.
 """
 ACKNOWLEDGED_MS = 2000

@@ -58,7 +58,7 @@ WAITING_BYTES_MAX = 4 << 20
 SILENT_MAX = 5000
 """Maximum number of untrusted connections; see `UnknownConnections`.
 
-When a node fails, a third of all clients may reconnect at once.
+When a node fails, a third of all clients may reconnect simultaneously.
 """
 
 HANDSHAKES_AT_ONCE = 8
