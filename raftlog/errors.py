@@ -76,4 +76,4 @@ class SnapshotOutOfDate(StorageError):
 
 def assert_never(value: NoReturn) -> NoReturn:
     """Assert that a `match` is exhaustive. Backport of Python 3.11's `typing.assert_never`."""
-    raise AssertionError(f"not expected here: {value!r}")
+    raise AssertionError(f"unexpected value: {value!r}")

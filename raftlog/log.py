@@ -60,14 +60,15 @@ class Log:
         """Return the term of the entry at `index`, or raise `Compacted` or `Unavailable`."""
         if index >= self.tail_first:
             if index > self.last:
-                raise Unavailable(f"there is no entry {index}; the log ends at entry {self.last}")
+                raise Unavailable(
+                    f"entry {index} is beyond the end of the log (last index {self.last})"
+                )
             return self.tail[index - self.tail_first].term
         if self.snapshot is not None:
             if index == self.snapshot.index:
                 return self.snapshot.term
             raise Compacted(
-                f"entry {index} was removed; only the snapshot at entry {self.snapshot.index} has "
-                "its result"
+                f"entry {index} was compacted into the snapshot at index {self.snapshot.index}"
             )
         return self.storage.term(index)
 
@@ -95,8 +96,7 @@ class Log:
             return limited(self.tail[low - first : high - first], max_bytes)
         if self.snapshot is not None:
             raise Compacted(
-                f"entry {low} was removed; only the snapshot at entry {self.snapshot.index} has "
-                "its result"
+                f"entry {low} was compacted into the snapshot at index {self.snapshot.index}"
             )
         begin = self.storage.entries(low, min(high, first), max_bytes)
         if high <= first or begin[-1].index < first - 1:
@@ -176,7 +176,7 @@ class Log:
     def commit_to(self, index: int) -> None:
         """Advance the commit index to `index`. The commit index never decreases."""
         if index > self.committed:
-            assert index <= self.last, f"commit {index} of a log up to {self.last}: entries lost"
+            assert index <= self.last, f"commit index {index} exceeds last index {self.last}"
             self.committed = index
 
     def restore(self, snapshot: Snapshot) -> None:

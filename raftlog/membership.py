@@ -105,7 +105,7 @@ def validate(membership: Membership) -> None:
     if (voters | outgoing) & learners:
         raise ChangeInvalid("a node cannot be both a learner and a voter")
     if not later <= outgoing or later & voters:
-        raise ChangeInvalid("only a voter that the change removes can become a learner later")
+        raise ChangeInvalid("learners_next may contain only outgoing voters that are being removed")
     if membership.auto_leave and not outgoing:
         raise ChangeInvalid("there is no membership change to end")
     if min(voters | outgoing | learners) <= 0:

@@ -62,10 +62,7 @@ class MemoryGroup:
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
         self._check(low)
         if low >= high or high > self._last + 1:
-            raise Unavailable(
-                f"the log does not have all entries of [{low}, {high}); it ends at entry "
-                f"{self._last}"
-            )
+            raise Unavailable(f"entries [{low}, {high}) are out of range (last index {self._last})")
         found, size = [], 0
         for index in range(low, high):
             entry = self._entries[index]
@@ -92,7 +89,7 @@ class MemoryGroup:
         if mark is not None:
             return Snapshot(mark.index, mark.term, mark.membership)
         if not self._membership.voters:
-            raise SnapshotUnavailable("this node does not know the group's members yet")
+            raise SnapshotUnavailable("this node has not received the group's membership yet")
         return Snapshot(0, 0, self._membership)
 
     # --- GroupStorage --------------------------------------------------------------------
@@ -128,7 +125,7 @@ class MemoryGroup:
             index = whole
         if index < whole:
             raise Compacted(
-                f"the checkpoint at {index} is not the complete one, which is at {whole}"
+                f"the checkpoint at {index} was superseded by the checkpoint at {whole}"
             )
         try:
             return self._chunks[index][number]
@@ -147,11 +144,11 @@ class MemoryGroup:
 
     def _check(self, index: int) -> None:
         if index <= self._before[0]:
-            raise Compacted(
-                f"there is no entry {index}; the log begins at entry {self.first_index()}"
-            )
+            raise Compacted(f"entry {index} was compacted (first index {self.first_index()})")
         if index > self._last:
-            raise Unavailable(f"there is no entry {index}; the log ends at entry {self._last}")
+            raise Unavailable(
+                f"entry {index} is beyond the end of the log (last index {self._last})"
+            )
 
     # --- writing -------------------------------------------------------------------------
 
@@ -163,7 +160,7 @@ class MemoryGroup:
         if mark is not None:
             there = {number for index, number, _ in write.chunks if index == mark.index}
             there.update(self._chunks.get(mark.index, ()))
-            assert there.issuperset(range(mark.chunks)), f"not all chunks of {mark} are there"
+            assert there.issuperset(range(mark.chunks)), f"some chunks of {mark} are missing"
         if write.mark is not None:
             terms = {entry.index: entry.term for entry in write.entries}
             index = write.mark.index
@@ -245,7 +242,7 @@ class MemoryStore:
         self._dropped: dict[int, HardState] = {}
 
     def write(self, batch: Sequence[GroupWrite]) -> None:
-        assert len({write.group for write in batch}) == len(batch), "a group twice in one turn"
+        assert len({write.group for write in batch}) == len(batch), "duplicate group in batch"
         for write in batch:
             self.storages[write.group].check(write)
         for write in batch:

@@ -430,7 +430,7 @@ class RawNode:
         use this to apply entries in batches.
         """
         self._applies_later = applies_later
-        assert self._outstanding is None, "the last Ready has not advanced"
+        assert self._outstanding is None, "advance() was not called for the previous Ready"
         raft = self._raft
         leading, log = raft.leading, raft.log
         if leading is not None and leading.send_wanted:
@@ -520,7 +520,7 @@ class RawNode:
 
     def advance(self, ready: Ready) -> None:
         """Report that everything in `ready` has been written, sent and applied."""
-        assert ready is self._outstanding, "this Ready is not the last one"
+        assert ready is self._outstanding, "this is not the outstanding Ready"
         self._outstanding, self.quiet = None, False
         raft, log = self._raft, self._raft.log
         if ready.committed and ready.committed[-1].index > log.applied:

@@ -179,23 +179,22 @@ class MemoryStorage:
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
         before = self._before[0]
         if low <= before:
-            raise Compacted(f"there is no entry {low}; the log begins at entry {before + 1}")
+            raise Compacted(f"entry {low} was compacted (first index {before + 1})")
         if high > self.last_index() + 1 or low >= high:
             raise Unavailable(
-                f"the log does not have all entries of [{low}, {high}); it ends at entry "
-                f"{self.last_index()}"
+                f"entries [{low}, {high}) are out of range (last index {self.last_index()})"
             )
         return limited(self._entries[low - before - 1 : high - before - 1], max_bytes)
 
     def term(self, index: int) -> int:
         before, term = self._before
         if index < before:
-            raise Compacted(f"there is no entry {index}; the log begins at entry {before + 1}")
+            raise Compacted(f"entry {index} was compacted (first index {before + 1})")
         if index == before:
             return term
         if index > self.last_index():
             raise Unavailable(
-                f"there is no entry {index}; the log ends at entry {self.last_index()}"
+                f"entry {index} is beyond the end of the log (last index {self.last_index()})"
             )
         return self._entries[index - before - 1].term
 
@@ -246,7 +245,7 @@ class MemoryStorage:
         assert index <= self._snapshot.index, (index, self._snapshot.index)
         before = self._before[0]
         if index <= before:
-            raise Compacted(f"there is no entry {index}; the log begins at entry {before + 1}")
+            raise Compacted(f"entry {index} was compacted (first index {before + 1})")
         self._before, self._entries = (index, self.term(index)), self._entries[index - before :]
 
     def apply_snapshot(self, snapshot: Snapshot) -> None:

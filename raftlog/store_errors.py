@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from raftlog.errors import RaftError
 
-_GO_ON = "Nothing was changed, and the other nodes continue."
+_GO_ON = "Nothing was changed, and the other nodes are not affected."
 _NEVER = (
     "Never start this node with an empty directory or an older copy, because it could vote twice "
     "in one election."
@@ -30,8 +30,8 @@ KEEP = (
     f"under a new name. {_NEVER}"
 )
 BRING_BACK = (
-    f"{_GO_ON} Restore the file that this node wrote last. If it is lost, remove this node and "
-    f"add one under a new name. {_NEVER}"
+    f"{_GO_ON} Restore the file exactly as this node last wrote it. If it is lost, remove this "
+    f"node and add one under a new name. {_NEVER}"
 )
 
 
@@ -76,7 +76,7 @@ class Place(NamedTuple):
     def __str__(self) -> str:
         database, group, number, checkpoint, name = self
         if group is None:
-            return f"the record {name!r} of the node"
+            return f"the node's {name!r} record"
         if database == "state" or number is None:
             return f"the state of group {group}"
         if database == "messages":

@@ -77,15 +77,15 @@ def check_write(write: GroupWrite, extent: Extent) -> None:
     assert hard_state.commit >= old.commit, (hard_state, old)
     if write.install is not None:
         index = write.install.index
-        assert index >= max(old.commit, checkpoint), "a snapshot never takes the log back"
-        assert write.mark is None, "a snapshot is a checkpoint"
+        assert index >= max(old.commit, checkpoint), "a snapshot must not roll back the log"
+        assert write.mark is None, "install and mark are mutually exclusive"
         assert index > 0 or (last == 0 and write.install.chunks == 0), (index, last)
         before = last = checkpoint = index
     if write.entries:
         first = write.entries[0].index
         assert before < first <= last + 1, (before, first, last)
         if write.install is None:
-            assert first > max(old.commit, checkpoint), "a committed entry is never replaced"
+            assert first > max(old.commit, checkpoint), "cannot overwrite a committed entry"
         for index, entry in enumerate(write.entries, first):
             assert entry.index == index, (entry.index, index)
         last = write.entries[-1].index
@@ -100,9 +100,9 @@ def check_write(write: GroupWrite, extent: Extent) -> None:
     for index in write.drop_entries:
         assert 0 < index <= before, (index, before)
     for index, number, data in write.chunks:
-        assert index >= checkpoint, "a chunk of a checkpoint that is past"
+        assert index >= checkpoint, "chunk belongs to a superseded checkpoint"
         assert number >= 0, number
         assert len(data) <= CHUNK_BYTES_MAX, len(data)
     if write.bodies and write.drop_bodies:
         dropped = set(write.drop_bodies)
-        assert not any(id in dropped for id, _ in write.bodies), "a body put and dropped at once"
+        assert not any(id in dropped for id, _ in write.bodies), "body is both written and deleted"

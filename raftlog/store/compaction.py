@@ -73,8 +73,8 @@ def compact_directory(path: Path) -> Sizes:
         make_journal_of_copy(path, copy)
         if _whole(copy) != report:
             raise StoreFailed(
-                f"the compacted copy of {path} is not complete, so it was deleted and the "
-                "original was kept"
+                f"the compacted copy of {path} is incomplete, so it was deleted and the original "
+                "was kept"
             )
         after = (copy / DATA_FILE).stat().st_size
         _sync_file(copy / DATA_FILE)
@@ -113,8 +113,8 @@ def _copy(path: Path, copy: Path) -> None:
         needed += journal.stat().st_size if journal.exists() else 0
         if free_bytes(path) < needed:
             raise StoreFailed(
-                f"the disk has {free_bytes(path)} free bytes, but the compacted copy of {path} "
-                f"needs about {needed}: free some space first"
+                f"compacting {path} needs about {needed} bytes of disk space, but only "
+                f"{free_bytes(path)} are free: free some space first"
             )
         env.copy(str(copy), compact=True)
     size = (copy / DATA_FILE).stat().st_size

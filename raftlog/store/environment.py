@@ -67,7 +67,7 @@ def take_lock(path: Path, *, create: bool = True) -> int:
     except BlockingIOError as error:
         os.close(lock)
         raise StoreLocked(
-            f"another process uses {path}: stop it first, or set another data_dir"
+            f"{path} is locked by another process: stop that process, or use a different data_dir"
         ) from error
     except OSError:
         os.close(lock)
@@ -224,13 +224,13 @@ def explained(env: lmdb.Environment, path: Path, error: Exception) -> str:
     if isinstance(error, lmdb.MapFullError):
         size = env.info()["map_size"]
         return (
-            f"the store in {path} is full ({size} bytes): raise store_bytes_max and start this "
-            "node again. Acknowledged data is safe."
+            f"the store in {path} is full ({size} bytes): increase store_bytes_max and restart "
+            "this node. Acknowledged data is safe."
         )
     # LMDB reports a partial write to a full disk as a generic I/O error.
     if isinstance(error, lmdb.DiskError) or free_bytes(path) < FULL_BELOW_BYTES:
         return (
-            f"the disk under {path} is full: free some space and start this node again. "
+            f"the disk that holds {path} is full: free some space and restart this node. "
             f"Acknowledged data is safe. ({error})"
         )
     return f"cannot write to {path}; check the disk: {error}"

@@ -118,8 +118,7 @@ class LmdbGroup:
         self._check(low)
         if low >= high or high > self.state.last_index + 1:
             raise Unavailable(
-                f"the log does not have all entries of [{low}, {high}); it ends at entry "
-                f"{self.state.last_index}"
+                f"entries [{low}, {high}) are out of range (last index {self.state.last_index})"
             )
         found: list[Entry] = []
         size = 0
@@ -155,7 +154,7 @@ class LmdbGroup:
         if state.checkpoint_index:
             return Snapshot(state.checkpoint_index, state.checkpoint_term, state.membership)
         if not state.membership.voters:
-            raise SnapshotUnavailable("this node does not know the group's members yet")
+            raise SnapshotUnavailable("this node has not received the group's membership yet")
         return Snapshot(0, 0, state.membership)
 
     # --- GroupStorage --------------------------------------------------------------------
@@ -217,7 +216,7 @@ class LmdbGroup:
             index = whole
         if index < whole:
             raise Compacted(
-                f"the checkpoint at {index} is not the complete one, which is at {whole}"
+                f"the checkpoint at {index} was superseded by the checkpoint at {whole}"
             )
         with self._store.begin_behind() as txn:
             data = self._store.records.chunk(txn, self.number, index, number)
@@ -283,15 +282,13 @@ class LmdbGroup:
         """Return whether `index` is compacted. Raise `Unavailable` if it is beyond the log."""
         if index > self.state.last_index:
             raise Unavailable(
-                f"there is no entry {index}; the log ends at entry {self.state.last_index}"
+                f"entry {index} is beyond the end of the log (last index {self.state.last_index})"
             )
         return index <= self.state.before_index
 
     def _missing(self, index: int, *, kept: bool) -> Compacted | CorruptRecord:
         if kept:
-            return Compacted(
-                f"there is no entry {index}; the log begins at entry {self.first_index()}"
-            )
+            return Compacted(f"entry {index} was compacted (first index {self.first_index()})")
         return CorruptRecord(
             self._store.records.path, Place("log", self.number, index), "it is missing"
         )
@@ -299,12 +296,10 @@ class LmdbGroup:
     def _check(self, index: int) -> None:
         """Raise `Compacted` or `Unavailable` if this log has no entry at `index`."""
         if index <= self.state.before_index:
-            raise Compacted(
-                f"there is no entry {index}; the log begins at entry {self.first_index()}"
-            )
+            raise Compacted(f"entry {index} was compacted (first index {self.first_index()})")
         if index > self.state.last_index:
             raise Unavailable(
-                f"there is no entry {index}; the log ends at entry {self.state.last_index}"
+                f"entry {index} is beyond the end of the log (last index {self.state.last_index})"
             )
 
     # --- for the store -------------------------------------------------------------------
@@ -370,7 +365,7 @@ class LmdbGroup:
         there = {number for index, number, _ in write.chunks if index == mark.index}
         with self._store.begin_behind() as txn:
             there.update(self._store.records.chunk_numbers(txn, self.number, mark.index))
-        assert there.issuperset(range(mark.chunks)), f"not all chunks of {mark} are there"
+        assert there.issuperset(range(mark.chunks)), f"some chunks of {mark} are missing"
         if write.mark is not None:
             terms = {entry.index: entry.term for entry in write.entries}
             term = terms.get(mark.index)

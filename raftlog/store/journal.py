@@ -180,8 +180,7 @@ def read_journal(path: Path, disk_id: bytes, base: int) -> list[Put]:
         turns = turns_behind(data, seed_of(disk_id), base)
     except FileNotFoundError as error:
         raise StoreCorrupt(
-            f"{file} is missing, and the latest writes of this node may be missing with it. "
-            f"{BRING_BACK}"
+            f"{file} is missing, so this node's most recent writes may be lost. {BRING_BACK}"
         ) from error
     except OSError as error:
         raise StoreFailed(f"cannot read {file}: {error}") from error

@@ -80,7 +80,7 @@ def check_head(data: bytes, disk_id: bytes) -> None:
     except RecordTooNew as error:
         raise JournalTooNew(str(error)) from error
     except RecordDamaged as error:
-        raise JournalDamaged(f"on its first page, {error}") from error
+        raise JournalDamaged(f"invalid header: {error}") from error
     if format != JOURNAL_FORMAT:
         raise JournalTooNew(f"format {format}")
     if owner != disk_id:
@@ -131,7 +131,7 @@ def turns_behind(data: bytes, seed: int, base: int) -> list[Turn]:
             continue
         if later.base > base:
             raise JournalDamaged(
-                f"it continues LMDB transaction {later.base}, but LMDB is at transaction {base}"
+                f"it follows LMDB transaction {later.base}, but LMDB is at transaction {base}"
             )
         raise JournalDamaged(
             f"write {len(turns) + 1} is damaged, but the later write {later.number} is not"

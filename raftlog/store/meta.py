@@ -81,7 +81,7 @@ def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) ->
     (page_bytes,) = _PAGE_BYTES.unpack_from(first, _PAGE_BYTES_AT)
     second = read(page_bytes, META_BYTES)
     if len(second) < META_BYTES or not _is_known(second):
-        raise MetaDamaged(f"the second one is missing after {page_bytes} bytes")
+        raise MetaDamaged(f"the second meta page is missing at offset {page_bytes}")
     even, odd = _turn_of(first), _turn_of(second)
     if even == odd == 0:
         return False  # nothing has been committed yet
@@ -99,8 +99,8 @@ def check_meta_pages(read: Callable[[int, int], bytes], failed_turn: int = 0) ->
                 whole = put_back = TURN_KEY + sealed_turn(failed_turn) in page
         if not whole:
             raise MetaDamaged(
-                f"the one of transaction {turn} refers to page {root}, which that transaction did "
-                "not write"
+                f"the meta page of transaction {turn} refers to page {root}, which that "
+                "transaction did not write"
             )
     return put_back
 

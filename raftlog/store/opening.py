@@ -37,12 +37,12 @@ def check_owner(path: Path, owner: Identity, identity: Identity) -> None:
     if owner.cluster != identity.cluster:
         raise StoreOfOtherCluster(
             f"{path} belongs to cluster {owner.cluster!r}, but this node belongs to "
-            f"{identity.cluster!r}: correct cluster_name, or set another data_dir"
+            f"{identity.cluster!r}: fix cluster_name, or use a different data_dir"
         )
     if owner.node != identity.node:
         raise StoreOfOtherNode(
-            f"{path} belongs to node {owner.node!r}, but this is node {identity.node!r}: correct "
-            "node_id, or set another data_dir"
+            f"{path} belongs to node {owner.node!r}, but this is node {identity.node!r}: fix "
+            "node_id, or use a different data_dir"
         )
 
 
@@ -53,7 +53,7 @@ def check_bounds(records: Records, group: int, state: GroupState) -> None:
         raise CorruptRecord(
             records.path,
             Place("state", group),
-            f"its checkpoint is at entry {mark}, which is outside its log of ({before}, {last}]",
+            f"its checkpoint is at entry {mark}, outside the log's range ({before}, {last}]",
         )
 
 

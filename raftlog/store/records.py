@@ -101,12 +101,12 @@ class Records:
         format = int.from_bytes(data, "big")
         if not 1 <= format <= DIRECTORY_FORMAT:
             raise StoreTooNew(
-                f"{self.path} has format {format}, but this version only knows format "
+                f"{self.path} has format {format}, but this version only supports up to format "
                 f"{DIRECTORY_FORMAT}: run the version that wrote it, or a later one"
             )
         for name in DATABASES if format > 1 else FIRST_FORMAT_DATABASES:
             if getattr(self, name) is None:
-                raise StoreCorrupt(f"{self.path} lacks the database {name}. {KEEP}")
+                raise StoreCorrupt(f"{self.path} is missing the database {name}. {KEEP}")
         return format
 
     def identity(self, txn: Txn) -> Identity:
@@ -306,7 +306,7 @@ class Records:
 
     def _too_new(self, place: Place, error: RecordTooNew) -> StoreTooNew:
         return StoreTooNew(
-            f"{place} in {self.path} has {error}, but this version only knows format {FORMAT}: "
+            f"{place} in {self.path} has {error}, but this version only supports format {FORMAT}: "
             "run the version that wrote it, or a later one"
         )
 

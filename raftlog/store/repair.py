@@ -127,8 +127,8 @@ class Repair:
         ends = self._chains_of(txn, group, state, last)
         if not starts or not ends:
             raise RepairRefused(
-                f"{run} of group {group} cannot be replaced, because no checksum is left on "
-                "this disk to check the replacement"
+                f"{run} of group {group} cannot be replaced, because no local checksum remains to "
+                "verify the replacement"
             )
         for start in starts:
             records, chain = [], start
@@ -141,8 +141,8 @@ class Repair:
                     put_record(txn, self._records.log, key, record)
                 return
         raise RepairRefused(
-            f"the replacement for {run} of group {group} is not what this node wrote: its "
-            "checksums do not fit the entries around it"
+            f"the replacement for {run} of group {group} differs from the original: its checksums "
+            "do not match the neighboring entries"
         )
 
     def _chains_before(self, txn: Txn, group: int, state: GroupState, index: int) -> list[int]:
@@ -186,12 +186,12 @@ class Repair:
         record = joined(txn, db, key) if db is not None else None
         if record is None:
             raise RepairRefused(
-                f"{place} is missing, so there is no checksum to check a replacement"
+                f"{place} is missing, so there is no checksum to verify a replacement"
             )
         new = seal(key, data)
         if named_crc(record) != named_crc(new) and new[SEAL_BYTES:] != record[SEAL_BYTES:]:
             raise RepairRefused(
-                f"the replacement for {place} is not what this node wrote: the checksums differ"
+                f"the replacement for {place} differs from the original: the checksums do not match"
             )
         put_record(txn, db, key, new)
 
@@ -205,8 +205,8 @@ class Repair:
             return self._records.group_state(txn, key)
         except CorruptRecord as error:
             raise RepairRefused(
-                f"the state of group {group} is damaged, so no replacement can be checked: remove "
-                "this node from the cluster and add one under a new name"
+                f"the state of group {group} is damaged, so replacements cannot be verified: "
+                "remove this node from the cluster and add one under a new name"
             ) from error
 
     def _change(self, fill: Callable[[Txn], None]) -> None:
@@ -234,7 +234,7 @@ def open_repair(path: Path) -> Iterator[Repair]:
         with open_stopped(path) as (env, records):
             if records.meta is None:
                 raise StoreCorrupt(
-                    f"{path} has no data yet, because the first start of the node was interrupted"
+                    f"{path} has no data yet, because the node's first startup was interrupted"
                 )
             with env.begin() as txn:
                 records.format(txn)

@@ -405,8 +405,8 @@ class LmdbStore:
         return self._journal
 
     def _plan(self, batch: Sequence[GroupWrite]) -> list[Plan]:
-        assert not self._is_writing, "two writes at once"
-        assert len({write.group for write in batch}) == len(batch), "a group twice in one turn"
+        assert not self._is_writing, "another write is in progress"
+        assert len({write.group for write in batch}) == len(batch), "duplicate group in batch"
         return [self.storages[write.group].plan(write) for write in batch]
 
     def _for_journal(self, plans: list[Plan]) -> list[Put]:
@@ -477,7 +477,7 @@ class LmdbStore:
         self, fill: Callable[[Txn], None], then: Callable[[], None] = lambda: None
     ) -> PendingWrite:
         """Prepare an LMDB transaction that merges the journal and then runs `fill`."""
-        assert not self._is_writing, "two writes at once"
+        assert not self._is_writing, "another write is in progress"
         journal, turn = self._journal, 0
         with complaining(self.path):
             before = self._before = self._env.begin()
