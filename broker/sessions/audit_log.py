@@ -59,7 +59,7 @@ CHECKS: Final = (p.RemoveMessages, p.WakeMessages, p.MoveMessages)
 
 REFUSALS_PER_SECOND: Final = 20
 LOGIN: Final = "log in"
-NOT_ANSWERED: Final = "not answered: the client went away, and it may be done or not"
+NOT_ANSWERED: Final = "not answered: the client disconnected, so the outcome is unknown"
 
 
 class AuditLog:

@@ -150,8 +150,8 @@ class Clients:
             link.unread += len(frame)
             if link.unread > cluster.config.unread_bytes_max:
                 cluster.log(
-                    f"session {link.session} does not read its messages, so the connection is "
-                    "closed"
+                    f"closing the connection of session {link.session}: the client is not reading "
+                    "its messages"
                 )
                 self.sessions.drop_link(link, cluster.now_ms)
             else:
@@ -160,7 +160,7 @@ class Clients:
 
     def _malformed(self, identity: bytes, error: p.ProtocolError) -> None:
         self._cluster.dropped(f"dropped a malformed frame from a client: {error}")
-        answer = p.RefusedAnswer(0, Code.MALFORMED_FRAME, f"not a frame: {error}")
+        answer = p.RefusedAnswer(0, Code.MALFORMED_FRAME, f"malformed frame: {error}")
         self.handshake.denied.append((identity, p.join_answers([p.encode_answer(answer)])))
 
     # --- time -----------------------------------------------------------------------------

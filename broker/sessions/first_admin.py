@@ -17,9 +17,9 @@ from broker.wire.plans import TOPOLOGY
 START_MS: Final = 60_000
 """Time after the first client connects during which a new cluster can still start secured."""
 LEFT_OPEN: Final = (
-    f"the cluster has its first user, '{p.ADMIN_NAME}', but security is off: everybody who reaches "
-    "a node can read, change and stop everything. `raftmq security status` says who could not go "
-    "on with it, and `raftmq security on` switches it on"
+    f"created the first user, '{p.ADMIN_NAME}', but security is off: anyone who can reach a node "
+    "has full access. Run `raftmq security status` to see which clients would be locked out, then "
+    "`raftmq security on` to enable it"
 )
 
 

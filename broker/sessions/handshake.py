@@ -145,7 +145,7 @@ class Handshakes:
         if code != Code.SESSION_EXPIRED:  # also the normal response to a Goodbye
             self._cluster.counters.refused += 1
         cluster = self._cluster
-        cluster.detail(f"no session for a client: {text}")
+        cluster.detail(f"denied a session: {text}")
         denied = Denied(code, text, self._http_address(), cluster.boot)
         self.denied.append((identity, join_answers([encode_answer(denied)])))
 
@@ -197,7 +197,7 @@ class Handshakes:
         write_us = cluster.majority_write_us(cluster.shard_zero.raft)
         if not SLOW_WRITE_US <= write_us < math.inf or cluster.disk_speed.write_us > 2 * write_us:
             return ""
-        return f"the disks take {write_us / 1_000_000:.1f} s for a write"
+        return f"disk writes are taking {write_us / 1_000_000:.1f} s"
 
     def tell_undecided(self, answer: bytes) -> None:
         """Send an encoded response to all clients whose login is still pending."""
@@ -227,7 +227,7 @@ class Handshakes:
         # Security may have been enabled since this client passed login.
         if link is not None and not self._cut(local):
             told = " ".join(record.client.values())
-            self._cluster.detail(f"session {session} of {record.user!r} is here: {told}")
+            self._cluster.detail(f"session {session} of user {record.user!r} connected: {told}")
             self._welcome(local, link, record, moved)
 
     def access_changed(self) -> None:
@@ -318,7 +318,7 @@ class Handshakes:
             text = f"vhost or user is longer than {limit} bytes (name_bytes_max)"
             return Code.INVALID_ARGUMENT, text
         if len(hello.token) not in TOKEN_BYTES:
-            text = f"the token has {len(hello.token)} bytes; it must have 16 to 64"
+            text = f"the token must be 16 to 64 bytes long, not {len(hello.token)}"
             return Code.INVALID_ARGUMENT, text
         return None
 
@@ -376,7 +376,7 @@ class Handshakes:
 
 
 def _not_of(user: str) -> str:
-    return f"the session belongs to another user than '{user}'"
+    return f"the session does not belong to user '{user}'"
 
 
 def _short(client: dict[str, str]) -> dict[str, str]:

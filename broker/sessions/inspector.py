@@ -43,7 +43,7 @@ class Inspector:
         """Start handling a client's `Inspect` request."""
         if operation.what not in (*KINDS, *OF_ADMINS):
             names = ", ".join((*KINDS, *FILTERS, *OF_ADMINS))
-            text = f"what '{operation.what}' is unknown; choose one of {names}"
+            text = f"cannot inspect '{operation.what}'; choose one of {names}"
             self._cluster.counters.refused += 1
             local.say(RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, text))
             return

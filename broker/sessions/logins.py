@@ -37,7 +37,7 @@ CHECKS_OF_ADDRESS_MAX: Final = 16
 """Maximum number of queued password checks per address, which leaves capacity for others."""
 REFUSED_AFTER_MS: Final = 1000
 """Delay from `Hello` to a failed login's rejection, so timing does not reveal which users exist."""
-TOO_MANY: Final = "too many passwords wait to be checked: try again later"
+TOO_MANY: Final = "too many pending logins: try again later"
 UNDECIDED_MAX: Final = 10_000
 """Maximum number of pending logins.
 
@@ -256,8 +256,8 @@ class Logins:
             self._denials.append((attempt, no_user(attempt.user)))
             return
         self._cluster.log(
-            f"a wrong password for user '{attempt.user}' from {attempt.origin.address}: once "
-            "security is on, this client is refused"
+            f"wrong password for user '{attempt.user}' from {attempt.origin.address}: this client "
+            "will be rejected once security is on"
         )
         attempt.let_in(False)
 
@@ -346,7 +346,7 @@ class Logins:
                 return
             if wait_ms := self._wait_ms(name, address):
                 if self._access.on:
-                    self._note_refused(name, address, attempt.vhost or "", "too many were wrong")
+                    self._note_refused(name, address, attempt.vhost or "", "too many failed logins")
                 self._turn_away(
                     attempt,
                     f"too many wrong passwords for '{name}' from this address: try again in "
@@ -388,11 +388,10 @@ class Logins:
 
 
 IN_CLEAR: Final = (
-    "this cluster serves other machines with TLS alone: begin the URL with raftmqs:// in place of "
-    "raftmq://"
+    "this cluster requires TLS for remote clients: use raftmqs:// instead of raftmq:// in the URL"
 )
 NO_PASSWORD: Final = (
-    "this cluster asks for a user and a password: write them into the URL, as in "
+    "this cluster requires a user and a password: include them in the URL, as in "
     "raftmqs://USER:PASSWORD@HOST/VHOST, or set RAFTMQ_USER and RAFTMQ_PASSWORD"
 )
 
@@ -404,7 +403,7 @@ def _fault(origin: Origin, password: bytes) -> str:
     if not password:
         return NO_PASSWORD
     if len(password) > PASSWORD_BYTES:
-        return f"the password has {len(password)} bytes; the limit is {PASSWORD_BYTES}"
+        return f"the password is {len(password)} bytes long; the limit is {PASSWORD_BYTES}"
     return ""
 
 
@@ -416,6 +415,6 @@ def no_user(user: str) -> str:
 def no_role(user: str, vhost: str) -> str:
     """Return the error for a user who has no role in a virtual host."""
     return (
-        f"user '{user}' may not use virtual host '{vhost}': an admin can change that with "
+        f"user '{user}' may not use virtual host '{vhost}': an admin can grant access with "
         "`raftmq user grant`"
     )

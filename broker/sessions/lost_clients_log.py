@@ -71,7 +71,7 @@ class LostClients:
             return
         name = f"{client.worker} ({client.program})" if client.worker else client.program
         where = f"process {client.pid} on {client.host}"
-        self._cluster.log(f"{name}, {where}, went away without a goodbye{_messages(client)}")
+        self._cluster.log(f"{name}, {where}, disconnected unexpectedly{_messages(client)}")
         if client.worker:
             found = msgspec.structs.replace(client, at_ms=self._cluster.unix_ms)
             self._cluster.counters.of(LostWorkers).last.appendleft(found)
@@ -81,7 +81,7 @@ def _messages(client: LostWorker) -> str:
     """Return the log suffix that counts requeued messages and lost tasks, or "" if unknown."""
     if client.returned is None:
         return ""
-    text = f"; {client.returned} message{'' if client.returned == 1 else 's'} went back"
+    text = f"; {client.returned} message{' was' if client.returned == 1 else 's were'} requeued"
     if not client.lost:
         return text
     return f"{text}, {client.lost} running task{' was' if client.lost == 1 else 's were'} lost"

@@ -62,7 +62,7 @@ class StatusReporter:
                     f"shard {number} has no leader; check that a majority of the nodes is running"
                 )
             if shard.receiving:
-                return False, f"shard {number} receives a snapshot from node {shard.receiving}"
+                return False, f"shard {number} is receiving a snapshot from node {shard.receiving}"
             if shard.raft.commit - shard.applied > BEHIND_MAX:
                 return False, f"shard {number} is replaying its log"
         missing = [n for n in range(cluster.config.shards) if n not in cluster.leaders]

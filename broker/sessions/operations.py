@@ -52,8 +52,8 @@ ARRAY_16: Final = 0xDC
 """First byte of a command with 16 or more fields. In shorter ones, the second byte is the tag."""
 
 FULL = (
-    "too many bytes wait for a majority (session_bytes_max, unconfirmed_bytes_max): send "
-    "more slowly"
+    "too much data is waiting to be replicated (session_bytes_max, unconfirmed_bytes_max): reduce "
+    "the publish rate"
 )
 
 
@@ -114,7 +114,7 @@ class Operations:
             case p.Describe():
                 self._describe(local, operation)
             case p.Hello():
-                raise AssertionError("a Hello is handled before")
+                raise AssertionError("Hello must be handled by the handshake")
 
     def misrouted(self, session: int, seq: int, place: Place) -> None:
         """Record that an operation must be rerouted because its queue was not at `place`."""

@@ -85,7 +85,7 @@ class DeferredAnswer:
 
 
 def _unasked(answer: object) -> None:
-    raise AssertionError("nobody has been given this answer to wait for")
+    raise AssertionError("this DeferredAnswer has not been returned by a handler yet")
 
 
 class _Kind(NamedTuple):
@@ -269,7 +269,7 @@ class Questions:
             peer.records.append(Question(asked.number, shard, query.kind, query.data))
         elif shard == MEMORY_SHARD:
             self._forget(asked)
-            text = f"node '{asked.asked_of}', which keeps this queue in memory, cannot be reached"
+            text = f"node '{asked.asked_of}', which hosts this memory queue, is unreachable"
             asked.told(Refusal(Code.NOT_FOUND, text))
 
     def _forget(self, asked: _OwnQuery) -> None:
@@ -361,18 +361,18 @@ class Questions:
     def _answer(self, question: _Waiting, kind: _Kind | None) -> object:
         if kind is None:
             text = (
-                f"the version of this node does not know the question '{question.kind}': "
-                "update the node"
+                f"this node's version does not support the query '{question.kind}': upgrade the "
+                "node"
             )
             return Refusal(Code.NOT_IMPLEMENTED, text)
         view = self._view(question.shard)
         if view is None:
-            text = f"this node no longer stores shard {question.shard}: ask again"
+            text = f"this node no longer hosts shard {question.shard}: try again"
             return Refusal(Code.NOT_FOUND, text)
         try:
             asked = kind.decoder.decode(question.data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            return Refusal(Code.INVALID_ARGUMENT, f"question '{question.kind}': {error}")
+            return Refusal(Code.INVALID_ARGUMENT, f"invalid query '{question.kind}': {error}")
         return kind.handler(view, asked)
 
     def _view(self, number: int) -> View | None:

@@ -75,8 +75,8 @@ def refusal(operation: p.AnyOperation, user: str, role: Role, vhost: str) -> str
     needed = LEAST[type(operation)].name.lower()
     has = role.name.lower() if role else "no role"
     return (
-        f"{type(operation).__name__} needs the role {needed} in virtual host '{vhost}', and user "
-        f"'{user}' has {has}: an admin can change that with `raftmq user grant`"
+        f"{type(operation).__name__} needs the role {needed} in virtual host '{vhost}', but user "
+        f"'{user}' has {has}: an admin can grant it with `raftmq user grant`"
     )
 
 
@@ -110,8 +110,8 @@ class AccessRules:
                 return STALE
             if target is not None and self.role(caller.session, target.vhost) < Role.OPERATOR:
                 text = (
-                    f"session {target.id} is of virtual host '{target.vhost}': you are no operator "
-                    "there"
+                    f"session {target.id} belongs to virtual host '{target.vhost}', where you do "
+                    "not have the operator role"
                 )
                 return p.RefusedAnswer(operation.seq, Code.ACCESS_REFUSED, text)
         if not self._access.changed and (why := self._cluster.lacks(Feature.USERS)):
@@ -148,29 +148,32 @@ class AccessRules:
             return ""
         limits, name = self._cluster.config, operation.name
         if not name or ":" in name or not name.isprintable():
-            return "the name of a user must have printable characters and no ':'"
+            return "a user name must consist of printable characters other than ':'"
         if fault := limits.text_fault("name", name, "name_bytes_max"):
             return fault
         if isinstance(operation, p.DeleteUser):
             return ""
         if operation.new and name != name.strip():
-            return f"the name of user '{name}' has a blank at an end, which nobody sees in a list"
+            return f"the user name '{name}' has leading or trailing whitespace"
         if not 0 <= operation.keep_ms <= KEEP_MS_MAX:
             return f"keep_ms {operation.keep_ms} is not between 0 and {KEEP_MS_MAX}"
         password = operation.password
         if operation.new and password is None:
             return "a new user needs a password"
         if password is not None and not (8 <= len(password.salt) <= 64 == 2 * len(password.digest)):
-            return "the password is not hashed as `broker.security.credentials` does it"
+            return "invalid password hash: create it with `broker.security.credentials`"
         if password is not None and (fault := cost_fault(password.cost)):
             return fault
         for vhost, role in (operation.grants or {}).items():
             if fault := limits.text_fault("vhost", vhost, "name_bytes_max"):
                 return fault
             if vhost != vhost.strip() and role and vhost not in self._cluster.topology.vhosts():
-                return f"virtual host '{vhost}' has a blank at an end, and does not exist"
+                return (
+                    f"virtual host '{vhost}' does not exist, and its name has leading or trailing "
+                    "whitespace"
+                )
             if not Role.NOBODY <= role <= Role.ADMIN:
                 return f"role {role} is not between 0 and {int(Role.ADMIN)}"
             if role == Role.ADMIN and vhost != EVERYWHERE:
-                return "the role admin is for all virtual hosts: grant it in *"
+                return "the admin role applies to all virtual hosts: grant it on *"
         return ""

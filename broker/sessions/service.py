@@ -193,7 +193,7 @@ def _owned(parts: Iterable[tuple[tuple[type, ...], T]]) -> dict[type, T]:
     owners: dict[type, T] = {}
     for kinds, method in parts:
         for kind in kinds:
-            assert kind not in owners, f"two services want {kind.__name__} for themselves"
+            assert kind not in owners, f"{kind.__name__} is claimed by two services"
             owners[kind] = method
     return owners
 

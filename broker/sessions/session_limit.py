@@ -23,6 +23,6 @@ def too_many_sessions(cluster: Cluster, user: str) -> str:
     if 2 * own <= most:
         return ""
     return (
-        f"user '{user}' has {own:,} of {most:,} sessions, and what is left is for other users: "
-        "look for a program that opens too many, or raise sessions_max"
+        f"user '{user}' has {own:,} of {most:,} sessions, and the rest are reserved for other "
+        "users: check for an application that leaks sessions, or increase sessions_max"
     )
