@@ -26,7 +26,9 @@ def test_both_versions_tell_of_the_whole_cluster(cluster: Versions) -> None:
         queues = read(node, "/queues")
         assert {queue["name"]: queue["ready"] for queue in queues} == dict.fromkeys(names, 1)
     seen = read(today, "/overview")
-    assert [each["name"] for each in seen["findings"]] == ["RaftMQVersionsDiffer"]
+    # These depend on the disk of the machine that runs the test.
+    host_alerts = {"RaftMQDiskFills", "RaftMQDiskSlow"}
+    assert {each["name"] for each in seen["findings"]} - host_alerts == {"RaftMQVersionsDiffer"}
     assert seen["sums"]["ready"] == 9
     assert {each["node"] for each in read(today, "/sessions")} <= {"n1", "n2", "n3"}
     done(earlier, "POST", "/queues/%2F/q1/pause", {})
