@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 Arguments = Annotated[
     dict[str, Any],
-    Meta(description='Arguments by their names, as in {"x-message-ttl": 60000}.'),
+    Meta(description='Arguments by name, such as {"x-message-ttl": 60000}.'),
 ]
 """The arguments of a queue, exchange or binding."""
 Settings = Annotated[
     dict[str, Any],
-    Meta(min_length=1, description="By the names of arguments, without `x-`."),
+    Meta(min_length=1, description="Settings by argument name, without the `x-` prefix."),
 ]
 """The settings of a policy."""
 

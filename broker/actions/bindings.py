@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 RoutingKey = Annotated[str, Meta(description="The routing key or pattern of the binding.")]
-Source = Annotated[str, Meta(description="The exchange that has the messages.")]
+Source = Annotated[str, Meta(description="The source exchange.")]
 
 
 class Binding(Action):
@@ -42,7 +42,7 @@ class Binding(Action):
         kind, verb = self.command.split()
         text = f"is bound to exchange '{self._source}'"
         if verb == "unbind":
-            text = f"has no such binding to exchange '{self._source}' any more"
+            text = f"is no longer bound to exchange '{self._source}' with this routing key"
         shown = {kind: self.name, self.source_field: self._source, "routing_key": self.routing_key}
         return Report(f"{kind} '{self.name}' {text}", shown)
 

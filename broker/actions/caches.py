@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 CACHE: Final = "/caches/{vhost}/{cache}"
 CacheName = Annotated[
-    str, Meta(description="The cache's name."), InCommand(metavar="NAME", is_option=True)
+    str, Meta(description="Name of the cache."), InCommand(metavar="NAME", is_option=True)
 ]
 
 
@@ -49,7 +49,7 @@ class ShowCaches(ReadAction):
 
     def text(self, answer: CachesView) -> str:
         keys = table(("CACHE", "KEYS"), [(each.cache, each.keys) for each in answer.caches])
-        nothing = "there are no cached keys in this virtual host"
+        nothing = "No cached keys in this virtual host."
         return "\n".join([keys if answer.caches else nothing, "", *totals_lines(answer.totals)])
 
     def rows(self, answer: CachesView) -> list[CacheView]:
@@ -100,7 +100,7 @@ class FlushCache(Action):
     counted = ("done",)
 
     cache: CacheName
-    prefix: Annotated[str, Meta(description="Only keys that begin with this prefix.")] = ""
+    prefix: Annotated[str, Meta(description="Only keys that start with this prefix.")] = ""
 
     def plan(self, client: Client) -> Plan:
         seen = client.caches.count(self.cache, self.prefix)
@@ -111,7 +111,10 @@ class FlushCache(Action):
         return DoneView(client.caches.flush(self.cache, self.prefix))
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"removed: {answer.done:,} keys", {"done": answer.done})
+        return Report(
+            f"removed {answer.done:,} {'key' if answer.done == 1 else 'keys'}",
+            {"done": answer.done},
+        )
 
 
 class DeleteKey(Action):
@@ -142,17 +145,17 @@ class DeleteKey(Action):
         return DoneView(int(client.cache(self.cache).delete(self.key)))
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"{self._text()} is deleted", {"done": answer.done})
+        return Report(f"deleted {self._text()}", {"done": answer.done})
 
     def _text(self) -> str:
-        return f"key '{printable(self.key)}' of cache '{printable(self.cache)}'"
+        return f"key '{printable(self.key)}' in cache '{printable(self.cache)}'"
 
 
 def keys_text(seen: CacheView, prefix: str) -> str:
     """Describe a set of keys by their count, cache name and prefix."""
     count = f"{'more than ' if seen.cut else ''}{seen.keys:,} key{'' if seen.keys == 1 else 's'}"
-    that = f" that begin with '{printable(prefix)}'" if prefix else ""
-    return f"{count} of cache '{printable(seen.cache)}'{that}"
+    that = f" that start with '{printable(prefix)}'" if prefix else ""
+    return f"{count} in cache '{printable(seen.cache)}'{that}"
 
 
 ACTIONS: Final = (

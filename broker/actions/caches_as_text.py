@@ -17,13 +17,14 @@ _COPIES: Final[Columns] = {
 }
 _CACHE_WAITERS: Final[Columns] = {
     "WAITER": lambda waiter: _cache_waiter(waiter),
-    "WANTS TO": lambda waiter: _wanted(waiter),
+    "OPERATION": lambda waiter: _wanted(waiter),
     "NODE": lambda waiter: waiter.by.node or "-",
 }
 _STATES = {
-    "quiet": "reads and writes do not have to wait",
-    "clearing": "a write waits until these copies are dropped or their leases have expired",
-    "recalling": "its owner was told to return it",
+    "quiet": "reads and writes are not blocked",
+    "clearing": "a write is waiting for the cached copies to be invalidated or for their leases "
+    "to expire",
+    "recalling": "the owner has been asked to release the key",
     "writing": "a write is in progress",
 }
 
@@ -60,14 +61,14 @@ def totals_lines(total: CacheTotals) -> list[str]:
     return fields(
         [
             ("hits", f"{hits:,} of {hits + misses:,} keys read, as reported by clients"),
-            ("lost", f"{clients.get('lost', 0):,} changes in the memory of clients"),
-            ("copies", f"{total.copies:,} known now, of {total.sessions:,} sessions"),
-            ("read by leaders", total.reads),
+            ("lost", f"{clients.get('lost', 0):,} changes that existed only in client memory"),
+            ("copies", f"{total.copies:,} cached by {total.sessions:,} sessions"),
+            ("leader reads", total.reads),
             ("written", total.writes),
             ("expired", total.expired),
-            ("invalidated", f"{total.invalidations:,} copies, {total.heeded:,} of them confirmed"),
+            ("invalidated", f"{total.invalidations:,} copies, {total.heeded:,} acknowledged"),
             ("recalled", f"{total.recalls:,} keys from their owners"),
-            ("leases that expired while a write waited", total.lapses),
+            ("leases that expired while blocking a write", total.lapses),
             ("sessions that lost the keys they owned", total.fencings),
         ]
     )
@@ -79,12 +80,12 @@ def _state(seen: CachedView) -> str:
 
 
 def _cache_waiter(waiter: CacheWaiter) -> str:
-    return _session_text(waiter.by) if waiter.by.session else "the leader, because its time is over"
+    return _session_text(waiter.by) if waiter.by.session else "the leader (the key has expired)"
 
 
 def _wanted(waiter: CacheWaiter) -> str:
     if not waiter.by.session:
-        return "remove it"
+        return "delete"
     return "write" if waiter.writes else "read"
 
 

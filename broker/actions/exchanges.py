@@ -47,7 +47,7 @@ class ListExchanges(ReadAction):
 
     all: Annotated[
         bool,
-        Meta(description="Include those that each virtual host has anyway."),
+        Meta(description="Include the default and predeclared exchanges."),
         ONLY_COMMAND,
     ] = False
 
@@ -73,7 +73,8 @@ class CreateExchange(Action):
 
     name: str
     type: Annotated[
-        Literal["direct", "fanout", "topic", "headers"], Meta(description="How it chooses queues.")
+        Literal["direct", "fanout", "topic", "headers"],
+        Meta(description="The exchange type, which determines routing."),
     ] = "direct"
     arguments: Arguments = msgspec.field(default_factory=dict)
 
@@ -83,7 +84,7 @@ class CreateExchange(Action):
 
     def report(self, client: Client, answer: DoneView) -> Report:
         return Report(
-            f"exchange '{self.name}' is there", {"exchange": self.name, "type": self.type}
+            f"declared exchange '{self.name}'", {"exchange": self.name, "type": self.type}
         )
 
 
@@ -100,7 +101,7 @@ class DeleteExchange(Action):
 
     def plan(self, client: Client) -> Plan:
         client.declare_exchange(self.name, passive=True)  # fail on a mistyped name
-        return Plan(f"delete exchange '{self.name}' with its bindings", {"exchange": self.name})
+        return Plan(f"delete exchange '{self.name}' and its bindings", {"exchange": self.name})
 
     def act(self, client: Client) -> DoneView:
         client.declare_exchange(self.name, passive=True)
@@ -108,7 +109,7 @@ class DeleteExchange(Action):
         return DoneView()
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"exchange '{self.name}' is deleted", {"exchange": self.name})
+        return Report(f"deleted exchange '{self.name}'", {"exchange": self.name})
 
 
 ACTIONS: Final = (ListExchanges, CreateExchange, DeleteExchange)

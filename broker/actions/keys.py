@@ -24,7 +24,7 @@ KEYS: Final = f"{QUEUE}/keys"
 
 QueueName = Annotated[str, InCommand(name="queue")]
 KeyName = Annotated[
-    str, Meta(description='As in the header x-key; "" is the key of messages without one.')
+    str, Meta(description='Value of the x-key header; "" stands for messages without it.')
 ]
 
 COLUMNS: Final[Columns] = {
@@ -32,21 +32,21 @@ COLUMNS: Final[Columns] = {
     "READY": lambda each: each.ready,
     "RUNNING": lambda each: each.running,
     "OLDEST": lambda each: age_text(each.oldest_age_s),
-    "WAITS FOR": lambda each: _waits_for(each),
+    "BLOCKED BY": lambda each: _waits_for(each),
     "WEIGHT": lambda each: each.weight,
-    "MAY RUN": lambda each: each.running_max or "-",
+    "MAX RUNNING": lambda each: each.running_max or "-",
     "RATE": lambda each: each.rate or "-",
 }
 
 
 def _waits_for(key: KeyView) -> str:
     if key.held_until_ms is not None:
-        return f"hold until {moment_text(key.held_until_ms)}"
+        return f"on hold until {moment_text(key.held_until_ms)}"
     return key.waits_for or "-"
 
 
 def _key_text(key: str, queue: str) -> str:
-    whose = f"key '{printable(key)}'" if key else "the key of messages without one"
+    whose = f"key '{printable(key)}'" if key else "the default key"
     return f"{whose} in queue '{queue}'"
 
 
@@ -62,10 +62,10 @@ class ListKeys(ReadAction):
     operation_name = "listKeys"
 
     name: str
-    key: Annotated[str, Meta(description="Only this key.")] = ""
-    limit: Annotated[int, Meta(ge=1, le=KEYS_LISTED_MAX, description="Most keys to list.")] = (
-        LARGEST
-    )
+    key: Annotated[str, Meta(description="Show only this fairness key.")] = ""
+    limit: Annotated[
+        int, Meta(ge=1, le=KEYS_LISTED_MAX, description="Maximum number of keys to list.")
+    ] = LARGEST
 
     def act(self, client: Client) -> KeysView:
         return client.queue_keys(self.name, self.limit, key=self.key or None)
@@ -79,11 +79,13 @@ class ListKeys(ReadAction):
         elif self.key:
             lines = [f"{_key_text(self.key, self.name)} has no messages and no settings"]
         else:
-            lines = [f"no message in queue '{self.name}' has a key: see the header x-key"]
+            lines = [f"No messages in queue '{self.name}' have a fairness key (the x-key header)."]
         if not self.key and answer.total > len(answer.keys):
-            lines.append(f"\n{len(answer.keys):,} of {answer.total:,} keys; --limit shows more")
+            lines.append(
+                f"\n{len(answer.keys):,} of {answer.total:,} keys; use --limit to see more"
+            )
         if answer.limits:
-            lines.append(f"\nlimits of the queue: {pairs(answer.limits)}")
+            lines.append(f"\nqueue limits: {pairs(answer.limits)}")
         return "\n".join(lines)
 
 
@@ -107,15 +109,20 @@ class SetKey(Action):
     name: QueueName
     key: KeyName
     weight: Annotated[
-        int, Meta(ge=1, le=WEIGHT_MAX, description="It gets so many times the workers of others.")
+        int,
+        Meta(
+            ge=1, le=WEIGHT_MAX, description="The key's share of workers, relative to other keys."
+        ),
     ] = 1
     running: Annotated[
         int,
-        Meta(ge=0, le=RUNNING_MAX, description="Most tasks at a time; 0: as running-per-key says."),
+        Meta(
+            ge=0,
+            le=RUNNING_MAX,
+            description="Concurrency limit; 0 uses the queue's running-per-key.",
+        ),
     ] = 0
-    rate: Annotated[str, Meta(description="Most starts, as in 60/m, in place of rate-per-key.")] = (
-        ""
-    )
+    rate: Annotated[str, Meta(description="Rate limit, such as 60/m. Overrides rate-per-key.")] = ""
 
     def act(self, client: Client) -> DoneView:
         client.set_key(
@@ -126,9 +133,9 @@ class SetKey(Action):
     def report(self, client: Client, answer: DoneView) -> Report:
         own = {"weight": self.weight, "running": self.running, "rate": self.rate}
         if tuple(own.values()) == (1, 0, ""):
-            return Report(f"{_key_text(self.key, self.name)} has no settings of its own", own)
+            return Report(f"{_key_text(self.key, self.name)} now uses the queue's defaults", own)
         given = pairs({name: value for name, value in own.items() if value})
-        return Report(f"{_key_text(self.key, self.name)} is set: {given}", own)
+        return Report(f"updated {_key_text(self.key, self.name)}: {given}", own)
 
 
 class HoldKey(Action):
@@ -150,7 +157,7 @@ class HoldKey(Action):
     name: QueueName
     key: KeyName
     time: Annotated[
-        str | float, Meta(description="Seconds, or a text such as 90s, 15m or 2h; 31 days at most.")
+        str | float, Meta(description="Seconds, or a duration such as 15m or 2h; at most 31 days.")
     ]
 
     def _seconds(self) -> float:
@@ -168,9 +175,9 @@ class HoldKey(Action):
     def report(self, client: Client, answer: DoneView) -> Report:
         whose, seconds = _key_text(self.key, self.name), self._seconds()
         if not seconds:
-            return Report(f"{whose} is not held", {"seconds": 0})
+            return Report(f"{whose} is not on hold", {"seconds": 0})
         again = command_line("key hold", self.name, self.key, "0")
-        text = f"{whose} waits for {age_text(seconds)}, or until `{again}`"
+        text = f"{whose} is on hold for {age_text(seconds)}; to release it, run `{again}`"
         return Report(text, {"seconds": seconds})
 
 

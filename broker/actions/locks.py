@@ -37,12 +37,12 @@ class ShowLock(ReadAction):
 
     def text(self, answer: LockView) -> str:
         graph = command_line("lock graph", domain=self.domain)
-        hint = f"\n\n`{graph}` shows which clients wait for each other."
+        hint = f"\n\n`{graph}` shows which clients are waiting for each other."
         return lock_lines(answer) + (hint if answer.waiting else "")
 
     def missing(self, client: Client) -> str:
         what = f"lock {lock_text(self.domain, self.name)} in virtual host '{client.address.vhost}'"
-        return f"nobody holds or waits for {what}"
+        return f"{what} has no holders or waiters"
 
     def hint(self) -> str:
         return (

@@ -14,7 +14,7 @@ LOCKS: Final[Columns] = {
     "NAME": lambda lock: lock.name,
     "MODE": lambda lock: _mode(lock),
     "HELD BY": lambda lock: _held_by(lock),
-    "SINCE": lambda lock: age_text(lock.holders[0].held_ms / 1000) if lock.holders else "-",
+    "HELD FOR": lambda lock: age_text(lock.holders[0].held_ms / 1000) if lock.holders else "-",
     "TOKEN": lambda lock: lock.holders[0].token if lock.holders else "-",
     "WAITING": lambda lock: lock.waiting,
     "SHARD": lambda lock: lock.shard,
@@ -22,8 +22,8 @@ LOCKS: Final[Columns] = {
 _HOLDERS: Final[Columns] = {
     "HOLDER": lambda holder: party_text(holder.by),
     "TOKEN": lambda holder: holder.token,
-    "SINCE": lambda holder: age_text(holder.held_ms / 1000),
-    "TIMES": lambda holder: holder.count,
+    "HELD FOR": lambda holder: age_text(holder.held_ms / 1000),
+    "COUNT": lambda holder: holder.count,
     "LEASE": lambda holder: holder.lease,
     "NODE": lambda holder: holder.by.node or "-",
     "NOTE": lambda holder: holder.note,
@@ -31,8 +31,8 @@ _HOLDERS: Final[Columns] = {
 _WAITERS: Final[Columns] = {
     "WAITER": lambda waiter: party_text(waiter.by),
     "MODE": lambda waiter: "upgrade" if waiter.upgrades else waiter.mode,
-    "WAITS": lambda waiter: age_text(waiter.waited_ms / 1000),
-    "UNTIL": lambda waiter: _time(waiter.deadline_ms),
+    "WAIT TIME": lambda waiter: age_text(waiter.waited_ms / 1000),
+    "DEADLINE": lambda waiter: _time(waiter.deadline_ms),
     "REQUEST": lambda waiter: waiter.request,
     "NODE": lambda waiter: waiter.by.node or "-",
 }
@@ -50,7 +50,7 @@ def lock_lines(lock: LockView) -> str:
         ("waiting", lock.waiting),
     ]
     if lock.free_at_ms is not None:
-        known.append(("after a loss", f"free again at {moment_text(lock.free_at_ms)}"))
+        known.append(("lease lost", f"available again at {moment_text(lock.free_at_ms)}"))
     lines = [
         *fields(known),
         *listed(lock.holders, _HOLDERS, lock.held),
@@ -68,7 +68,7 @@ def holder_text(holder: LockHolder) -> str:
 
 def _held_by(lock: LockView) -> str:
     if not lock.holders:
-        return "- (after a loss)" if lock.free_at_ms is not None else "-"
+        return "- (lease lost)" if lock.free_at_ms is not None else "-"
     more = f" and {lock.held - 1:,} more" if lock.held > 1 else ""
     return f"{_party(lock.holders[0])}{more}"
 

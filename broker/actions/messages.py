@@ -37,8 +37,8 @@ class ShowMessage(ReadAction):
 
     def missing(self, client: Client) -> str:
         return (
-            f"message {self.id} is not in queue '{self.name}': it may have been settled, removed "
-            "or moved"
+            f"message {self.id} is not in queue '{self.name}': it may have been acknowledged, "
+            "deleted or moved"
         )
 
     def hint(self) -> str:

@@ -20,7 +20,7 @@ MESSAGES: Final[Columns] = {
     "ID": lambda message: message.id,
     "STATE": lambda message: state_label(message.state),
     "AGE": lambda message: age_text(message.age_ms / 1000),
-    "TRIES": lambda message: message.deliveries,
+    "DELIVERIES": lambda message: message.deliveries,
     "TASK": lambda message: message.task or "-",
     "NOTE": lambda message: note_of(message),
     "TASK ID": lambda message: message.task_id or "-",
@@ -33,11 +33,11 @@ PEEKED: Final[Columns] = {**MESSAGES, "BODY": lambda message: _short(message.bod
 
 def message_text(message: MessageView) -> str:
     """Format a message with its timeline, headers and body."""
-    held_by, revoked = None, "yes: the next worker tells its group, and does not run it"
-    lost = "its worker went away: the next one tells those who wait for it, and does not run it"
+    held_by, revoked = None, "yes: the next worker finalizes it without running it"
+    lost = "its worker was lost: the next worker finalizes it without running it"
     if (holder := message.holder) is not None:
         where = f"process {holder.pid or '?'} on {holder.host or '?'}"
-        held_by = f"session {holder.session} ({where}, at node {holder.node or '?'})"
+        held_by = f"session {holder.session} ({where}, via node {holder.node or '?'})"
     known: list[tuple[str, Cell]] = [
         ("message", message.id),
         ("queue", message.queue),
@@ -52,9 +52,9 @@ def message_text(message: MessageView) -> str:
         ("bytes", message.bytes),
         ("due", _time(message.due_ms)),
         ("expires", _time(message.expires_ms)),
-        ("held by", held_by),
+        ("consumer", held_by),
         ("fencing token", message.token if message.holder is not None else None),
-        ("died", message.reason or None),
+        ("dead-lettered", message.reason or None),
         ("revoked", revoked if message.revoked else None),
         ("lost", lost if message.lost else None),
     ]
@@ -79,17 +79,17 @@ def note_of(message: MessageView) -> str:
     """Return the most relevant detail of a message, such as its consumer or due time."""
     if message.holder is not None:
         holder = message.holder
-        verb = "runs at" if message.running else "held by"
+        verb = "running on" if message.running else "delivered to"
         return f"{verb} {holder.pid or '?'}@{holder.host or '?'}"
     if message.state == "scheduled" and message.due_ms is not None:
         return f"until {moment_text(message.due_ms)}"
     if message.revoked or message.lost:
-        return "revoked" if message.revoked else "lost its worker"
+        return "revoked" if message.revoked else "worker lost"
     if message.reason:
         return message.reason
     if message.deaths:
         death = message.deaths[0]
-        return f"died in {death.get('queue')}: {death.get('reason')}"
+        return f"dead-lettered in {death.get('queue')}: {death.get('reason')}"
     return ""
 
 

@@ -19,7 +19,7 @@ from broker.wire.tasks import DAY_MS
 if TYPE_CHECKING:
     from broker.client import Client
 
-FORMS: Final = "write 2h, 13:05, today, 2030-01-31T08:00Z, Unix time in ms, deploy or deploy:NAME"
+FORMS: Final = "use 2h, 13:05, today, 2030-01-31T08:00Z, Unix time in ms, deploy or deploy:NAME"
 DEPLOY: Final = "deploy"
 UNIX_S_LEAST: Final = 10**9
 UNIX_MS_LEAST: Final = 10**11
@@ -66,7 +66,7 @@ def check_not_split(field: str, text: str, words: Iterable[str]) -> None:
                 raise
         else:
             raise ConfigError(
-                f"{quoted(word)} looks like part of the time: write --{field} {quoted(whole)}, or "
+                f"{quoted(word)} looks like part of the time: use --{field} {quoted(whole)}, or "
                 f"--text {quoted(word)} to search for it"
             )
 
@@ -86,9 +86,11 @@ def moment_ms(client: Client, field: str, text: str) -> int | None:
         if name in ("", deploy.name):
             return deploy.at_ms
     if name:
-        which = f"there is no deploy '{excerpt(name)}'"
-        raise NotFound(f"{field}: {which}; `raftmq deploy list` lists the deploys")
-    raise NotFound(f"{field}: no deploy is marked yet; `raftmq deploy mark NAME` marks one")
+        which = f"there is no deploy marker '{excerpt(name)}'"
+        raise NotFound(f"{field}: {which}; `raftmq deploy list` lists the markers")
+    raise NotFound(
+        f"{field}: there are no deploy markers; create one with `raftmq deploy mark NAME`"
+    )
 
 
 def with_deploy_named(client: Client, text: str) -> str:
@@ -115,7 +117,7 @@ def unix_ms_of(field: str, text: str, now_ms: int) -> int:
     except (ValueError, OverflowError):
         found = UNIX_MS_MAX
     if found >= UNIX_MS_MAX:
-        raise ConfigError(f"{field} '{excerpt(text)}' is no time: {FORMS}")
+        raise ConfigError(f"{field} '{excerpt(text)}' is not a valid time: {FORMS}")
     return found if found > 0 else int(text.strip() != "0")  # 0 means no limit
 
 

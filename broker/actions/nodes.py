@@ -49,7 +49,7 @@ class NodePlan(NamedTuple):
     """A preview of a membership or leadership change."""
 
     text: str
-    question: str = "Go on?"  #: "" skips the prompt
+    question: str = "Continue?"  #: "" skips the prompt
     asks_scripts: bool = True  #: if false, --yes is not required without a terminal
     table: str = ""  #: printed above `text`
 
@@ -138,7 +138,7 @@ class RemoveNode(NodeAction):
         if not left:
             raise PreconditionFailed(f"cannot remove {self.node}, because it is the only member")
         is_safe = states[self.node] == "joining" or left >= MEMBERS_SAFE
-        question = f"Remove {self.node} for ever?"
+        question = f"Remove {self.node} permanently?"
         return NodePlan(removal_text(self.node, left, seen.cluster), question, not is_safe)
 
     def request(self) -> NodeChange:
@@ -160,8 +160,8 @@ class DrainNode(NodeAction):
     def plan(self, ask: Ask) -> NodePlan:
         leads = ranges_text(_member(ask, self.node).leads)
         return NodePlan(
-            f"{self.node} leads shards {leads}, which other nodes take over; its clients move to "
-            "other nodes, and its copies stay"
+            f"{self.node} leads shards {leads}, which other nodes will take over; its clients "
+            "will move to other nodes, and it will keep its replicas"
         )
 
     def request(self) -> LeaderChange:
@@ -177,8 +177,10 @@ class UndrainNode(NodeAction):
     node: NodeName
 
     def plan(self, ask: Ask) -> NodePlan:
-        gets = "gets back" if _member(ask, self.node).drained else "is not drained, and has"
-        return NodePlan(f"{self.node} {gets} its share to lead")
+        gets = (
+            "will resume leading" if _member(ask, self.node).drained else "is not drained and leads"
+        )
+        return NodePlan(f"{self.node} {gets} its share of shards")
 
     def request(self) -> LeaderChange:
         return LeaderChange(self.node)
@@ -199,19 +201,21 @@ class TransferLeaders(NodeAction, kw_only=True):
     node: Annotated[str, InCommand(name="name", metavar="NODE")]
     all: Annotated[
         bool,
-        Meta(description="All shards of which the node has a copy."),
+        Meta(description="Transfer every shard of which the node has a replica."),
         ONLY_COMMAND,
     ] = False
 
     def plan(self, ask: Ask) -> NodePlan:
         if self.all == bool(self.shards):
-            raise ConfigError("give the numbers of shards, or --all")
+            raise ConfigError("specify either shard numbers or --all")
         node = _member(ask, self.node)
         coming = sorted(set(self.shards or node.votes).difference(node.leads))
         what = (
-            f"takes over shards {ranges_text(coming)}" if coming else "goes on leading these shards"
+            f"will take over shards {ranges_text(coming)}"
+            if coming
+            else "already leads these shards"
         )
-        return NodePlan(f"{self.node} {what}; no copies move")
+        return NodePlan(f"{self.node} {what}; no replicas will move")
 
     def request(self) -> LeaderChange:
         return LeaderChange(self.node, tuple(sorted(set(self.shards))))
@@ -232,13 +236,13 @@ class Rebalance(NodeAction):
 
     def plan(self, ask: Ask) -> NodePlan:
         seen = _cluster(ask)
-        text, table = "no copies move", ""
+        text, table = "no replicas will move", ""
         if seen.uneven:
             moves = msgspec.json.decode(ask(self.path), type=list[ShardMove])
             text, table = moves_text(moves), spread_text(seen, moves)
         if seen.chosen:
             back = ranges_text(sorted(seen.chosen))
-            text = f"shards {back} go back to their usual leaders; {text}"
+            text = f"shards {back} will return to their default leaders; {text}"
         return NodePlan(text, table=table)
 
     def request(self) -> LeaderChange:
@@ -258,7 +262,7 @@ class FinalizeUpgrade(NodeAction):
     record = "finalize upgrade"
 
     def plan(self, ask: Ask) -> NodePlan:
-        return NodePlan("afterward, the nodes cannot return to an earlier version")
+        return NodePlan("afterward, the nodes cannot be rolled back to an earlier version")
 
     def request(self) -> LeaderChange:
         return LeaderChange()
@@ -272,7 +276,7 @@ def _member(ask: Ask, name: str) -> MemberStatus:
     nodes = {node.node: node for node in _cluster(ask).nodes}
     if name not in nodes or nodes[name].state == "removed":
         names = ", ".join(each for each, node in nodes.items() if node.state != "removed")
-        raise NotFound(f"there is no node {name}, only {names}")
+        raise NotFound(f"there is no node {name}; the cluster has {names}")
     return nodes[name]
 
 

@@ -14,12 +14,10 @@ def describe(seen: ClusterStatus) -> str:
     if not seen.version:
         state = "the cluster does not exist yet: start a majority of its nodes"
     elif seen.settled:
-        state = f"version {seen.version} of the list, settled"
+        state = f"membership version {seen.version}, settled"
     else:
-        shards = ", ".join(map(str, seen.moving)) or "none that this node knows of"
-        state = (
-            f"version {seen.version} of the list, not settled; these shards are moving: {shards}"
-        )
+        shards = ", ".join(map(str, seen.moving)) or "none known to this node"
+        state = f"membership version {seen.version}, not settled; shards being moved: {shards}"
     has_zones = any(node.zone for node in seen.nodes)
     rows = [
         (
@@ -35,7 +33,16 @@ def describe(seen: ClusterStatus) -> str:
         )
         for node in seen.nodes
     ]
-    heads = ("NODE", "PEER ADDRESS", "STATE", "CONNECTED", "SEEN", "LEADS", "VOTES ON", "LEARNS")
+    heads = (
+        "NODE",
+        "PEER ADDRESS",
+        "STATE",
+        "CONNECTED",
+        "SEEN",
+        "LEADS",
+        "VOTER IN",
+        "LEARNER IN",
+    )
     return f"{state}\n\n{table((*heads, 'ZONE') if has_zones else heads, rows)}"
 
 
@@ -43,9 +50,13 @@ def removal_text(name: str, left: int, cluster: str = "") -> str:
     """Describe how many members remain after a removal, and how many of them may fail."""
     where = f" in cluster '{printable(cluster)}'" if cluster else ""
     borne = (left - 1) // 2
-    loss = f"{borne} of them can fail" if borne else "one more failure stops the cluster"
+    loss = (
+        f"the cluster will tolerate {borne} failure{'s' * (borne > 1)}"
+        if borne
+        else "any further failure will stop the cluster"
+    )
     return (
-        f"{left} {'member is' if left == 1 else 'members are'} left{where} without {name}: {loss}"
+        f"{left} {'member' if left == 1 else 'members'} will remain{where} without {name}: {loss}"
     )
 
 
@@ -58,7 +69,7 @@ def spread_text(seen: ClusterStatus, moves: Sequence[ShardMove]) -> str:
         for node in seen.nodes
         if node.state == "member"
     ]
-    return table(("NODE", "COPIES", "THEN"), rows)
+    return table(("NODE", "REPLICAS", "AFTER"), rows)
 
 
 def moves_text(moves: Sequence[ShardMove]) -> str:
@@ -67,7 +78,11 @@ def moves_text(moves: Sequence[ShardMove]) -> str:
     size = sum(len(move.comes) * (move.bytes or 0) for move in moves)
     silent = [move.shard for move in moves if move.bytes is None]
     return (
-        f"{len(moves)} {'shard moves' if len(moves) == 1 else 'shards move'}: "
-        f"{copies} {'copy' if copies == 1 else 'copies'}, about {size / 1e6:,.1f} MB"
-        + (f" without shards {ranges_text(silent)}, whose leaders do not answer" if silent else "")
+        f"{len(moves)} {'shard' if len(moves) == 1 else 'shards'} will move: "
+        f"{copies} {'replica' if copies == 1 else 'replicas'}, about {size / 1e6:,.1f} MB"
+        + (
+            f" excluding shards {ranges_text(silent)}, whose leaders did not respond"
+            if silent
+            else ""
+        )
     )

@@ -88,19 +88,20 @@ class SetPolicy(Action):
         str,
         Meta(
             max_length=1024,
-            description="A regular expression for a part of the names to which it applies.",
+            description="A regular expression that may match any part of a name.",
         ),
     ]
     settings: Settings
     apply_to: Annotated[
-        Literal["queues", "exchanges", "all"], Meta(description="Queues, exchanges or both.")
+        Literal["queues", "exchanges", "all"],
+        Meta(description="Whether the policy applies to queues, exchanges or both."),
     ] = "queues"
     priority: Annotated[
         int,
         Meta(
             ge=-(1 << 31),
             lt=1 << 31,
-            description="If several policies match, the highest priority counts.",
+            description="If several policies match, the one with the highest priority applies.",
         ),
     ] = 0
 
@@ -123,7 +124,7 @@ class SetPolicy(Action):
         return _result(effects)
 
     def report(self, client: Client, answer: PolicySetView) -> Report:
-        done = f"policy '{self.name}' is set: {pairs(self.settings)}"
+        done = f"set policy '{self.name}': {pairs(self.settings)}"
         return Report("\n".join([done, *answer.warnings]), _shown(answer))
 
     def _effects(self, client: Client) -> PolicyEffects:
@@ -163,7 +164,7 @@ class DeletePolicy(Action):
         return DoneView()
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"policy '{self.name}' is deleted", {"policy": self.name})
+        return Report(f"deleted policy '{self.name}'", {"policy": self.name})
 
 
 ACTIONS: Final = (ListPolicies, SetPolicy, DeletePolicy)

@@ -18,7 +18,7 @@ def say(text: str) -> None:
 
 def searching(left: int) -> None:
     """Report the progress of a history search that has `left` runs still to scan."""
-    say(f"searching the history: {left:,} runs to go")
+    say(f"searching the history: {left:,} runs remaining")
 
 
 @contextmanager

@@ -81,11 +81,11 @@ class CreateQueue(Action):
     name: str
     arguments: Arguments = msgspec.field(default_factory=dict)
     durable: Annotated[
-        bool, Meta(description="It survives the restart of its node."), ONLY_HTTP
+        bool, Meta(description="Whether the queue survives a node restart."), ONLY_HTTP
     ] = True
     auto_delete: Annotated[
         bool,
-        Meta(description="Remove it when its last consumer has gone."),
+        Meta(description="Delete the queue when its last consumer disconnects."),
         ONLY_HTTP,
     ] = False
 
@@ -102,7 +102,7 @@ class CreateQueue(Action):
 
     def report(self, client: Client, answer: QueueDeclared) -> Report:
         shown = {"name": answer.name, "messages": answer.ready, "consumers": answer.consumers}
-        return Report(f"queue '{self.name}' is there", shown)
+        return Report(f"declared queue '{self.name}'", shown)
 
 
 class DeleteQueue(Action):
@@ -167,7 +167,10 @@ class PauseQueue(Action):
 
     def report(self, client: Client, answer: DoneView) -> Report:
         again = command_line("queue resume", self.name)
-        text = f"queue '{self.name}' is paused: it takes messages and delivers none until `{again}`"
+        text = (
+            f"queue '{self.name}' is paused: it accepts messages but does not deliver them until "
+            f"you run `{again}`"
+        )
         return Report(text, {"paused": True})
 
 
@@ -202,7 +205,7 @@ class ResumeQueue(Action):
                 f"policy '{seen.policy}' still pauses queue '{self.name}': change it with `raftmq "
                 "policy set`, or delete it"
             )
-        text = f"queue '{self.name}' delivers again, {messages_text(seen.ready)} ready"
+        text = f"resumed queue '{self.name}', {messages_text(seen.ready)} ready"
         return Report(text, {"paused": False})
 
 

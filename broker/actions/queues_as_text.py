@@ -20,21 +20,21 @@ def queue_text(seen: QueueStatus) -> str:
         "queue": seen.name,
         "virtual host": seen.vhost,
         "kind": kind_text(seen, "durable", "exclusive", "auto_delete"),
-        "shard": "in its owner's node" if seen.exclusive else str(seen.shard),
+        "shard": "none (local to its owner's node)" if seen.exclusive else str(seen.shard),
         "ready": f"{seen.ready:,}",
         "oldest": age_text(seen.oldest_age_s),
         "scheduled": f"{seen.scheduled:,}",
-        "checked out": f"{seen.checked_out:,}",
-        "dead, parked": f"{seen.parked:,}",
-        "departing": f"{seen.departing:,}",
+        "in flight": f"{seen.checked_out:,}",
+        "dead letters": f"{seen.parked:,}",
+        "being moved": f"{seen.departing:,}",
         "consumers": f"{seen.consumers:,}",
         "per second": f"{seen.publish_rate:g} in, {seen.deliver_rate:g} out, "
         f"{seen.ack_rate:g} acked",
     }
     if seen.unfinalized:
-        words["to finalize"] = f"{seen.unfinalized:,} removed or lost tasks"
+        words["pending finalization"] = f"{seen.unfinalized:,} removed or lost tasks"
     if seen.is_paused:
-        words["paused"] = f"yes{seen.pause_text}: it takes messages and delivers none"
+        words["paused"] = f"yes{seen.pause_text}: it accepts messages but does not deliver them"
     if seen.ready_bytes is not None:
         words["bytes ready"] = f"{seen.ready_bytes:,}"
     if seen.keys is not None:
@@ -57,37 +57,39 @@ def _hints(seen: QueueStatus) -> list[str]:
     is_awaiting_worker = bool(seen.demand) and not seen.ready and not seen.consumers
     if seen.checked_out:
         hints.append(
-            f"Consumers have {messages_text(seen.checked_out)}: "
-            f"{command('browse', state='in-flight')} shows who."
+            f"{messages_text(seen.checked_out)} in flight: "
+            f"{command('browse', state='in-flight')} shows which consumers have them."
         )
     if seen.scheduled and not seen.ready:
         hints.append(
-            f"{messages_text(seen.scheduled)} wait for their time: "
-            f"{command('browse', state='scheduled')} shows until when."
+            f"{messages_text(seen.scheduled)} scheduled for later: "
+            f"{command('browse', state='scheduled')} shows when they are due."
         )
     has_messages = seen.ready or seen.scheduled or seen.checked_out or seen.parked
     if not (has_messages or seen.publish_rate or is_awaiting_worker):
         hints.append(
-            f"No message comes here. {command('bindings')} shows which exchanges lead "
-            "here, and `raftmq queue list --all` where messages are."
+            f"This queue is not receiving messages. {command('bindings')} shows which exchanges "
+            "route to it, and `raftmq queue list --all` shows which queues have messages."
         )
     if seen.parked:
         hints.append(
-            f"{messages_text(seen.parked)} died, and no dead-letter exchange led to a queue: "
-            f"{command('browse', state='parked')} shows why, {command('requeue')} "
-            "makes them ready again."
+            f"{messages_text(seen.parked)} dead-lettered and kept here, because no dead-letter "
+            f"exchange routed them elsewhere: {command('browse', state='dead')} shows why, and "
+            f"{command('requeue')} requeues them."
         )
     if seen.is_paused:
-        hints.append(f"To let it deliver again: {command('resume')}.")
+        hints.append(f"To resume delivery, run {command('resume')}.")
     if seen.ready and not seen.consumers:
         hints.append("This queue has no consumers: start a worker for it.")
     elif is_awaiting_worker:
         hints.append("Removed or lost tasks need a worker to finalize them: start one.")
     elif seen.ready and seen.keys is not None and not seen.is_paused:
-        hints.append(f"{command('keys')} shows whose messages wait, and for which limit.")
+        hints.append(
+            f"{command('keys')} shows which fairness keys are blocked, and by which limit."
+        )
     elif seen.ready and not seen.deliver_rate and not seen.is_paused:
         hints.append(
-            "Its consumers take no more messages: they hold as many as they may, or hang. "
-            "`raftmq session list` lists them."
+            "The consumers are not taking messages: they have reached their prefetch limit or are "
+            "stalled. `raftmq session list` lists them."
         )
     return hints

@@ -43,7 +43,7 @@ class EndSession(Action):
         return Plan(
             f"end {what}, which holds {holds}",
             {"ended": False},
-            Report(f"{what} is ended; others get {holds}", {"ended": True}),
+            Report(f"ended {what}; released {holds}", {"ended": True}),
         )
 
     def act(self, client: Client) -> DoneView:

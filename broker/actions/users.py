@@ -97,7 +97,7 @@ class DeleteUser(Action):
         return DoneView()
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"user '{self.name}' is deleted")
+        return Report(f"deleted user '{self.name}'")
 
 
 ACTIONS: Final = (

@@ -55,7 +55,7 @@ def described(file: Path, kept: BackupSummary) -> str:
     """Format the summary of a complete backup."""
     lost = f"\n{kept.losses}" if kept.losses else ""
     return (
-        f"{file}: cluster '{printable(kept.cluster)}' as it was at {moment_text(kept.until_ms)}; "
+        f"{file}: cluster '{printable(kept.cluster)}' as of {moment_text(kept.until_ms)}; "
         f"{kept.bodies:,} messages and values, {kept.size:,} bytes, verified{lost}"
     )
 
@@ -100,7 +100,7 @@ def checked(file: Path, say: Callable[[str], None]) -> BackupSummary:
     with Backup(file) as opened:
         cluster = restored(opened)
         for shard in cluster.shards:
-            say(f"verifies shard {shard.number} of {len(cluster.shards)}")
+            say(f"verifying shard {shard.number} of {len(cluster.shards)}")
             for _ in bodies_of(opened, shard):
                 pass
         bodies = sum(len(shard.needed) for shard in cluster.shards)
@@ -122,7 +122,7 @@ def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], No
     taking.fetch_bodies(say)
     rounds: list[dict[int, BackupProgress]] = []
     for number in range(1, ROUNDS_MAX + 1):
-        say(f"fetches the newest changes ({number})")
+        say(f"fetching the latest changes (round {number})")
         until_ms = taking.now_ms
         taking.fetch_newest()
         rounds = [*rounds[-2:], dict(taking.has)]
@@ -135,8 +135,8 @@ def take(source: PartSource, add: Callable[[Any], None], say: Callable[[str], No
             ]
             return BackupEnd(until_ms, ends)
     raise Unavailable(
-        "no backup was made: the cluster writes faster than this command can read; run it nearer "
-        "to the nodes, or when there is less to do"
+        "no backup was made: the cluster writes faster than this command can read; run it closer "
+        "to the nodes, or when the load is lower"
     )
 
 
@@ -159,7 +159,7 @@ class NewParts:
                 if not isinstance(answer.part, BodiesPart):
                     break
                 found += len(answer.part.bodies)
-                say(f"shard {shard}: {found:,} messages and values are here, {answer.left:,} left")
+                say(f"shard {shard}: fetched {found:,} messages and values, {answer.left:,} left")
 
     def fetch_newest(self) -> None:
         """Fetch everything that each leader had applied when this round first reached it.

@@ -86,7 +86,7 @@ class NewBackup:
             OSError: If the file cannot be written.
         """
         if path.exists() and not _begins_like_one(path):
-            raise ConfigError(f"{path} exists and is no backup: choose another name")
+            raise ConfigError(f"{path} exists and is not a backup: choose another name")
         self.path = path
         _remove_abandoned(path)
         self.partial = path.with_name(f".{path.name}.{os.getpid()}.part")
@@ -222,7 +222,7 @@ class Backup:
 
     def _read(self) -> tuple[BackupHeader, BackupEnd]:
         if self._file.read(len(MAGIC)) != MAGIC:
-            raise BackupBroken("this is not a backup of RaftMQ")
+            raise BackupBroken("this is not a RaftMQ backup")
         digest, self.size = blake2b(MAGIC, digest_size=DIGEST_BYTES), len(MAGIC)
         header: BackupHeader | None = None
         while True:
@@ -239,9 +239,11 @@ class Backup:
                     continue
                 end = _end.decode(data)
             except msgspec.DecodeError as error:
-                raise BackupBroken(f"a record before byte {self.size} is none: {error}") from error
+                raise BackupBroken(
+                    f"a record before byte {self.size} is invalid: {error}"
+                ) from error
             if end.digest != before or self._file.read(1):
-                raise BackupBroken("its parts are not those that were written, or not all of them")
+                raise BackupBroken("checksum mismatch: the file has been modified or is incomplete")
             return header, end
 
     def _next(self, digest: Any) -> bytes:
@@ -249,7 +251,7 @@ class Backup:
         length, sum = _HEAD.unpack(head) if len(head) == _HEAD.size else (0, 0)
         data = self._file.read(length)
         if not length or len(data) < length:
-            raise BackupBroken(f"it ends after {self.size} bytes, in the middle")
+            raise BackupBroken(f"the file is truncated after {self.size} bytes")
         if crc32(data) != sum:
             raise BackupBroken(f"the record at byte {self.size} is damaged")
         digest.update(head)
@@ -262,7 +264,7 @@ def _opened(data: bytes) -> BackupHeader:
     head = msgspec.msgpack.decode(data)
     if head[0] == _HEADER_TAG and head[1] > FORMAT:
         raise BackupBroken(
-            f"it has format {head[1]}, and this version knows {FORMAT}: use the version of RaftMQ "
-            "that made it, or a later one"
+            f"the file has format {head[1]}, but this version supports only format {FORMAT}: use "
+            "the version of RaftMQ that created it, or a later one"
         )
     return _header.decode(data)

@@ -59,7 +59,8 @@ def fill(
     try:
         if (path / DATA_FILE).exists():
             raise ConfigError(
-                f"{path} has the data of a node already: set another --data-dir, or move it away"
+                f"{path} already contains a node's data: use another --data-dir, or move the "
+                "directory"
             )
         shutil.rmtree(partial, ignore_errors=True)  # left by an earlier attempt that was killed
         charter = msgspec.structs.replace(

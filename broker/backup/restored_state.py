@@ -81,13 +81,13 @@ def restored(backup: Backup) -> RestoredCluster:
     config = Config(shards=backup.header.shards)
     ends = sorted(backup.end.shards, key=lambda end: end.shard)
     if [end.shard for end in ends] != list(range(backup.header.shards)):
-        raise BackupBroken("it does not have all shards")
+        raise BackupBroken("the backup does not contain all shards")
     try:
         replays = [_replayed(backup, end, config) for end in ends]
     except (msgspec.DecodeError, BatchError) as error:
         version = backup.header.version
         raise FormatTooNew(
-            f"this version cannot read it ({error}): use version {version} or a later one"
+            f"this version cannot read the backup ({error}): use version {version} or a later one"
         ) from error
     closed = _close_sessions(replays, backup.end.until_ms)
     queues = [replay.machine[QueueMachine] for replay in replays]

@@ -151,7 +151,7 @@ def _parameter(action: type[Definition], field: msgspec.structs.FieldInfo) -> De
             "arguments",
             multiple=True,
             metavar="NAME=VALUE",
-            help="An argument, as in x-max-length=1000. Can be given several times.",
+            help="An argument, such as x-max-length=1000. Can be repeated.",
         )
     if field.type == Settings:
         return click.argument(field.name, nargs=-1, required=True, metavar="SETTING=VALUE...|JSON")
@@ -203,7 +203,7 @@ def _numbers(context: click.Context, _: click.Parameter, text: str | None) -> tu
     """Parse an option value that consists of comma-separated integers."""
     words = (text or "").strip("[]").replace(",", " ").split()
     if not all(word.isascii() and word.isdigit() and len(word) <= 19 for word in words):
-        raise click.BadParameter("write whole numbers with commas, as in 7,0,12")
+        raise click.BadParameter("expected comma-separated integers, such as 7,0,12")
     return tuple(map(int, words))
 
 

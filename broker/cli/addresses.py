@@ -138,7 +138,7 @@ class NodeSearch:
     @property
     def fault(self) -> str:
         """An explanation of why no node responded."""
-        silent = [f"no node answers at {', '.join(self._silent)}"] if self._silent else []
+        silent = [f"no node responded at {', '.join(self._silent)}"] if self._silent else []
         return "; ".join(silent + self._reasons) or "--url does not name a node"
 
 
@@ -180,7 +180,7 @@ def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -
     """
     host, port = split_address(node)
     if not port:
-        raise NotReachable("--url: give host and port, as in http://192.0.2.1:7652")
+        raise NotReachable("--url: specify a host and port, such as http://192.0.2.1:7652")
     try:
         NAMES.wait(host, TOLD_S)
         with socket.create_connection((host, port), TOLD_S) as probe:
@@ -194,7 +194,7 @@ def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -
     if told is None:
         if _speaks_http(_url(host, port, trust), trust):
             return _url(host, port, trust)
-        raise NotReachable(f"{node} is neither a node's port for clients nor its port for HTTP")
+        raise NotReachable(f"{node} is neither the client port nor the HTTP port of a node")
     address, boot = told
     http_host, http_port = split_address(address)
     if not http_port:
@@ -205,7 +205,7 @@ def http_url_of(node: str, trust: Trust | None = None, told_s: float = TOLD_S) -
             return usual
         raise NotReachable(
             f"the node at {node} does not report its HTTP port, because its version is too old: "
-            f"set the port yourself, as in {usual}"
+            f"specify the port explicitly, such as {usual}"
         )
     if http_host in WILDCARDS or (trust is not None and http_host == reached):
         return _url(host, http_port, trust)  # use the name; the certificate may not list the IP
@@ -257,7 +257,7 @@ def _client_addresses(url: str) -> tuple[list[str], bool]:
     try:
         code, answer = _asked(url, "/status")
         if why := refusal_of(code, answer):
-            raise NotReachable(f"the node at {url} does not report its port for clients: {why}")
+            raise NotReachable(f"the node at {url} does not report its client port: {why}")
         status = decode_status(answer)
     except NoHttp as error:
         node = _node_of(url)
@@ -265,19 +265,19 @@ def _client_addresses(url: str) -> tuple[list[str], bool]:
         if port and _told_by(host, port) is not None:
             return [node], False
         raise NotReachable(
-            f"{url} is neither a node's port for HTTP nor its port for clients"
+            f"{url} is neither the HTTP port nor the client port of a node"
         ) from error
     except NoTls as error:
         raise NotReachable(str(error)) from error
     except OSError as error:
-        raise NotReachable(f"no node answers at {url}") from error
+        raise NotReachable(f"no node responded at {url}") from error
     except msgspec.DecodeError as error:
         raise NotReachable(f"the server at {url} is not a RaftMQ node") from error
     nodes = client_addresses(status)
     if not nodes:
         raise NotReachable(
-            f"the node at {url} does not report its port for clients, because its version is too "
-            "old: set the port yourself, as in raftmq://192.0.2.1:7650//"
+            f"the node at {url} does not report its client port, because its version is too "
+            "old: specify the port explicitly, such as raftmq://192.0.2.1:7650//"
         )
     return nodes, status.tls and url.lower().startswith("https")
 

@@ -50,7 +50,7 @@ filter_options = options(
         "ids",
         multiple=True,
         metavar="ID",
-        help="Only this message: its number or its task id. Can be given several times.",
+        help="Only the message with this number or task ID. Can be repeated.",
     ),
 )
 
@@ -144,7 +144,7 @@ def change_messages(
                 finish(counted)
                 return
             least = "at least " if count >= COUNT_MAX else ""
-            what = f"{least}{messages_text(count)} of queue '{queue}'"
+            what = f"{least}{messages_text(count)} in queue '{queue}'"
             confirm(f"{verb.capitalize()} {what}?", yes=False)
         finish(_all(client, chosen, sel.action_of(client, queue, verb, target), pace))
 
@@ -160,7 +160,7 @@ def hint_at_tasks(client: Client, chosen: list[Selection]) -> None:
         names |= dict.fromkeys(each.task for each in page.messages if word in each.task.lower())
     if names:
         some = ", ".join(map(printable, sorted(names)[:NAMED]))
-        echo(f"--task needs the full name; the queue has {some}", err=True)
+        echo(f"--task requires the full name; the queue contains {some}", err=True)
 
 
 def _target(
@@ -170,7 +170,7 @@ def _target(
     if verb != "move":
         return None if to is None else ("", to)
     if (to is None) == (exchange is None):
-        raise click.UsageError("the target is missing: add --to QUEUE or --exchange NAME")
+        raise click.UsageError("specify a destination with either --to QUEUE or --exchange NAME")
     if to is not None and routing_key is not None:
         raise click.UsageError(
             "--routing-key can only be used with --exchange, because --to names the queue itself"
@@ -213,8 +213,8 @@ def _say(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: bool) -> N
         count = outcome.matched - sum(outcome.skipped.values())
         echo(f"would {verb} {messages_text(count)}; nothing was changed")
     elif not outcome.matched:
-        echo(f"nothing to {verb}: no message matches")
+        echo(f"nothing to {verb}: no messages match")
     else:
         echo(f"{verb}: {messages_text(outcome.done)}")
     for why, count in outcome.skipped.items():
-        echo(f"not changed: {messages_text(count)}, because {why}")
+        echo(f"skipped {messages_text(count)}, because {why}")

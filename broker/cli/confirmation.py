@@ -18,7 +18,9 @@ from broker.cli.progress import without_line
 from broker.cli.terminal import escape_controls
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
+dry_run_option = click.option(
+    "--dry-run", is_flag=True, help="Show what would be done, without changing anything."
+)
 
 
 class Declined(click.ClickException):
@@ -44,8 +46,7 @@ def confirm(question: str, *, yes: bool, alone: bool = False) -> None:
         if alone:
             return
         raise click.UsageError(
-            f"{question} The command cannot ask here, because there is no terminal: add --yes or "
-            "--dry-run"
+            f"{question} Cannot ask for confirmation without a terminal: add --yes or --dry-run"
         )
     try:
         with without_line():

@@ -99,13 +99,16 @@ def _advice(error: RaftMQError) -> str:
         case NoRoute():
             return " with `raftmq queue create` and `raftmq queue bind`"
         case ConnectFailed() if " did not open the session" in str(error):
-            return "; `raftmq doctor` finds the reason"
+            return "; run `raftmq doctor` to find the cause"
         case ConnectFailed() if " is reachable, but " not in str(error):
-            return "; check that a node runs there, or set another address with --url or RAFTMQ_URL"
+            return (
+                "; check that a node is running there, or set another address with --url or "
+                "RAFTMQ_URL"
+            )
         case DeadlineExceeded():
             return "; `raftmq status` shows whether its shard has a leader"
         case AccessRefused() if "may not use virtual host" in str(error):
-            return "; or name another virtual host in the path of --url"
+            return "; or specify another virtual host in the path of --url"
         case _:
             return ""
 
@@ -149,7 +152,8 @@ def per_second(text: str | None) -> float | None:
         value = 0.0 if rate is None else float(1000 * rate[0] / rate[1])
     if not 0 < value < 1e6:
         raise click.BadParameter(
-            f"{text!r} is not a rate; write 50/s for 50 messages a second", param_hint="--rate"
+            f"{text!r} is not a valid rate; use 50/s for 50 messages per second",
+            param_hint="--rate",
         )
     return value
 

@@ -52,7 +52,9 @@ class Contexts:
         """Return the URL of a context. Raise `ConfigError` if it does not exist."""
         if name not in self.urls:
             known = ", ".join(self.urls) or "none"
-            raise ConfigError(f"there is no context '{name}' in {file_path()}, which has {known}")
+            raise ConfigError(
+                f"there is no context '{name}' in {file_path()}; available contexts: {known}"
+            )
         return self.urls[name]
 
 
@@ -80,7 +82,7 @@ def read() -> Contexts:
     except RecursionError as error:
         raise ConfigError(f"{path}: the JSON is nested too deeply") from error
     except _Twice as error:
-        raise ConfigError(f"{path}{_line_of(text, error.name)} is there twice") from error
+        raise ConfigError(f"{path}{_line_of(text, error.name)} appears twice") from error
     return _checked(path, text, said)
 
 
@@ -229,7 +231,7 @@ def address_option(
         expose_value=False,
         callback=_note_name,
         shell_complete=context_names,
-        help="The cluster with this name in `raftmq context list`, instead of --url.",
+        help="Use a cluster saved with `raftmq context add`, instead of --url.",
     )
 
     def add(command: Callable[..., None]) -> Callable[..., None]:
@@ -270,17 +272,17 @@ def add(name: str, url: str) -> None:
         hint = "use up to 64 letters, digits, and any of . _ @ -"
         raise click.BadParameter(hint, param_hint="NAME")
     if url == "-":
-        lines = decoded(Path("the standard input"), sys.stdin.buffer.readline()).splitlines()
+        lines = decoded(Path("standard input"), sys.stdin.buffer.readline()).splitlines()
         url = "".join(lines[:1]).strip()
     _check(url)
     contexts = read()
     if name in contexts.urls:
         raise click.ClickException(
-            f"context '{name}' exists: remove it first with `raftmq context remove {name}`"
+            f"context '{name}' already exists: remove it first with `raftmq context remove {name}`"
         )
     contexts.urls[name] = url
     write(contexts)
-    click.echo(f"context '{name}' is saved; `raftmq context use {name}` makes it the current one")
+    click.echo(f"saved context '{name}'; switch to it with `raftmq context use {name}`")
 
 
 def _check(url: str) -> None:
@@ -307,7 +309,7 @@ def use(name: str) -> None:
     contexts.url(name)
     contexts.current = name
     write(contexts)
-    click.echo(f"context '{name}' is the current one")
+    click.echo(f"switched to context '{name}'")
     _warn_of(VARIABLE, *_URLS)
 
 
@@ -315,7 +317,7 @@ def _warn_of(*variables: str) -> None:
     """Warn about environment variables that override the current context."""
     for variable in variables:
         if os.environ.get(variable):
-            click.echo(f"but {variable} is set here, and takes precedence", err=True)
+            click.echo(f"note: {variable} is set and takes precedence", err=True)
 
 
 @context.command("list", cls=RepeatableCommand)
@@ -324,7 +326,7 @@ def list_contexts(as_json: bool) -> None:
     """List the contexts, with passwords masked."""
     contexts = read()
     seen = [_shown(contexts, name) for name in sorted(contexts.urls)]
-    nothing = "there are no contexts; `raftmq context add` saves one"
+    nothing = "No contexts. Save one with `raftmq context add`."
     tell(seen, as_json, table_of(seen, CONTEXTS) if seen else nothing)
 
 
@@ -338,7 +340,9 @@ def show(name: str, as_json: bool) -> None:
         _warn_of(*_URLS)
     name = name or os.environ.get(VARIABLE, "") or contexts.current
     if not name:
-        raise click.ClickException("there is no current context; `raftmq context use` sets it")
+        raise click.ClickException(
+            "there is no current context; select one with `raftmq context use`"
+        )
     seen = _shown(contexts, name)
     known = [("context", name), ("url", seen["url"]), ("file", str(file_path()))]
     tell(seen, as_json, "\n".join(fields(known)))
@@ -358,4 +362,4 @@ def remove(name: str) -> None:
     del contexts.urls[name]
     contexts.current = "" if contexts.current == name else contexts.current
     write(contexts)
-    click.echo(f"context '{name}' is removed")
+    click.echo(f"removed context '{name}'")

@@ -21,12 +21,14 @@ OPTIONS: Final[Sequence[click.Option]] = (
         ["--context"],
         metavar="NAME",
         shell_complete=context_names,
-        help="The cluster with this name in `raftmq context list`.",
+        help="Use a cluster saved with `raftmq context add`.",
     ),
-    click.Option(["-o", "--output"], type=click.Choice(FORMATS), help="Format of the output."),
-    click.Option(["--json"], is_flag=True, help="The same as -o json."),
+    click.Option(["-o", "--output"], type=click.Choice(FORMATS), help="Output format."),
+    click.Option(["--json"], is_flag=True, help="Same as -o json."),
     click.Option(["--watch"], metavar="[SECONDS]", help="Repeat the command until Ctrl-C."),
-    click.Option(["--dry-run"], is_flag=True, help="Only show what would be done."),
+    click.Option(
+        ["--dry-run"], is_flag=True, help="Show what would be done, without changing anything."
+    ),
     click.Option(["--yes"], is_flag=True, help="Do not ask for confirmation."),
 )
 """The common options, declared here for help and completion only. Each command has its own."""

@@ -129,8 +129,8 @@ def _drop_empty(reads: Mapping[str, click.Option], found: EnvFile) -> None:
     for name, own in reads.items():
         if name in _NAMES_FOR_EVER and (odd := _ODD_END.search(os.environ.get(name, ""))):
             where = found.places.get(name, "environment")
-            what = "a quote" if odd[0] in "\"'" else "a blank or a line end"
-            _warn(f"{where}: {name} ends with {what}, which is a part of the name")
+            what = "a quote" if odd[0] in "\"'" else "whitespace"
+            _warn(f"{where}: {name} ends with {what}, which becomes part of the name")
         if os.environ.get(name) == "" and name in _SECRETS:
             where = found.places.get(name, "environment")
             raise ConfigError(f"{where}: {name} is empty: give it a value, or remove it")

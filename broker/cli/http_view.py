@@ -21,7 +21,7 @@ from broker.wire.status import NodeStatus, decode_status
 TIMEOUT_S = 2.0
 BODY_BYTES_MAX = 64 << 20
 HELD_BACK = (
-    "the node needs a login, which is not sent as clear text: begin the address with https:// "
+    "the node requires a login, but credentials are never sent unencrypted: use https:// "
     "instead of http://"
 )
 
@@ -70,7 +70,7 @@ def fetch(
     if not is_http_url(url):
         raise ValueError("this is not an http:// URL")  # the URL may contain a password
     if "@" in url:
-        raise ValueError("an http:// URL of a node has no user and no password")
+        raise ValueError("an http:// URL must not contain a user name or password")
     try:
         host = urlsplit(url).hostname or ""
         names.wait(host, timeout_s)
@@ -123,7 +123,7 @@ def refusal_of(code: int, answer: bytes) -> str:
     try:
         return msgspec.json.decode(answer, type=dict[str, str])["error"]
     except (msgspec.DecodeError, KeyError):
-        return f"the node answered with HTTP status {code}"
+        return f"the node responded with HTTP status {code}"
 
 
 def status_of(url: str) -> NodeStatus | None:

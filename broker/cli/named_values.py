@@ -28,7 +28,7 @@ def settings_from(words: tuple[str, ...]) -> dict[str, Any]:
     for word in words:
         name, sign, text = word.partition("=")
         if not name or not sign:
-            hint = f"{word!r} is not valid; write setting=value"
+            hint = f"{word!r} is not valid; use setting=value"
             raise click.BadParameter(hint, param_hint="settings")
         if name in settings:
             raise click.BadParameter(f"{name} is set twice", param_hint="settings")
@@ -49,7 +49,7 @@ def _from_json(text: str) -> dict[str, Any]:
         decode_json(text + "}", "settings")
         fault = "not valid JSON: the last } is missing"
     if '"' not in text:
-        fault += "; put names and texts in double quotes, and the whole value in single quotes"
+        fault += "; put names and strings in double quotes, and the whole value in single quotes"
     raise click.BadParameter(fault, param_hint="settings")
 
 

@@ -37,4 +37,4 @@ def _error(answer: bytes, code: int) -> str:
     try:
         return msgspec.json.decode(answer, type=dict[str, str])["error"]
     except (msgspec.DecodeError, KeyError):
-        return f"the node answered with HTTP status {code}"
+        return f"the node responded with HTTP status {code}"

@@ -62,7 +62,7 @@ def _is_json(context: click.Context, _: click.Parameter, wanted: bool) -> bool:
 def json_option(command: Callable[..., None]) -> Callable[..., None]:
     """Add the -o and --json options. The command receives the result as `as_json`."""
     flag = click.option(
-        "--json", "as_json", is_flag=True, callback=_is_json, help="The same as -o json."
+        "--json", "as_json", is_flag=True, callback=_is_json, help="Same as -o json."
     )
     output = click.option(
         "-o",
@@ -72,7 +72,7 @@ def json_option(command: Callable[..., None]) -> Callable[..., None]:
         is_eager=True,  # must be processed before --json
         expose_value=False,
         callback=_note(_FORMAT),
-        help="Format of the output; jsonl has a line of JSON for each item.",
+        help="Output format; jsonl prints one line of JSON per item.",
     )
     return output(flag(command))
 
@@ -207,7 +207,7 @@ class RepeatableCommand(click.Command):
             metavar="[SECONDS]",
             expose_value=False,
             callback=_note(_EVERY),
-            help=f"Repeat the command every {EVERY_S:g} or SECONDS seconds, until Ctrl-C.",
+            help=f"Repeat the command every SECONDS (default: {EVERY_S:g}) until Ctrl-C.",
         )
         super().__init__(name, params=[*(params or []), watch], **how)
 

@@ -114,7 +114,7 @@ class _Root(Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] in _IN_RABBITMQ:
-            ctx.fail(f"RabbitMQ's {args[0]} is `raftmq {_IN_RABBITMQ[args[0]]}` here")
+            ctx.fail(f"the equivalent of RabbitMQ's {args[0]} is `raftmq {_IN_RABBITMQ[args[0]]}`")
         if args and args[0] not in self.commands:
             matches = [
                 f"`raftmq {name} {command.suggestions()[args[0]]}`"

@@ -27,7 +27,7 @@ from broker.wire.task_ends import EndState, decode_end, encode_end
 DEPLOYS_MAX: Final = 2000
 """Maximum number of deploy markers per virtual host."""
 CLUSTER_DEPLOYS_MAX: Final = 10_000
-"""Maximum number of deploy markers overall. Beyond it, the largest virtual host's oldest goes."""
+"""Maximum number of deploy markers overall. Eviction starts in the largest virtual host."""
 SAME_DEPLOY_MS: Final = 600_000
 """Period within which repeating the latest marker's name refers to the same deploy."""
 NO_MESSAGE: Final = 0  #: never the ID of a real message

@@ -30,7 +30,7 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         for number, shard in led.items()
         for task in shard.tasks
     ]
-    text = "Runs of a task by how they ended, if this node leads the shard of their queue."
+    text = "Task runs by outcome. Reported by the leader of the queue's shard."
     yield filled(
         CounterMetricFamily("raftmq_task_runs", text, labels=[*_OF_TASK, "state"]),
         (
@@ -40,32 +40,32 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
             if count or state in ALWAYS
         ),
     )
-    text = "Time that all runs of a task took."
+    text = "Total run time of a task."
     yield filled(
         CounterMetricFamily("raftmq_task_run_seconds", text, labels=_OF_TASK),
         ((labels, task.ran_total_s) for labels, task, _ in tasks),
     )
-    text = "Share of a task's runs that fail lately, 0 to 1; 0 while they are too few to matter."
+    text = "Fraction of a task's recent runs that failed; 0 if too few to be significant."
     yield filled(
         GaugeMetricFamily("raftmq_task_failing_ratio", text, labels=_OF_TASK),
         ((labels, failing_share(task, now_ms)) for labels, task, now_ms in tasks),
     )
-    text = "How many times as long as usual a task takes lately; 0 while that does not matter."
+    text = "Ratio of a task's recent run time to its usual run time; 0 if not significant."
     yield filled(
         GaugeMetricFamily("raftmq_task_slowdown_ratio", text, labels=_OF_TASK),
         ((labels, slowdown(task)) for labels, task, _ in tasks),
     )
-    text = "Crashes of a task's process in the last minutes; 0 while they are too few to matter."
+    text = "Process crashes of a task in the last few minutes; 0 if too few to be significant."
     yield filled(
         GaugeMetricFamily("raftmq_task_recent_crashes", text, labels=_OF_TASK),
         ((labels, crash_loop_size(task)) for labels, task, _ in tasks),
     )
-    text = "Retries of a task in the last minutes; 0 unless they far outnumber its finished runs."
+    text = "Retries of a task in the last few minutes; 0 unless they far outnumber finished runs."
     yield filled(
         GaugeMetricFamily("raftmq_task_recent_retries", text, labels=_OF_TASK),
         ((labels, retry_storm_size(task)) for labels, task, _ in tasks),
     )
-    text = "Times that a worker went away without a goodbye in the last hour."
+    text = "Unexpected disconnections of a worker in the last hour."
     gone = Counter(
         (each.vhost, each.worker, str(number))
         for number, shard in led.items()
@@ -84,7 +84,7 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
         (([number], shard.history_bytes) for number, shard in stored.items()),
     )
     last = {each.vhost: each for shard in led.values() for each in shard.deploys}
-    text = "Unix time of the last deploy in a virtual host, if this node leads shard 0."
+    text = "Unix time of a virtual host's latest deploy. Reported by the leader of shard 0."
     yield filled(
         GaugeMetricFamily("raftmq_deploy_timestamp_seconds", text, labels=["vhost", "deploy"]),
         (([each.vhost, each.name], each.at_ms / 1000) for each in last.values()),

@@ -60,7 +60,7 @@ class TaskRoutes:
                 plans.refuse_if("cause names a group of causes; filter by task and error instead")
         plans.refuse_if(_fault(operation))
         if why := self._cluster.lacks(Feature.TASK_RECORDS):
-            text = f"the cluster keeps no history of tasks yet: {why}"
+            text = f"the task history is not available yet: {why}"
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)
         seq, vhost = operation.seq, VhostQuestion(caller.vhost)
         match operation:
@@ -96,7 +96,7 @@ class TaskRoutes:
         """Record a run, preferably in its queue's shard, so that one clock orders a task's runs."""
         cluster = self._cluster
         if decode_end(operation.end) is None:
-            plans.refuse_if("end is not the record of a run, or exceeds a limit")
+            plans.refuse_if("end is not a valid run record, or exceeds a limit")
         if not cluster.uses(Feature.RECORDED_RUNS):
             why = cluster.lacks(Feature.RECORDED_RUNS)
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
@@ -107,7 +107,9 @@ class TaskRoutes:
     def _cursors(self, after: tuple[int, ...]) -> dict[int, int]:
         """Return the position at which a search resumes in each shard that has more rows."""
         if after and len(after) != len(self._shards):
-            plans.refuse_if("after is not the `next` of an answer of this cluster")
+            plans.refuse_if(
+                "after must be the `next` value from an earlier response of this cluster"
+            )
         listed = after or [NEWEST] * len(self._shards)
         return {
             shard: min(at, NEWEST) for shard, at in zip(self._shards, listed, strict=True) if at

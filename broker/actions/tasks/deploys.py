@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 DEPLOYS: Final[Columns] = {
     "DEPLOY": lambda each: each.name,
-    "AT": lambda each: moment_text(each.at_ms),
-    "AGO": lambda each: age_text(max(0, now_ms() - each.at_ms) / 1000),
+    "TIME": lambda each: moment_text(each.at_ms),
+    "AGE": lambda each: age_text(max(0, now_ms() - each.at_ms) / 1000),
     "NOTE": lambda each: each.note or None,
 }
 
@@ -40,10 +40,12 @@ class MarkDeploy(Action):
     body_name = "NewDeploy"
 
     name: Annotated[str, Meta(description="A commit or a version.")]
-    note: Annotated[str, Meta(description="What is new, for people.")] = ""
+    note: Annotated[str, Meta(description="A description of what changed.")] = ""
     at: Annotated[
         str,
-        Meta(description="When it was, if not now: 10m, 13:05, 2030-01-31T08:00Z or Unix ms."),
+        Meta(
+            description="Time of the deploy, if not now: 10m, 13:05, 2030-01-31T08:00Z or Unix ms."
+        ),
         InCommand(metavar="TIME"),
     ] = ""
     vhost: Annotated[str, ONLY_HTTP] = "/"
@@ -57,7 +59,7 @@ class MarkDeploy(Action):
         return Deploy(name=name, at_ms=at_ms, vhost=client.address.vhost, note=self.note)
 
     def report(self, client: Client, answer: Deploy) -> Report:
-        text = f"deploy '{printable(answer.name)}' is marked at {moment_text(answer.at_ms)}"
+        text = f"marked deploy '{printable(answer.name)}' at {moment_text(answer.at_ms)}"
         return Report(text, {"name": answer.name, "at_ms": answer.at_ms})
 
 
@@ -74,7 +76,7 @@ class ListDeploys(ReadAction):
 
     def text(self, answer: list[Deploy]) -> str:
         if not answer:
-            return "no deploy is marked; `raftmq deploy mark NAME` marks one"
+            return "No deploy markers. Create one with `raftmq deploy mark NAME`."
         return table_of(answer, DEPLOYS)
 
 

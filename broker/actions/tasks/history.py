@@ -50,12 +50,15 @@ class _Search(RunFilters, ReadAction, kw_only=True):
     def _why_none(self, client: Client) -> str:
         """Return a hint that explains why a search may have found nothing."""
         if self.worker and "@" not in self.worker:
-            return "--worker needs the whole name, as in w1@web1; a part of it is found as a word"
+            return (
+                "--worker requires the full name, such as w1@web1; to match part of it, use a "
+                "search word"
+            )
         if meant := _similar_task(client, self.task.strip()):
             return f"did you mean --task {quoted(meant)}?"
         extent = as_text.extent_text(client.tasks.size())
         if len(self.containing.split()) > 1:
-            return f"a run must have all of these words, so try fewer; {extent}"
+            return f"a run must contain every search word, so try fewer; {extent}"
         return extent
 
 
@@ -87,13 +90,13 @@ class ListRuns(_Search, kw_only=True):
 
     after: Annotated[
         tuple[int, ...],
-        Meta(description="Where to go on: `next` of the page before."),
+        Meta(description="Pagination cursor: the `next` value of the previous page."),
         InCommand(is_option=True, metavar="NEXT"),
     ] = ()
-    limit: Annotated[int, Meta(ge=1, le=wire.RECORDS_MAX, description="Most runs to show.")] = 50
-    tracebacks: Annotated[bool, Meta(description="Also show the tracebacks of failed runs.")] = (
-        False
-    )
+    limit: Annotated[
+        int, Meta(ge=1, le=wire.RECORDS_MAX, description="Maximum number of runs to show.")
+    ] = 50
+    tracebacks: Annotated[bool, Meta(description="Include the tracebacks of failed runs.")] = False
 
     def act(self, client: Client) -> RunPage:
         return self._page(client, self.wanted(client), self.after, self.limit)
@@ -115,7 +118,11 @@ class ListRuns(_Search, kw_only=True):
 
     def text(self, answer: RunPage) -> str:
         if not answer.runs:
-            return "no run meets this" if self.filters() or self.after else "the history is empty"
+            return (
+                "No matching runs."
+                if self.filters() or self.after
+                else "The task history is empty."
+            )
         lines = [as_text.runs_text(answer.runs)]
         if answer.next is not None:
             after = ",".join(map(str, answer.next))
@@ -143,7 +150,9 @@ class ListFailures(_Search, kw_only=True):
     shared_s = 1.0
 
     limit: Annotated[
-        int, Meta(ge=1, description="Most causes in the table; JSON has all."), ONLY_COMMAND
+        int,
+        Meta(ge=1, description="Maximum number of causes in the table. JSON includes all."),
+        ONLY_COMMAND,
     ] = 20
 
     def act(self, client: Client) -> list[FailureCause]:
@@ -158,19 +167,19 @@ class ListFailures(_Search, kw_only=True):
 
     def text(self, answer: list[FailureCause]) -> str:
         if not answer:
-            return "no failed task meets this" if self.filters() else "no task has failed"
+            return "No matching failures." if self.filters() else "No failed tasks."
         first = answer[0]
         same = {"task": "", "exact_task": first.task, "cause": first.cause}
-        lines = [as_text.causes_text(answer, self.limit), "", "Of the first cause:"]
-        lines.append(f"  see one         {command_line('task show', first.example_id)}")
+        lines = [as_text.causes_text(answer, self.limit), "", "For the most frequent cause:"]
+        lines.append(f"  show an example  {command_line('task show', first.example_id)}")
         if first.folded:  # no filter selects exactly these runs
             return "\n".join(lines)
         listing = self.as_command("task list", **same, state=self.state or "failed")
-        lines.append(f"  list them       {listing}")
+        lines.append(f"  list the runs    {listing}")
         if first.error == CHORD_ERROR:  # a chord's body cannot be retried, but its parts can
-            lines.append(f"  failed parts    {command_line('task show', first.example_id)}")
+            lines.append(f"  failed parts     {command_line('task show', first.example_id)}")
         elif self.are_failed():
-            lines.append(f"  run them again  {self.as_command('task retry', **same)}")
+            lines.append(f"  retry the tasks  {self.as_command('task retry', **same)}")
         return "\n".join(lines)
 
     def note(self, client: Client, answer: list[FailureCause]) -> str:
@@ -196,15 +205,15 @@ class ShowNumbers(ReadAction, kw_only=True):
     step: Annotated[
         str,
         Meta(
-            description="The length of a step in JSON: a multiple of 10s within the last hour, "
-            "else of 5m. By default the shortest."
+            description="Interval of the time series in JSON output: a multiple of 10s within the "
+            "last hour, otherwise of 5m. Defaults to the shortest."
         ),
         InCommand(metavar="TIME"),
     ] = ""
     task: TaskName = ""
     sort: Annotated[
         Literal["runs", "failed", "slow", "busy", "waited", "name"],
-        Meta(description="What comes first."),
+        Meta(description="Sort order."),
         ONLY_COMMAND,
     ] = "runs"
 
@@ -220,7 +229,9 @@ class ShowNumbers(ReadAction, kw_only=True):
             return None
         step_ms = _duration_ms("step", self.step)
         if not 0 < step_ms <= wire.SPANS_MS[wire.COARSE_MS] or step_ms % wire.FINE_MS:
-            raise ConfigError(f"step '{excerpt(self.step)}' is no multiple of 10s, up to 7d")
+            raise ConfigError(
+                f"step '{excerpt(self.step)}' must be a multiple of 10s and at most 7d"
+            )
         return step_ms
 
     def act(self, client: Client) -> TaskNumbers:
@@ -231,9 +242,9 @@ class ShowNumbers(ReadAction, kw_only=True):
         is_old = since_ms is not None and since_ms < now_ms() - hour_ms - wire.FINE_MS
         if is_old and step_ms and step_ms % wire.COARSE_MS:
             raise ConfigError(
-                f"step '{excerpt(self.step)}' must be a multiple of 5m, for more than the last hour"
+                f"step '{excerpt(self.step)}' must be a multiple of 5m beyond the last hour"
             )
-        say("adding up the numbers")
+        say("computing statistics")
         task = self.task.strip()
         return client.tasks.numbers(since_ms, until_ms=until_ms, step_ms=step_ms, task=task)
 
@@ -282,19 +293,21 @@ class SetHistoryLimits(Action):
 
     keep: Annotated[
         str,
-        Meta(description="For how long, as in 30d; off keeps no history."),
+        Meta(description="Retention period, such as 30d; off disables the history."),
         InCommand(metavar="TIME"),
     ] = ""
     size: Annotated[
         str,
-        Meta(description="The most on the disk of each node, from 1MiB to 16GiB."),
+        Meta(description="Maximum disk space per node, from 1MiB to 16GiB."),
         InCommand(metavar="SIZE"),
     ] = ""
-    vhost: Annotated[str, Meta(description="Any: the limits are those of all."), ONLY_HTTP] = "/"
+    vhost: Annotated[
+        str, Meta(description="Any virtual host; the limits are cluster-wide."), ONLY_HTTP
+    ] = "/"
 
     def __post_init__(self) -> None:
         if self._limits() == (None, None):
-            raise ConfigError("keep, size: give at least one, as in 30d and 2GiB")
+            raise ConfigError("keep, size: specify at least one, such as 30d or 2GiB")
 
     def _limits(self) -> tuple[int | None, int | None]:
         keep, size = self.keep.strip(), self.size.strip()
@@ -309,7 +322,7 @@ class SetHistoryLimits(Action):
         )
         shown = {"keep_ms": then.keep_ms, "bytes_max": then.bytes_max}
         if not then.keep_ms:
-            text = f"switch the history off, which deletes its {now.tasks:,} runs"
+            text = f"disable the task history, which deletes its {now.tasks:,} runs"
             return Plan(text, shown, is_harmless=not now.tasks)
         is_old = now.oldest_ms is not None and now.oldest_ms < now_ms() - then.keep_ms
         deletes = is_old or now.bytes > then.bytes_max
@@ -336,7 +349,7 @@ def _duration_ms(field: str, text: str) -> int:
         return round(duration(text) * 1000)
     except (ValueError, OverflowError):
         raise ConfigError(
-            f"{field} '{excerpt(text)}' is no duration: write 90s, 15m, 2h or 30d"
+            f"{field} '{excerpt(text)}' is not a valid duration: use 90s, 15m, 2h or 30d"
         ) from None
 
 
@@ -344,7 +357,7 @@ def _keep_ms(text: str) -> int:
     if text.lower() in (OFF, "0"):
         return 0
     if text.replace(".", "").isdigit():  # 30 may mean days, but would be read as seconds
-        raise ConfigError(f"keep '{excerpt(text)}' has no unit: write 12h, 30d or {OFF}")
+        raise ConfigError(f"keep '{excerpt(text)}' has no unit: use 12h, 30d or {OFF}")
     keep_ms = _duration_ms("keep", text)
     if keep_ms > wire.HISTORY_MS_MAX:
         raise ConfigError(f"keep '{excerpt(text)}' exceeds {wire.HISTORY_MS_MAX // wire.DAY_MS}d")
@@ -357,7 +370,9 @@ def _bytes_max(text: str) -> int:
     try:
         bytes_max = size(text)
     except (ValueError, OverflowError):
-        raise ConfigError(f"size '{excerpt(text)}' is no size: write 500MB or 2GiB") from None
+        raise ConfigError(
+            f"size '{excerpt(text)}' is not a valid size: use 500MB or 2GiB"
+        ) from None
     if not wire.HISTORY_BYTES_LEAST <= bytes_max <= wire.HISTORY_BYTES_MAX:
         raise ConfigError(f"size '{excerpt(text)}' is not between 1MiB and 16GiB")
     return bytes_max

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 CELL_MAX: Final = 60
 """Maximum length of the arguments or the error in a table cell, in characters."""
-IS_OFF: Final = "the history is off; `raftmq task history-limits --keep 7d` switches it on"
+IS_OFF: Final = (
+    "the task history is disabled; enable it with `raftmq task history-limits --keep 7d`"
+)
 
 
 def clock_text(unix_ms: int) -> str:
@@ -57,14 +59,14 @@ def _short(text: str) -> str | None:
 # --- runs and failures --------------------------------------------------------------------
 
 RUNS: Final[Columns] = {
-    "ENDED (UTC)": lambda run: clock_text(run.ended_ms),
+    "FINISHED (UTC)": lambda run: clock_text(run.ended_ms),
     "TASK": lambda run: run.task,
     "STATE": lambda run: run.state,
     "ARGUMENTS": lambda run: _short(run.arguments),
-    "WHY": lambda run: _short(why_text(run)),
+    "ERROR": lambda run: _short(why_text(run)),
     "TASK ID": lambda run: run.task_id,
-    "RAN": lambda run: seconds_text(run.ran_s),
-    "WAITED": lambda run: seconds_text(run.waited_s),
+    "RUN TIME": lambda run: seconds_text(run.ran_s),
+    "WAIT TIME": lambda run: seconds_text(run.waited_s),
     "WORKER": lambda run: run.worker or None,
 }
 
@@ -95,7 +97,9 @@ def causes_text(causes: Sequence[FailureCause], limit: int) -> str:
     if not rest:
         return text
     runs = counted(sum(cause.count for cause in rest), "run")
-    return f"{text}\n... and {counted(len(rest), 'more cause')} with {runs}; --limit shows more"
+    return (
+        f"{text}\n... and {counted(len(rest), 'more cause')} with {runs}; use --limit to see more"
+    )
 
 
 # --- statistics ---------------------------------------------------------------------------
@@ -124,12 +128,12 @@ NUMBERS: Final[Columns] = {
     "TASK": lambda each: each.task,
     "RUNS": lambda each: each.runs,
     "FAILED": lambda each: each.failed,
-    "SHARE": _share,
-    "RAN": lambda each: seconds_text(each.ran_median_s),
-    "RAN 95%": lambda each: seconds_text(each.ran_p95_s),
-    "BUSY": lambda each: seconds_text(each.ran_total_s),
-    "WAITED": lambda each: seconds_text(each.waited_median_s),
-    "WAITED 95%": lambda each: seconds_text(each.waited_p95_s),
+    "FAIL %": _share,
+    "RUN P50": lambda each: seconds_text(each.ran_median_s),
+    "RUN P95": lambda each: seconds_text(each.ran_p95_s),
+    "RUN TOTAL": lambda each: seconds_text(each.ran_total_s),
+    "WAIT P50": lambda each: seconds_text(each.waited_median_s),
+    "WAIT P95": lambda each: seconds_text(each.waited_p95_s),
     "RETRIES": lambda each: each.states.get("retry", 0),
     "LOST": lambda each: each.states.get("lost", 0),
     "LAST ERROR": lambda each: each.last_failure and (each.last_failure.error or None),
@@ -141,7 +145,7 @@ def numbers_text(numbers: TaskNumbers, until: str) -> str:
     span = f"since {moment_text(numbers.since_ms)}{printable(f', until {until}') if until else ''}"
     total = numbers.total
     if not total.runs:
-        return f"no task has ended {span}"
+        return f"No tasks have finished {span}."
     failed = f"{total.failed:,} failed ({_share(total)})" if total.failed else "none failed"
     return f"{counted(total.runs, 'run')} {span}; {failed}\n\n{table_of(numbers.tasks, NUMBERS)}"
 
@@ -167,7 +171,7 @@ def size_text(size: HistorySize) -> str:
             ("runs", f"{size.tasks:,}"),
             ("oldest", None if size.oldest_ms is None else moment_text(size.oldest_ms)),
             ("size", bytes_text(size.bytes)),
-            ("kept", limits_text(size)),
+            ("retention", limits_text(size)),
         ]
     )
     return "\n".join(lines)
@@ -178,5 +182,8 @@ def extent_text(size: HistorySize) -> str:
     if not size.keep_ms:
         return IS_OFF
     if size.oldest_ms is None:
-        return "Celery workers write the history when a task ends, if they use this version"
-    return f"the history has the tasks that ended since {moment_text(size.oldest_ms)}"
+        return (
+            "runs are recorded when tasks finish, provided that the workers use this version of "
+            "RaftMQ"
+        )
+    return f"the history covers tasks that finished since {moment_text(size.oldest_ms)}"

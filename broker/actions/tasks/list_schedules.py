@@ -33,7 +33,7 @@ class ListSchedule(ReadAction):
 
     limit: Annotated[
         int,
-        Meta(ge=1, le=LIMIT_MAX, description="Most tasks with an ETA that are listed."),
+        Meta(ge=1, le=LIMIT_MAX, description="Maximum number of ETA tasks to list."),
         InCommand(metavar="N"),
     ] = 20
 

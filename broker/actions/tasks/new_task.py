@@ -146,7 +146,7 @@ def queue_for(
     if len(found) == 1:
         return found.pop()
     which = f"leads to {' or '.join(sorted(found))}" if found else "leads to no queue"
-    text = f"queue: name the queue, because the task's routing key '{key}' {which}"
+    text = f"queue: specify a queue, because the task's routing key '{key}' {which}"
     raise Refused(text, Code.PRECONDITION_FAILED)
 
 
@@ -155,7 +155,7 @@ def again_of(id: str, result: TaskResult | None) -> NewTask:
     if result is None:
         raise Refused(f"there is no readable result of task '{id}'", Code.NOT_FOUND)
     if result.status not in ENDED:
-        text = f"task '{id}' is not finished: its state is {result.status}"
+        text = f"task '{id}' has not finished: its state is {result.status}"
         raise Refused(text, Code.PRECONDITION_FAILED)
     if result.raftmq_unsent:  # its arguments lack the result of the preceding task
         text = (
@@ -165,9 +165,9 @@ def again_of(id: str, result: TaskResult | None) -> NewTask:
         raise Refused(text, Code.PRECONDITION_FAILED)
     if not result.name or not isinstance(result.args, list) or not isinstance(result.kwargs, dict):
         text = (
-            f"the result of task '{id}' has no name and arguments. It needs result_extended=True "
-            "and JSON as the serializer, and a large task that was removed from its queue never "
-            "keeps its arguments"
+            f"the result of task '{id}' does not include the task's name and arguments. Storing "
+            "them requires result_extended=True and the JSON serializer, and they are never stored "
+            "for a large task that was removed from its queue"
         )
         raise Refused(text, Code.PRECONDITION_FAILED)
     priority = min(max(result.priority or 0, 0), 9)

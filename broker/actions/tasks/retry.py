@@ -1,7 +1,7 @@
-"""Runs one task again, by its id, for `raftmq task retry ID` and the HTTP API.
+"""Retrying a single task by ID, for `raftmq task retry ID` and the HTTP API.
 
-it failed, and the history has the run --> once, as a selection of this run would
-anything else, or `force`              --> a new task each time, from its result or its message
+a failed run is in the history --> retried at most once, as if a filter had selected the run
+otherwise, or with `force`     --> a new task on every call, built from the result or message
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, RESULT_KEY, is_failed_
 if TYPE_CHECKING:
     from broker.client import Client
 
-FORCE: Final = "force runs it all the same"
+FORCE: Final = "use force to retry it anyway"
 NOT_SHOWN: Final = "(...)"
 """Displayed instead of the arguments if the original sender may have hidden them."""
 
@@ -93,11 +93,11 @@ def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> Ne
     if verdict is Verdict.SUCCEEDED:
         raise PreconditionFailed(f"task '{run.task_id}' has succeeded since it failed; {FORCE}")
     if verdict is Verdict.WITHOUT_QUEUE:
-        raise NotFound(f"there is no queue '{queue}': name another queue for the task")
+        raise NotFound(f"there is no queue '{queue}': specify another queue for the task")
     note = again.note_of(client, run.new_id)
     if note is None:
         raise PreconditionFailed(
-            f"task '{run.task_id}' is in a queue again, or has run since it failed; {FORCE}"
+            f"task '{run.task_id}' has been queued or run again since it failed; {FORCE}"
         )
     return NewRun(note.task_id, note.queue, verdict is Verdict.ALREADY)
 
@@ -113,7 +113,10 @@ def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int
     try:
         task = again_of(run.task_id, result)
     except Refused as error:
-        why = f"the history keeps messages of up to {KEPT_BYTES_MAX >> 10} KiB, and not this one"
+        why = (
+            f"the history did not store this task's message (the limit is {KEPT_BYTES_MAX >> 10} "
+            "KiB)"
+        )
         raise PreconditionFailed(f"{why}; {error}") from error
     _, content, _ = message_of(msgspec.structs.replace(task, task_id=run.task_id), origin)
     content.headers |= _displayed_arguments(result, run)
@@ -143,10 +146,11 @@ def _from_result(client: Client, id: str, past: Past, queue: str, origin: str) -
     except Refused as error:
         if result is not None and past.end is None:
             raise
-        why = "the history has no failed run of it"
+        why = "the history has no failed run of this task"
         if past.end is not None:
             why = (
-                f"its state is {past.end.state}, and the history has only messages of failed tasks"
+                f"its state is {past.end.state}, and the history stores messages only for failed "
+                "tasks"
             )
         raise Refused(f"{error}; {why}", error.code) from error
     target = target_of(result, queue)

@@ -79,11 +79,11 @@ class RunAgain(RunFilters, kw_only=True):
         super().__post_init__()
         if not self.filters():
             raise ConfigError(
-                "choose the tasks with a filter such as since, task or error; the state 'failed' "
-                "chooses all failed tasks in the history"
+                "select tasks with a filter such as since, task or error; the state 'failed' "
+                "selects all failed tasks in the history"
             )
         if not self.are_failed():
-            raise ConfigError("state: only failed tasks can run again: failure, rejected and lost")
+            raise ConfigError("state: only failed tasks can be retried (failure, rejected or lost)")
 
     def _chosen(self, client: Client) -> Selection:
         from broker.client.tasks.again import choose
@@ -98,19 +98,22 @@ class RunAgain(RunFilters, kw_only=True):
         seen = _view(self._chosen(client), dry_run=True)
         shown, others = msgspec.structs.asdict(seen), _left_out(seen)
         if not seen.sent:
-            text = f"nothing to run again: {others or 'no failed task meets this'}"
+            text = f"nothing to retry: {others or 'no failed tasks match'}"
             if not others and self.since.strip().lower() == DEPLOY:
-                text += "; --since deploy means the last one, and `raftmq deploy list` has others"
+                text += (
+                    "; --since deploy means the latest deploy, and `raftmq deploy list` shows "
+                    "earlier ones"
+                )
             return Plan(text, shown, is_needless=True)
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
         names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
         notes = [", ".join(names[:NAMES_SHOWN]) + (", ..." if names[NAMES_SHOWN:] else "")]
         if seen.lost:
-            notes.append(f"{seen.lost:,} lost with a worker, and perhaps done in part")
+            notes.append(f"{seen.lost:,} lost with a worker and may have partly run")
         if others:
-            notes.append(f"left out: {others}")
-        return Plan(f"run {counted(seen.sent, 'task')} again ({'; '.join(notes)})", shown)
+            notes.append(f"skipped: {others}")
+        return Plan(f"retry {counted(seen.sent, 'task')} ({'; '.join(notes)})", shown)
 
     def act(self, client: Client) -> RerunView:
         from broker.client.tasks.again import send
@@ -122,11 +125,11 @@ class RunAgain(RunFilters, kw_only=True):
 
     def report(self, client: Client, answer: RerunView) -> Report:
         others = _left_out(answer)
-        text = f"sent {counted(answer.sent, 'task')} again"
-        text += f"; left out: {others}" if others else ""
+        text = f"retried {counted(answer.sent, 'task')}"
+        text += f"; skipped: {others}" if others else ""
         if answer.sent:
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
-            text += f"\n`{command_line('task list', exact_task=name)}` shows how they end"
+            text += f"\n`{command_line('task list', exact_task=name)}` shows their outcomes"
         return Report(text, msgspec.structs.asdict(answer))
 
 
@@ -147,10 +150,10 @@ def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
 
 def _left_out(seen: RerunView) -> str:
     reasons = (
-        (seen.already, "already sent again"),
-        (seen.succeeded, "succeeded since"),
+        (seen.already, "already retried"),
+        (seen.succeeded, "since succeeded"),
         (seen.without_message, "without a message in the history (too large, or a chord's body)"),
-        (seen.without_queue, "whose queue is gone"),
+        (seen.without_queue, "whose queue no longer exists"),
     )
     return ", ".join(f"{count:,} {why}" for count, why in reasons if count)
 

@@ -50,10 +50,10 @@ class RevokeTasks(Action):
 
         seen = would_revoke(client, self.task_ids)
         if not any(seen):
-            nothing = "nothing to revoke: these tasks have no messages in the queues or at workers"
+            nothing = "nothing to revoke: these tasks have no queued or in-flight messages"
             return Plan(nothing, seen._asdict(), is_needless=True)
         tasks = "1 task" if len(self.task_ids) == 1 else f"{len(self.task_ids):,} tasks"
-        counts = f"{seen.removed} waiting, {seen.marked} held by workers"
+        counts = f"{seen.removed} waiting, {seen.marked} in flight"
         return Plan(f"revoke {tasks} ({counts})", seen._asdict())
 
     def act(self, client: Client) -> RevokedView:
@@ -64,7 +64,7 @@ class RevokeTasks(Action):
         return RevokedView(*client.revoke_tasks(self.task_ids), dry_run=False)
 
     def report(self, client: Client, answer: RevokedView) -> Report:
-        held = f"marked {answer.marked} that workers hold"
+        held = f"marked {answer.marked} in flight as revoked"
         shown = {"removed": answer.removed, "marked": answer.marked}
         return Report(f"removed {answer.removed} waiting messages, {held}", shown)
 
@@ -96,10 +96,10 @@ class ForgetTask(Action):
         return DoneView()
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"the result of task '{self.id}' is deleted")
+        return Report(f"deleted the result of task '{self.id}'")
 
     def _missing(self) -> NotFound:
-        return NotFound(f"there is no result of task '{self.id}'")
+        return NotFound(f"there is no result for task '{self.id}'")
 
 
 ACTIONS: Final = (RevokeTasks, ForgetTask)

@@ -33,15 +33,17 @@ _ID: Final = InCommand(metavar="ID")
 Since = Annotated[
     str,
     Meta(
-        description="From this time on: 2h, 13:05, today, 2030-01-31T08:00Z, Unix time in ms, "
-        "deploy (the last one) or deploy:3f2a1c. A time without a zone is UTC."
+        description="Start of the period: 2h, 13:05, today, 2030-01-31T08:00Z, Unix time in ms, "
+        "deploy (the latest) or deploy:3f2a1c. Times without a zone are UTC."
     ),
     _TIME,
 ]
-Until = Annotated[str, Meta(description="Before this time, in the same forms."), _TIME]
+Until = Annotated[
+    str, Meta(description="End of the period (exclusive), in the same formats."), _TIME
+]
 TaskName = Annotated[
     str,
-    Meta(description="The task's name, or its end behind a dot; * stands for any text."),
+    Meta(description="The full or short task name; * is a wildcard."),
     _NAME,
 ]
 
@@ -54,8 +56,9 @@ class RunFilters(Action, kw_only=True):
     state: Annotated[
         str,
         Meta(
-            description=f"Some of {', '.join(STATE_NAMES)}, with commas. failed means failure, "
-            "rejected and lost. crashed selects the retries after a process died."
+            description=f"Comma-separated states: {', '.join(STATE_NAMES)}. Use failed for "
+            "failure, rejected and lost together, or crashed for retries caused by a process "
+            "crash."
         ),
         InCommand(metavar="STATES"),
     ] = ""
@@ -63,25 +66,29 @@ class RunFilters(Action, kw_only=True):
     exact_task: Annotated[
         str, Meta(description="The full task name, without wildcards or short names."), _NAME
     ] = ""
-    queue: Annotated[str, Meta(description="The queue that had the task."), _NAME] = ""
-    worker: Annotated[str, Meta(description="The worker, as in w1@web1."), _NAME] = ""
-    key: Annotated[str, Meta(description="The task's header x-key."), InCommand(metavar="KEY")] = ""
-    error: Annotated[str, Meta(description="The exception's class, as in KeyError."), _NAME] = ""
-    cause: Annotated[str, Meta(description="A cause, as the list of failures has it.")] = ""
+    queue: Annotated[
+        str, Meta(description="The queue from which the task was consumed."), _NAME
+    ] = ""
+    worker: Annotated[str, Meta(description="The worker's name, such as w1@web1."), _NAME] = ""
+    key: Annotated[
+        str, Meta(description="The fairness key (x-key header)."), InCommand(metavar="KEY")
+    ] = ""
+    error: Annotated[str, Meta(description="The exception class, such as KeyError."), _NAME] = ""
+    cause: Annotated[str, Meta(description="A failure cause, exactly as listed.")] = ""
     containing: Annotated[
         str,
-        Meta(description="Whole words of the name, arguments, worker, key or error; or an id."),
+        Meta(description="An ID, or whole words in the name, arguments, worker, key or error."),
         InCommand(metavar="WORDS"),
     ] = msgspec.field(default="", name="text")
-    task_id: Annotated[str, Meta(description="The runs of this task."), _ID] = ""
-    root_id: Annotated[str, Meta(description="This task, and all that followed from it."), _ID] = ""
-    group_id: Annotated[str, Meta(description="The tasks of this group or chord."), _ID] = ""
+    task_id: Annotated[str, Meta(description="Only runs of the task with this ID."), _ID] = ""
+    root_id: Annotated[str, Meta(description="Only this root task and its descendants."), _ID] = ""
+    group_id: Annotated[str, Meta(description="Only tasks in this group or chord."), _ID] = ""
 
     def __post_init__(self) -> None:
         check_moment("since", self.since)
         check_moment("until", self.until)
         if not states_in(self.state) and self.state:
-            raise ConfigError(f"state '{excerpt(self.state)}' names no state")
+            raise ConfigError(f"state '{excerpt(self.state)}' does not name a state")
         if self._wants_crashes and (self.error or self.state.strip(" ,").lower() != CRASHED):
             raise ConfigError("state crashed cannot be combined with other states or with error")
         if self.error.strip().endswith("."):
@@ -158,8 +165,8 @@ def states_in(text: str) -> tuple[EndState, ...]:
         states = STATES.get(_ALSO.get(word, word))
         if states is None:
             raise ConfigError(
-                f"state '{excerpt(word)}' is none of {', '.join(STATES)}; the history has only "
-                "tasks that have ended"
+                f"state '{excerpt(word)}' is not one of {', '.join(STATES)}; the history contains "
+                "only finished runs"
             )
         found += states
     return tuple(dict.fromkeys(found))

@@ -36,14 +36,16 @@ class TellStory(ReadAction):
     id: str
     limit: Annotated[
         int,
-        Meta(ge=1, le=LISTED_MAX, description="Most parts and children that are listed."),
+        Meta(
+            ge=1, le=LISTED_MAX, description="Maximum number of group members or children to list."
+        ),
         InCommand(metavar="N"),
     ] = LISTED
 
     def __post_init__(self) -> None:
         self.id = self.id.strip()
         if not 0 < len(self.id) <= NAME_MAX or not self.id.isprintable():
-            raise ConfigError(f"the id must have 1 to {NAME_MAX} printable characters")
+            raise ConfigError(f"the ID must have 1 to {NAME_MAX} printable characters")
         if not 1 <= self.limit <= LISTED_MAX:
             raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LISTED_MAX:,}")
 

@@ -31,7 +31,7 @@ _PLACE: Final[Columns] = {
     "MESSAGE": lambda each: each.message,
 }
 LOST: Final[Columns] = {"LOST TASK": lambda each: each.task or None, **_PLACE}
-BACK: Final[Columns] = {"WENT BACK": lambda each: each.task or None, **_PLACE}
+BACK: Final[Columns] = {"REQUEUED TASK": lambda each: each.task or None, **_PLACE}
 
 
 class ListGoneWorkers(ReadAction):
@@ -48,7 +48,7 @@ class ListGoneWorkers(ReadAction):
 
     since: Since = ""
     died: Annotated[
-        bool, Meta(description="Only those that went without a goodbye, or lost tasks.")
+        bool, Meta(description="Only workers that disconnected unexpectedly or lost tasks.")
     ] = False
 
     def __post_init__(self) -> None:
@@ -67,8 +67,8 @@ class ListGoneWorkers(ReadAction):
 
     def text(self, answer: list[GoneWorker]) -> str:
         if not answer:
-            when = "in that time" if self.since else "in the last day"
-            return f"no worker has {'died' if self.died else 'gone away'} {when}"
+            when = "in that period" if self.since else "in the last 24 hours"
+            return f"No workers have {'been lost' if self.died else 'disconnected'} {when}."
         return "\n".join(line for each in answer for line in _lines(each)).rstrip()
 
 
@@ -87,10 +87,12 @@ def _name_tasks(client: Client, unended: list[LostTask]) -> None:
 def _lines(gone: GoneWorker) -> list[str]:
     who = printable(gone.worker) + process_text(gone.pid, gone.host)
     at = moment_text(gone.at_ms)
-    how = f"stopped at {at}" if gone.goodbye else f"went away at {at} without a goodbye"
+    how = f"stopped at {at}" if gone.goodbye else f"disconnected unexpectedly at {at}"
     fates = []
     if gone.returned:
-        fates.append(f"{counted(gone.returned, 'task')} went back")
+        fates.append(
+            f"{counted(gone.returned, 'task')} {'was' if gone.returned == 1 else 'were'} requeued"
+        )
     if gone.lost:
         lost = f"{gone.lost:,}" if gone.returned else counted(gone.lost, "task")
         fates.append(f"{lost} {'was' if gone.lost == 1 else 'were'} lost")
@@ -99,7 +101,7 @@ def _lines(gone: GoneWorker) -> list[str]:
     if gone.tasks:
         below += "\n".join(listed(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]).splitlines()
         again = command_line("task retry", state="lost", worker=gone.worker)
-        below.append(f"When another worker has ended them, run them again: {again}")
+        below.append(f"Once another worker has finalized them, retry them with: {again}")
     if gone.went_back:
         below += "\n".join(
             listed(gone.went_back[:LISTED_MAX], BACK, gone.returned)[1:]

@@ -25,7 +25,7 @@ Fetching is cheap and runs at normal priority, or it would stall on a busy machi
 
 @click.command("backup")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--verify", is_flag=True, help="Check a backup that exists. This needs no cluster.")
+@click.option("--verify", is_flag=True, help="Verify an existing backup. No cluster is needed.")
 @url_option
 def backup(file: Path, verify: bool, url: str) -> None:
     """Back up a running cluster to FILE, or verify an existing backup.

@@ -71,7 +71,7 @@ class NodeSource:
                 except (NotReachable, NoTls) as why:
                     wrong = str(why)
                 except OSError:
-                    wrong = f"no node answers at {without_login(side.place)}"
+                    wrong = f"no node responded at {without_login(side.place)}"
                 self._sides.append(self._sides.pop(0))
             if time.monotonic() > ends:
                 raise NoAnswer(f"no backup was made: {wrong}")
@@ -95,5 +95,5 @@ def _answer(side: HttpSide, path: str, body: bytes) -> bytes:
     try:
         text = msgspec.json.decode(answer, type=dict[str, str])["error"]
     except (msgspec.DecodeError, KeyError):
-        text = f"the node answered with HTTP status {code}"
+        text = f"the node responded with HTTP status {code}"
     raise AnswerRefused(code, text)

@@ -61,28 +61,28 @@ class BenchResult(msgspec.Struct, frozen=True, kw_only=True):
     type=click.FloatRange(0.1, SECONDS_MAX),
     default=5.0,
     show_default=True,
-    help="How long to measure.",
+    help="Duration of the benchmark.",
 )
 @click.option(
     "--clients",
     type=click.IntRange(1, CLIENTS_MAX),
     default=4,
     show_default=True,
-    help="Number of publishers, and of consumers.",
+    help="Number of publishers; there are as many consumers.",
 )
 @click.option(
     "--size",
     type=click.IntRange(_TIME.size, SIZE_MAX),
     default=1024,
     show_default=True,
-    help="Size of a message in bytes.",
+    help="Message size in bytes.",
 )
 @click.option(
     "--batch",
     type=click.IntRange(1, 1000),
     default=1,
     show_default=True,
-    help="Number of messages that a publisher sends before it waits for their confirms.",
+    help="Number of messages that a publisher sends before waiting for confirms.",
 )
 @options(url_option, json_option)
 def bench(seconds: float, clients: int, size: int, batch: int, url: str, as_json: bool) -> None:
@@ -135,7 +135,7 @@ class _Run:
         # An error in one thread breaks the barrier for the others, so prefer the original error.
         errors.sort(key=lambda error: isinstance(error, threading.BrokenBarrierError))
         if errors and isinstance(errors[0], threading.BrokenBarrierError):
-            raise ConnectFailed(f"the clients were not connected within {READY_S:g} s")
+            raise ConnectFailed(f"the clients did not connect within {READY_S:g} s")
         if errors:
             raise errors[0]
 

@@ -46,7 +46,7 @@ class StopCheck(msgspec.Struct, frozen=True, kw_only=True):
     "--wait",
     "patience",
     metavar="DURATION",
-    help="Wait until it is safe, at most for this time, for example 60s or 5m.",
+    help="Wait up to this long for it to become safe, such as 60s or 5m.",
 )
 @options(url_option, json_option)
 def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None:
@@ -67,7 +67,7 @@ def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None
                 fault = error
             if (seen is not None and seen.safe) or time.monotonic() + LOOK_S > ends:
                 break
-            say(f"waiting: {seen.reasons[0]}" if seen and seen.reasons else "no node answers")
+            say(f"waiting: {seen.reasons[0]}" if seen and seen.reasons else "no node is responding")
             time.sleep(LOOK_S)
     if seen is None:
         assert fault is not None
@@ -112,10 +112,10 @@ def checked(
         faults = [_fault(node, shard, committed, nodes, silent) for node in others]
         spare.append(faults.count("") - (len(votes) // 2 + 1))
         if spare[-1] < 0:
-            why = ", and ".join(filter(None, faults)) or "too few other nodes have a copy"
+            why = ", and ".join(filter(None, faults)) or "too few other nodes have a replica"
             stops.setdefault(why, []).append(shard)
     reasons = [
-        f"shard{'s' * (len(shards) > 1)} {ranges_text(shards)} would stop: {why}"
+        f"shard{'s' * (len(shards) > 1)} {ranges_text(shards)} would become unavailable: {why}"
         for why, shards in stops.items()
     ]
     if not members.settled:
@@ -139,7 +139,7 @@ def _fault(
 ) -> str:
     """Return why a node cannot currently serve a shard, or "" if it can."""
     if node in silent:
-        return f"{node} does not answer over HTTP, so its data could not be checked"
+        return f"{node} does not respond over HTTP, so its data could not be checked"
     if node not in nodes:
         return f"{node} is down"
     if not nodes[node].ready:
@@ -154,11 +154,11 @@ def describe(seen: StopCheck) -> str:
     """Format the result for a terminal."""
     if not seen.safe:
         return "\n".join([f"no, do not stop {seen.node} now:", *(f"  {r}" for r in seen.reasons)])
-    clients = f"{seen.clients:,} client{' moves' if seen.clients == 1 else 's move'}"
+    clients = f"{seen.clients:,} client{'' if seen.clients == 1 else 's'}"
     borne = (
-        f"{seen.failures_borne} more can fail" if seen.failures_borne else "no other node may fail"
+        f"{seen.failures_borne} more may fail" if seen.failures_borne else "no other node may fail"
     )
     return (
-        f"yes, {seen.node} can stop: the other nodes keep working, and {clients} to them\n"
-        f"until it is back, {borne}"
+        f"yes, {seen.node} can stop: the cluster stays available, and {clients} will fail over to "
+        f"other nodes\nuntil it is back, {borne}"
     )

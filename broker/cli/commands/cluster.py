@@ -40,7 +40,7 @@ def cluster() -> None:
     "changes",
     multiple=True,
     metavar="NAME=NUMBER",
-    help="Change a limit, as in queues_max=50000. Can be given several times.",
+    help="Change a limit, such as queues_max=50000. Can be repeated.",
 )
 @url_option
 @json_option
@@ -76,7 +76,7 @@ def _change(text: str) -> tuple[str, int]:
     try:
         return name, count(value if name and sign else "")
     except ValueError as error:
-        hint = f"{text!r} is not valid; write name=number"
+        hint = f"{text!r} is not valid; use name=number"
         raise click.BadParameter(hint, param_hint="--set") from error
 
 

@@ -118,7 +118,11 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
         if effects.drops_from and not dry_run:
             _confirm_drops(effects.drops_from, yes=yes)
     done: list[EntryChange] = []
-    failed = [f"{each} exists with other settings" for each in changes if each.action == CONFLICT]
+    failed = [
+        f"{each} already exists with different settings"
+        for each in changes
+        if each.action == CONFLICT
+    ]
     passwords: dict[str, str] = {}
     with ExitStack() as open_clients, ProgressLine() as say:
         importer = _Importer(url, open_clients, passwords)
@@ -145,7 +149,11 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
         "conflicts": effects.conflicts,
         "warnings": effects.warnings(),
     }
-    remarks = {"not in RaftMQ": left_out, "warnings": effects.warnings(), "failed": failed}
+    remarks = {
+        "not supported by RaftMQ": left_out,
+        "warnings": effects.warnings(),
+        "failed": failed,
+    }
     tell(answer, as_json, lambda: _text(done, same, remarks, passwords, dry_run=dry_run))
     if failed:
         sys.exit(1)
@@ -309,7 +317,7 @@ def with_vhost(url: str, vhost: str) -> str:
 
 
 def _read(file: str, vhost: str) -> files.FileContents:
-    path = Path("the standard input" if file == "-" else file)
+    path = Path("standard input" if file == "-" else file)
     try:
         data = sys.stdin.buffer.read() if file == "-" else path.read_bytes()
         return files.read(decoded(path, data), vhost)
@@ -426,7 +434,7 @@ def _allowed(what: str, look: Callable[[], _T], otherwise: _T) -> _T:
     try:
         return look()
     except (AccessRefused, click.ClickException) as error:
-        click.echo(f"without {what}: {error}", err=True)
+        click.echo(f"skipping {what}: {error}", err=True)
         return otherwise
 
 
@@ -460,13 +468,13 @@ def _text(
         elif some:
             lines.append(f"{past} {_counted((each.kind, each.entry) for each in some)}")
     if same:
-        lines.append(f"{same:,} are there already")
+        lines.append(f"{same:,} unchanged")
     for title, texts in remarks.items():
         if texts:
             lines += ["", f"{title}:", *(f"  {printable(text)}" for text in texts)]
     if passwords:
-        lines += ["", "new passwords, shown only here:"]
+        lines += ["", "new passwords (shown only once):"]
         lines += [f"  {printable(name)}  {password}" for name, password in passwords.items()]
     if dry_run:
         lines += ["", "nothing was changed"]
-    return "\n".join(lines).strip("\n") or "the file defines nothing"
+    return "\n".join(lines).strip("\n") or "the file contains no definitions"

@@ -73,9 +73,9 @@ def doctor(url: str, as_json: bool) -> None:
     url = client_url(url)
     members = [each.node for each in members_at(url).nodes if each.state == "member"]
     with ProgressLine() as say:
-        say("measuring how long a write takes")
+        say("measuring write latency")
         write_ms, conflicts = _examine_as_client(url)
-        say("asking all nodes")
+        say("querying all nodes")
         nodes, silent = nodes_at(url)
     first = next(iter(nodes.values()))
     pairs = list(pairs_of(nodes))
@@ -172,7 +172,7 @@ def _status_at(url: str, timeout_s: float = TIMEOUT_S) -> NodeStatus:
     try:
         return decode_status(_answer(url, "/status", timeout_s))
     except msgspec.DecodeError as error:
-        raise click.ClickException("the status of a node cannot be read") from error
+        raise click.ClickException("a node returned a status that could not be decoded") from error
 
 
 def members_at(url: str) -> ClusterStatus:
@@ -205,12 +205,10 @@ def describe(seen: Examined) -> str:
         )
         for name, status in sorted(seen.nodes.items())
     ]
-    parts = [
-        table(("NODE", "VERSION", "DISK SYNC MS", "DISK FREE", "FILES OPEN", "FILES MAX"), rows)
-    ]
+    parts = [table(("NODE", "VERSION", "FSYNC MS", "DISK FREE", "FILES OPEN", "FILES MAX"), rows)]
     parts += _space_tables(seen.nodes)
     if seen.pairs:
-        heads = ("BETWEEN", "ROUND TRIP MS", "CLOCKS APART MS")
+        heads = ("BETWEEN", "ROUND TRIP MS", "CLOCK SKEW MS")
         parts.append(
             table(
                 heads,
@@ -221,14 +219,14 @@ def describe(seen: Examined) -> str:
             )
         )
     if seen.write_ms is not None:
-        parts.append(f"a confirmed write from here takes {seen.write_ms:g} ms")
+        parts.append(f"confirmed write latency from this machine: {seen.write_ms:g} ms")
     if len(seen.members) == 1:
         parts.append(
             "this is the only node, so its disk has the only copy of the data: make backups"
         )
     if overrides := [str(each) for each in seen.policy_conflicts if each.is_override]:
         parts.append("\n".join(overrides))
-    parts.append("\n".join(map(line, seen.findings)) or "there is nothing to change")
+    parts.append("\n".join(map(line, seen.findings)) or "no problems found")
     return "\n\n".join(parts)
 
 
@@ -239,12 +237,12 @@ def _space_tables(nodes: Mapping[str, NodeStatus]) -> list[str]:
         for name, status in sorted(nodes.items())
         for each in status.signs.resources
     ]
-    tables = [table(("NODE", "RESOURCE", "FREE", "OF", "PRESSURE"), rows)] if rows else []
+    tables = [table(("NODE", "RESOURCE", "FREE", "CAPACITY", "PRESSURE"), rows)] if rows else []
     usages = ((name, status.signs.usage) for name, status in sorted(nodes.items()))
     name, usage = max(usages, key=lambda each: sum(owner.bytes for owner in each[1]))
     if usage:
         owners = [(owner_text(each), each.count, bytes_text(each.bytes)) for each in usage]
-        tables.append(table((f"STORED ON {name}", "ITEMS", "ABOUT"), owners))
+        tables.append(table((f"STORED ON {name}", "ITEMS", "APPROX. SIZE"), owners))
     return tables
 
 

@@ -31,7 +31,7 @@ all_bindings_option = click.option(
     "--all",
     "all_of_them",
     is_flag=True,
-    help="Include those of exclusive queues. With NAME or --json they are always listed.",
+    help="Include the bindings of exclusive queues. Implied by NAME or --json.",
 )
 exchange_argument = click.argument("name", shell_complete=exchange_names)
 

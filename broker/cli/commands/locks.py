@@ -42,8 +42,8 @@ def lock() -> None:
 
 @lock.command("list", cls=RepeatableCommand)
 @domain_option
-@click.option("--prefix", default="", help="Only locks whose names begin with this prefix.")
-@click.option("--waiting", is_flag=True, help="Only locks that clients wait for.")
+@click.option("--prefix", default="", help="Only locks whose names start with this prefix.")
+@click.option("--waiting", is_flag=True, help="Only locks that have waiters.")
 @url_option
 @json_option
 def list_locks(domain: str | None, prefix: str, waiting: bool, url: str, as_json: bool) -> None:
@@ -61,14 +61,16 @@ def list_locks(domain: str | None, prefix: str, waiting: bool, url: str, as_json
             if after is None:
                 return
 
-    nothing = "there are no clients that wait for a lock" if waiting else "no lock is held"
+    nothing = "No clients are waiting for a lock." if waiting else "No locks are held."
     with connected(url) as client:
         tell_pages(pages(client), as_json, lambda locks: table_of(locks, LOCKS), nothing)
 
 
 @lock.command("graph", cls=RepeatableCommand)
 @domain_option
-@click.option("--dot", is_flag=True, help="For Graphviz: raftmq lock graph --dot | dot -Tsvg.")
+@click.option(
+    "--dot", is_flag=True, help="Print Graphviz input: raftmq lock graph --dot | dot -Tsvg."
+)
 @url_option
 @json_option
 def graph(domain: str | None, dot: bool, url: str, as_json: bool) -> None:
@@ -96,14 +98,14 @@ def deadlocks(domain: str | None, url: str, as_json: bool) -> None:
     """
     with connected(url) as client:
         seen = client.locks.waits(domain)
-    texts = [deadlock_text(each) for each in seen.deadlocks] or ["there were no deadlocks lately"]
+    texts = [deadlock_text(each) for each in seen.deadlocks] or ["No recent deadlocks."]
     tell(seen, as_json, lambda: "\n\n".join([*texts, graph_text(seen)]), seen.deadlocks)
 
 
 @lock.command("break")
 @click.argument("name")
 @of_domain_option
-@click.option("--token", type=click.IntRange(1), help="Only if the holder has this token.")
+@click.option("--token", type=click.IntRange(1), help="Only if the holder has this fencing token.")
 @options(dry_run_option, yes_option, url_option, json_option)
 def break_lock(
     name: str, domain: str, token: int | None, dry_run: bool, yes: bool, url: str, as_json: bool
@@ -117,13 +119,13 @@ def break_lock(
     with connected(url) as client:
         seen = client.locks.show(name, domain)
         if seen is None or not (seen.held or seen.free_at_ms):
-            _tell(Broken(freed=0, holders=[]), f"nobody holds {what}", dry_run, as_json)
+            _tell(Broken(freed=0, holders=[]), f"{what} is not held", dry_run, as_json)
             return
         holders = [each for each in seen.holders if token is None or each.token == token]
         if token is not None and not holders:
             show = command_line("lock show", name, domain=domain)
             raise click.ClickException(
-                f"nobody holds {what} with token {token} (any more); `{show}` shows who holds it"
+                f"{what} is not held with token {token}; `{show}` shows its holders"
             )
         action = _action_text(what, holders, seen.held if token is None else 1)
         if dry_run:
@@ -143,24 +145,24 @@ def break_lock(
 
 def _action_text(what: str, holders: list[LockHolder], held: int) -> str:
     if not holders:
-        return f"end the delay after a lost lease, so that {what} is free at once"
+        return f"end the delay after a lost lease, so that {what} is available immediately"
     return f"take {what} from\n{_named(holders, held)}"
 
 
 def _question(what: str, seen: LockView, holders: list[LockHolder]) -> str:
     """Return a one-line confirmation prompt. Multiple holders are listed before the prompt."""
     if not holders:
-        return f"End the delay after a lost lease, so that {what} is free at once?"
+        return f"End the delay after a lost lease, so that {what} is available immediately?"
     others = (seen.held if len(holders) > 1 else 1) - 1
     more = f" and {others:,} more" if others else ""
-    return f"Take {what} from {holder_text(holders[0])}{more}, while {seen.waiting:,} wait for it?"
+    return f"Take {what} from {holder_text(holders[0])}{more} ({seen.waiting:,} waiting)?"
 
 
 def _done(what: str, seen: LockView, holders: list[LockHolder], broken: Broken) -> str:
     if not seen.held:
-        return f"{what} is free, and the next client that waits gets it"
+        return f"{what} is now available to the next waiter"
     if not broken.freed:
-        return f"{what} was released before it could be taken"
+        return f"{what} was released before it could be broken"
     text = f"{what} was taken from\n{_named(broken.holders, broken.freed)}"
     gone = len(holders) - len(broken.holders)
     return f"{text}\n{gone} of the holders had already released it" if gone else text

@@ -15,7 +15,7 @@ from broker.cli.http_view import TIMEOUT_S, refusal_of
 from broker.tables import table
 
 LEVELS: Final = ("debug", "info", "warning", "error")
-SILENT: Final = "not known: it did not answer over HTTP"
+SILENT: Final = "unknown: no response over HTTP"
 
 
 @click.command("log-level")
@@ -26,7 +26,7 @@ SILENT: Final = "not known: it did not answer over HTTP"
     multiple=True,
     metavar="NAME",
     shell_complete=node_names,
-    help="Only this node. You can repeat the option.",
+    help="Only this node. Can be repeated.",
 )
 @url_option
 def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
@@ -39,7 +39,8 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
     nodes, silent = nodes_at(url)
     if unknown := sorted(set(only) - {*nodes, *silent}):
         raise click.ClickException(
-            f"there is no running node '{unknown[0]}', only {', '.join(sorted(nodes))}"
+            f"there is no running node '{unknown[0]}'; the running nodes are "
+            f"{', '.join(sorted(nodes))}"
         )
     wanted = sorted(set(only) or {*nodes, *silent})
     if level is None:
@@ -54,8 +55,8 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
             _change(at_nodes(url, nodes[name].client_address), level)
     if missing := [name for name in wanted if name not in nodes]:
         raise click.ClickException(
-            f"{', '.join(missing)} did not answer over HTTP and logs as before; the others log at "
-            f"level {level}"
+            f"{', '.join(missing)} did not respond over HTTP and kept the previous level; the "
+            f"others now log at level {level}"
         )
     click.echo(f"{', '.join(wanted)} log{'s' * (len(wanted) == 1)} at level {level}")
 
@@ -66,8 +67,8 @@ def _level(url: str) -> str:
         if code == 200:
             return str(msgspec.json.decode(answer, type=dict[str, str])["level"])
         if code not in (404, 405):
-            return refusal_of(code, answer) or f"not known: it answered with {code}"
-        return "not known: it runs an earlier version"
+            return refusal_of(code, answer) or f"unknown: HTTP status {code}"
+        return "unknown: the node runs an earlier version"
     return SILENT
 
 
@@ -77,5 +78,7 @@ def _change(url: str, level: str) -> None:
     for code, answer in search.answers("/log", TIMEOUT_S, request, method="PUT"):
         if code == 200:
             return
-        raise click.ClickException(refusal_of(code, answer) or f"a node answered with {code}")
+        raise click.ClickException(
+            refusal_of(code, answer) or f"a node responded with HTTP status {code}"
+        )
     raise NoAnswer(search.fault)

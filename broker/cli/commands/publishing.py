@@ -20,22 +20,24 @@ if TYPE_CHECKING:
 @click.command("publish")
 @click.argument("key", shell_complete=queue_names)
 @click.argument("body")
-@click.option("--exchange", default="", metavar="NAME", help="Publish to an exchange.")
+@click.option("--exchange", default="", metavar="NAME", help="Publish to this exchange.")
 @click.option(
     "--header",
     "headers",
     multiple=True,
     metavar="NAME=VALUE",
-    help="A header. Can be given several times.",
+    help="A message header. Can be repeated.",
 )
-@click.option("--content-type", default="text/plain", show_default=True, help="What the body is.")
+@click.option(
+    "--content-type", default="text/plain", show_default=True, help="MIME type of the body."
+)
 @click.option(
     "--priority",
     default=0,
     type=click.IntRange(0, PRIORITY_MAX),
-    help="The priority; 9 is the highest.",
+    help="Message priority; 9 is the highest.",
 )
-@click.option("--ttl", metavar="TIME", help="When the message expires: after 90s, 15m, 2h or 1d.")
+@click.option("--ttl", metavar="TIME", help="Time to live, such as 90s, 15m, 2h or 1d.")
 @options(url_option, json_option)
 def publish(
     key: str,
@@ -77,7 +79,7 @@ def publish(
             priority=priority,
             options=how,
         )
-    where = f"exchange '{exchange}' with key '{key}'" if exchange else f"queue '{key}'"
+    where = f"exchange '{exchange}' with routing key '{key}'" if exchange else f"queue '{key}'"
     answer = {"exchange": exchange, "routing_key": key, "bytes": len(data)}
     tell(answer, as_json, f"published {len(data):,} bytes to {where}")
 
@@ -85,7 +87,11 @@ def publish(
 @click.command("get")
 @click.argument("queue", shell_complete=queue_names)
 @click.option(
-    "-n", "--count", default=1, type=click.IntRange(1), help="How many messages to take at most."
+    "-n",
+    "--count",
+    default=1,
+    type=click.IntRange(1),
+    help="Maximum number of messages to consume.",
 )
 @options(url_option, json_option)
 def get(queue: str, count: int, url: str, as_json: bool) -> None:
@@ -110,7 +116,7 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
         channel.close()
     if not taken:
         raise click.ClickException(
-            f"queue '{queue}' delivers no message now; `raftmq queue show` tells why"
+            f"queue '{queue}' has no message to deliver; `raftmq queue show` explains why"
         )
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from broker.actions.messages_as_text import MESSAGES, PEEKED
+from broker.actions.messages_as_text import MESSAGES, PEEKED, state_label
 from broker.actions.queues import queue_status
 from broker.actions.queues_as_text import messages_text
 from broker.actions.shell_words import command_line, quoted
@@ -53,7 +53,7 @@ QUEUES: Final[Columns] = {
     "CONSUMERS": lambda q: q.consumers,
     "PAUSED": lambda q: q.is_paused,
     "SCHEDULED": lambda q: q.scheduled,
-    "CHECKED OUT": lambda q: q.checked_out,
+    "IN FLIGHT": lambda q: q.checked_out,
     "DEAD": lambda q: q.parked,
     "OLDEST": lambda q: age_text(q.oldest_age_s),
     "IN/s": lambda q: q.publish_rate,
@@ -68,8 +68,8 @@ KEPT: Final = 5
 queue_argument = click.argument("name", shell_complete=queue_names)
 careful_options = options(dry_run_option, yes_option, url_option, json_option)
 target_options = options(
-    click.option("--to", metavar="QUEUE", help="The target queue."),
-    click.option("--exchange", metavar="NAME", help="The target exchange, instead of --to."),
+    click.option("--to", metavar="QUEUE", help="The destination queue."),
+    click.option("--exchange", metavar="NAME", help="The destination exchange, instead of --to."),
     click.option(
         "--routing-key",
         metavar="KEY",
@@ -124,7 +124,7 @@ def list_bindings(name: str | None, all_of_them: bool, url: str, as_json: bool) 
     default=10,
     type=click.IntRange(1, LIMIT_MAX),
     show_default=True,
-    help="How many messages to show.",
+    help="Maximum number of messages to show.",
 )
 @url_option
 @json_option
@@ -133,7 +133,7 @@ def peek(name: str, count: int, url: str, as_json: bool) -> None:
     with connected(url) as client:
         page = client.browse(name, limit=count)
     show = command_line("queue show", name)
-    nothing = f"queue '{name}' has no message that is ready; see `{show}`"
+    nothing = f"queue '{name}' has no ready messages; see `{show}`"
     tell(
         page.messages,
         as_json,
@@ -150,10 +150,10 @@ def peek(name: str, count: int, url: str, as_json: bool) -> None:
     default=BROWSED,
     type=click.IntRange(1, LIMIT_MAX),
     show_default=True,
-    help="How many messages to show.",
+    help="Maximum number of messages to show.",
 )
 @click.option(
-    "--after", metavar="PLACE", help="Continue after this place; the last line of a page shows it."
+    "--after", metavar="CURSOR", help="Continue from the cursor printed after the previous page."
 )
 @url_option
 @json_option
@@ -201,11 +201,14 @@ def browse(
         tell(whole, as_json, lambda: table_of(messages, MESSAGES), messages)
     elif place is None:
         show = command_line("queue show", name)
-        more = "" if looked else f"; `{show}` counts those in other states"
-        echo(f"no message matches; looked at {messages_text(looked)} in state {state}{more}")
+        more = "" if looked else f"; `{show}` counts the messages in other states"
+        echo(
+            f"no matching messages; searched {messages_text(looked)} in state "
+            f"{state_label(state)}{more}"
+        )
     if place is not None and not as_json:
         where = ",".join(map(str, place))
-        echo(f"looked at {messages_text(looked)}; there are more: --after {where}", err=True)
+        echo(f"searched {messages_text(looked)}; to continue, add --after {where}", err=True)
 
 
 @queue.command("purge")
@@ -235,7 +238,7 @@ def purge(name: str, url: str, dry_run: bool, yes: bool, as_json: bool, **chosen
 @queue.command("move", context_settings={"allow_extra_args": True})
 @queue_argument
 @target_options
-@click.option("--rate", metavar="N/s", help="Highest number of messages per second, as in 50/s.")
+@click.option("--rate", metavar="N/s", help="Maximum rate, such as 50/s.")
 @state_option("ready")
 @filter_options
 @careful_options
@@ -260,11 +263,11 @@ def requeue(name: str, **how: Any) -> None:
 
 @queue.command("redrive")
 @queue_argument
-@click.option("--rate", metavar="N/s", help="Highest number of messages per second, as in 50/s.")
+@click.option("--rate", metavar="N/s", help="Maximum rate, such as 50/s.")
 @click.option(
     "--to",
     metavar="QUEUE",
-    help="The target queue, instead of the queues in which the messages died.",
+    help="The destination queue, instead of each message's original queue.",
 )
 @filter_options
 @careful_options
@@ -286,8 +289,8 @@ def _seen(name: str, url: str) -> QueueStatus:
 def _ready_text(seen: QueueStatus) -> str:
     """Describe the messages that an unfiltered purge would remove, from the queue's counters."""
     messages = "1 ready message" if seen.ready == 1 else f"{seen.ready:,} ready messages"
-    rest = f" ({seen.scheduled:,} scheduled for later stay)" if seen.scheduled else ""
-    return f"{messages} of queue '{seen.name}'{rest}"
+    rest = f" ({seen.scheduled:,} scheduled for later will be kept)" if seen.scheduled else ""
+    return f"{messages} in queue '{seen.name}'{rest}"
 
 
 def _hidden_text(seen: list[QueueStatus], vhost: str) -> str:
@@ -297,7 +300,7 @@ def _hidden_text(seen: list[QueueStatus], vhost: str) -> str:
     parts = [f"{exclusive:,} exclusive"] if exclusive else []
     if elsewhere:
         hosts = ", ".join(f"'{printable(name)}'" for name in sorted(set(elsewhere))[:HOSTS_NAMED])
-        parts.append(f"{len(elsewhere):,} of other virtual hosts ({hosts})")
+        parts.append(f"{len(elsewhere):,} in other virtual hosts ({hosts})")
     where = f"virtual host '{printable(vhost)}'"
     return f"{where}; not listed without --all: {' and '.join(parts)}" if parts else ""
 
@@ -308,8 +311,7 @@ def _place(after: str | None) -> tuple[int, ...] | None:
     parts = after.split(",")
     if len(parts) > 2 or not all(part.isdecimal() for part in parts):
         raise click.BadParameter(
-            f"{after!r} is not a place in a queue; use the value in the last line of the page "
-            "before",
+            f"{after!r} is not a valid cursor; use the value printed after the previous page",
             param_hint="--after",
         )
     return tuple(map(int, parts))
@@ -365,8 +367,8 @@ def _checked(numbers: tuple[str, ...]) -> tuple[str, ...]:
     wrong = next((number for number in numbers if not number.isdecimal()), None)
     if wrong is not None:
         raise click.BadParameter(
-            f"{wrong!r} is not a message number; for a task id use `raftmq task show`, for a "
-            "target queue use --to",
+            f"{wrong!r} is not a message number; for a task ID use `raftmq task show`, for a "
+            "destination queue use --to",
             param_hint="NUMBER",
         )
     return numbers

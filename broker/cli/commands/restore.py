@@ -34,7 +34,7 @@ CLUSTER_ID_BYTES: Final = 8
 @click.option(
     "--cluster-id",
     default="",
-    help="The identity of the new cluster, which this command has printed on the first node.",
+    help="The ID of the new cluster, as printed by this command on the first node.",
 )
 @node_options
 def restore(file: Path, cluster_id: str, **settings: Any) -> None:
@@ -67,7 +67,7 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
         say.end()
     click.echo(
         f"{config.data_dir}: node {config.node_id} of the new cluster "
-        f"'{config.cluster_name}', with the data of '{printable(header.cluster)}' as it was at "
+        f"'{config.cluster_name}', with the data of '{printable(header.cluster)}' as of "
         f"{moment_text(until_ms)}"
     )
     others = [peer.id for peer in config.cluster_nodes if peer.id != config.node_id]
@@ -87,8 +87,9 @@ def _id_of(text: str) -> bytes:
         id = b""
     if len(id) != CLUSTER_ID_BYTES:
         raise ConfigError(
-            f"--cluster-id {text!r} is not {2 * CLUSTER_ID_BYTES} hexadecimal digits: copy what "
-            "`raftmq restore` has printed on the first node, or leave it out there"
+            f"--cluster-id {text!r} is not {2 * CLUSTER_ID_BYTES} hexadecimal digits: use the ID "
+            "that `raftmq restore` printed on the first node, or omit the option if this is the "
+            "first node"
         )
     return id
 
@@ -97,9 +98,11 @@ def _refuse(config: Config, backup: Backup) -> None:
     """Raise `ConfigError` if the node's settings are incompatible with the backup."""
     shards = backup.header.shards
     if config.join:
-        raise ConfigError("--join is for nodes that come later: they need no backup")
+        raise ConfigError(
+            "--join cannot be used with restore: nodes that join later do not need a backup"
+        )
     if config.shards != shards:
         raise ConfigError(
-            f"--shards is {config.shards}, but the backup is of a cluster with {shards}, which "
+            f"--shards is {config.shards}, but the backup has {shards} shards, and that number "
             f"cannot be changed: set --shards {shards}"
         )

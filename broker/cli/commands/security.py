@@ -24,7 +24,7 @@ CUT_OFF: Final[Columns] = {
 }
 LACKING: Final[Columns] = {
     "NODE": lambda each: each[0],
-    "LACKS": lambda each: "it has not answered" if each[1] is None else ", ".join(each[1]),
+    "MISSING": lambda each: "no response" if each[1] is None else ", ".join(each[1]),
 }
 
 

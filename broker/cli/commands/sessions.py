@@ -14,7 +14,7 @@ from broker.tables import Columns, table_of
 
 SESSIONS: Final[Columns] = {
     "SESSION": lambda each: each.id,
-    "PROGRAM": lambda each: each.program,
+    "CLIENT": lambda each: each.program,
     "HOST": lambda each: each.host,
     "PID": lambda each: each.pid,
     "MESSAGES": lambda each: each.messages,

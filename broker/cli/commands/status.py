@@ -22,7 +22,7 @@ DEFAULT_URLS = ("http://127.0.0.1:7652", "http://127.0.0.1:7850")
 
 ADDRESSES_HELP = (
     "Any address of the cluster: http:// or raftmq://; with TLS https:// or raftmqs://. If there "
-    "are several, the command shows the first node that answers."
+    "are several, the first node that responds is used."
 )
 
 
@@ -83,10 +83,10 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     sessions = f"{sum(s.connected for s in seen.sessions)} of {len(seen.sessions)} connected"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
-        "\n".join(map(line, found)) or "this node has found no problems",
+        "\n".join(map(line, found)) or "no problems found",
         f"sessions: {sessions}   queues: {len(seen.queues)}",
         table(
-            ("PEER", "CONNECTED", "HEARD MS AGO", "CLIENT ADDRESS"),
+            ("PEER", "CONNECTED", "LAST SEEN MS", "CLIENT ADDRESS"),
             [(p.node, p.connected, p.last_heard_ms, p.client_address) for p in seen.peers],
         ),
         table(

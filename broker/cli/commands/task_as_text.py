@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from broker.client import TaskRun
 
 RUNS: Final[Columns] = {
-    "ENDED (UTC)": lambda run: clock_text(run.ended_ms),
+    "FINISHED (UTC)": lambda run: clock_text(run.ended_ms),
     "STATE": lambda run: run.state,
-    "RAN": lambda run: seconds_text(run.ran_s),
+    "RUN TIME": lambda run: seconds_text(run.ran_s),
     "WORKER": lambda run: run.worker or None,
-    "WHY": lambda run: why_text(run) or None,
+    "ERROR": lambda run: why_text(run) or None,
 }
 
 
@@ -32,9 +32,13 @@ def task_text(seen: TaskView) -> str:
     from broker.client.tasks.past import Past
 
     result, run = seen.result, Past(seen.runs).last
-    state = f"{seen.state}: {loss_text(seen.lost)}" if seen.lost else seen.state
+    state = (
+        f"{seen.state}: {loss_text(seen.lost)}"
+        if seen.lost
+        else seen.state.replace("CHECKED_OUT", "IN FLIGHT")
+    )
     if state == "FAILURE" and run is not None and run.state == "revoked":
-        state = "FAILURE: it was revoked while it ran"
+        state = "FAILURE: it was revoked while running"
     elif result is not None and result.raftmq_unsent and state == result.status:
         state += ": it was never sent, because an earlier task did not succeed"
     known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]
@@ -72,11 +76,11 @@ def _of_run(run: TaskRun) -> dict[str, Cell]:
         "root": None if run.root_id in (run.task_id, run.parent_id) else run.root_id,
         "group": run.group_id or None,
         "sent": None if run.sent_ms is None else moment_text(run.sent_ms),
-        "waited": seconds_text(run.waited_s),
-        "ran": seconds_text(run.ran_s),
-        "ended": moment_text(run.ended_ms),
+        "wait time": seconds_text(run.waited_s),
+        "run time": seconds_text(run.ran_s),
+        "finished": moment_text(run.ended_ms),
         "retries": run.retries or None,
-        "why": why_text(run) or None,
+        "error": why_text(run) or None,
     }
 
 
@@ -84,13 +88,13 @@ def _of_result(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
     cells: dict[str, Cell] = {
         "task": result.name,
         "arguments": None if result.args is None else _json(result.args),
-        "by name": _json(result.kwargs) if result.kwargs else None,
-        "ended": result.date_done,
+        "kwargs": _json(result.kwargs) if result.kwargs else None,
+        "finished": result.date_done,
         "retries": result.retries or None,
     }
     if result.argsrepr is not None:
         named = None if result.kwargsrepr == "{}" else result.kwargsrepr
-        cells |= {"arguments": result.argsrepr, "by name": named}
+        cells |= {"arguments": result.argsrepr, "kwargs": named}
     value = _json(result.result) if result.traceback is None else None
     if has_run:
         return {"result": None if result.status == "FAILURE" else value}
@@ -99,13 +103,13 @@ def _of_result(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
 
 def _of_again(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
     if seen.again_id:
-        return [("sent again", f"as {seen.again_id}")]
+        return [("retried", f"as {seen.again_id}")]
     if (
         run is not None
         and run.can_run_again
         and seen.state in ("FAILURE", "REJECTED", "LOST", "DEAD")
     ):
-        return [("run again", command_line("task retry", seen.task_id))]
+        return [("to retry", command_line("task retry", seen.task_id))]
     return []
 
 

@@ -77,8 +77,8 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
         more = ""
         if status in ("FAILURE", "REJECTED", "LOST"):
             rerun, details = command_line("task retry", id), command_line("task show", id)
-            more = f"; `{rerun}` runs it again, `{details}` says why"
-        echo(f"in no queue any more: {id}, {how}{more}", err=True)
+            more = f"; `{rerun}` retries it, and `{details}` shows the cause"
+        echo(f"no longer queued: {id}, {how}{more}", err=True)
     unknown = [id for id in missing if id not in ended]
     if unknown and not as_json:
         echo(f"not found in any queue: {', '.join(unknown)}", err=True)
@@ -122,14 +122,14 @@ def _ended(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
             continue
         view = show_task(client, id)
         if view.again_id:
-            ended[id] = "", f"it failed, and was sent again as {view.again_id}"
+            ended[id] = "", f"it failed and was retried as {view.again_id}"
         elif view.lost is not None:
             ended[id] = view.state, f"it was {loss_text(view.lost)}"
         elif result is not None and result.status == view.state:
             ended[id] = result.status, f"its result is {result.status}"
         elif view.runs:
             at = moment_text(view.runs[0].ended_ms)
-            ended[id] = view.state, f"it ended as {view.state} at {at}"
+            ended[id] = view.state, f"it finished as {view.state} at {at}"
     return ended
 
 
@@ -205,7 +205,7 @@ def _task_with_timeline(seen: TaskView, story: Story | None) -> str:
 @click.option(
     "--force",
     is_flag=True,
-    help="With a TASK_ID: also if it was sent again before, or has succeeded since.",
+    help="With a TASK_ID: retry even if the task was already retried or has since succeeded.",
 )
 @options(dry_run_option, yes_option, url_option, json_option)
 def again(
@@ -213,7 +213,7 @@ def again(
 ) -> None:
     if id is None:
         if force:
-            raise click.UsageError("--force is for one task: give its TASK_ID")
+            raise click.UsageError("--force requires a TASK_ID")
         run_action(RunAgain(**filters), url, as_json, dry_run=dry_run, yes=yes)  # type: ignore[arg-type]
         return
     from broker.actions.tasks.retry import Again, send_again
@@ -225,13 +225,13 @@ def again(
             "value that contains spaces; --text searches for words"
         )
     if dry_run:
-        raise click.UsageError(f"--dry-run is for filters: write --task-id {quoted(id)}")
+        raise click.UsageError(f"--dry-run requires filters: use --task-id {quoted(id)}")
     with connected(url) as client, progress_of_actions():
         new = send_again(client, id, how, "raftmq")
     tell(new._asdict(), as_json, new.task_id)
     if new.already and not as_json:
         echo(
-            "this failed run was sent again before, so nothing was sent now: "
+            "this run has already been retried, so nothing was sent: "
             f"`{command_line('task show', new.task_id)}` shows the new task, and --force sends "
             "another",
             err=True,
@@ -240,13 +240,17 @@ def again(
 
 @task.command("send")
 @click.argument("name")
-@click.option("--args", default="[]", metavar="JSON", help="The arguments, as in '[1, \"a\"]'.")
 @click.option(
-    "--kwargs", default="{}", metavar="JSON", help="The named arguments, as in '{\"x\": 1}'."
+    "--args", default="[]", metavar="JSON", help="Positional arguments, such as '[1, \"a\"]'."
 )
-@click.option("--queue", default="celery", show_default=True, help="The queue of the workers.")
-@click.option("--priority", default=0, type=click.IntRange(0, 9), help="9 runs first.")
-@click.option("--countdown", metavar="TIME", help="When it runs: in 90s, 15m, 2h or 1d.")
+@click.option(
+    "--kwargs", default="{}", metavar="JSON", help="Keyword arguments, such as '{\"x\": 1}'."
+)
+@click.option("--queue", default="celery", show_default=True, help="The destination queue.")
+@click.option(
+    "--priority", default=0, type=click.IntRange(0, 9), help="Task priority; 9 is the highest."
+)
+@click.option("--countdown", metavar="TIME", help="Delay before the task runs, such as 90s or 2h.")
 @options(url_option, json_option)
 def send(
     name: str,
@@ -289,7 +293,7 @@ def _send(client: Client, task: NewTask) -> str:
 
 def _literal(option: str, text: str, kind: type[_T]) -> _T:
     """Parse an option's JSON value, and check that it has the expected type."""
-    what = "a list, as in '[1, 2]'" if kind is list else "an object, as in '{\"x\": 1}'"
+    what = "a list, such as '[1, 2]'" if kind is list else "an object, such as '{\"x\": 1}'"
     try:
         value = decode_json(text, option)
     except msgspec.DecodeError as error:

@@ -70,7 +70,7 @@ QUEUES: Final[Columns] = {
     "READY": lambda queue: queue.ready,
     "IN/s": lambda queue: queue.publish_rate,
     "OUT/s": lambda queue: queue.deliver_rate,
-    "CHECKED OUT": lambda queue: queue.checked_out,
+    "IN FLIGHT": lambda queue: queue.checked_out,
     "OLDEST": lambda queue: age_text(queue.oldest_age_s),
     "CONSUMERS": lambda queue: queue.consumers,
     "VHOST": lambda queue: queue.vhost,
@@ -127,9 +127,9 @@ def _keys_at_once() -> Iterator[None]:
     type=click.Choice(list(ORDERS)),
     default="busy",
     show_default=True,
-    help="Order of the queues. The keys b, r and o change it.",
+    help="Sort order of the queues. Press b, r or o to change it.",
 )
-@click.option("--once", is_flag=True, help="Print once, as in a pipe.")
+@click.option("--once", is_flag=True, help="Print once and exit.")
 @url_option
 @json_option
 def top(order: str, once: bool, url: str, as_json: bool) -> None:
@@ -174,7 +174,7 @@ def describe(seen: TopView, order: str, height: int) -> str:
     """Format one screen for a terminal with `height` lines, or for a pipe."""
     sums, is_live = seen.overview.sums, sys.stdout.isatty()
     rates = f"{sums.publish_rate:g} in, {sums.deliver_rate:g} out, {sums.ack_rate:g} acked"
-    counts = f"{sums.ready:,} ready, {sums.checked_out:,} at workers, {sums.scheduled:,} scheduled"
+    counts = f"{sums.ready:,} ready, {sums.checked_out:,} in flight, {sums.scheduled:,} scheduled"
     found = [f"{each.severity}: {printable(each.text)}" for each in seen.overview.findings]
     more = [f"... and {len(found) - FINDINGS} more: see `raftmq status`"] * (len(found) > FINDINGS)
     lines = [
@@ -183,7 +183,7 @@ def describe(seen: TopView, order: str, height: int) -> str:
                 ("cluster", seen.overview.cluster),
                 ("per second", rates),
                 ("messages", f"{counts}, {sums.parked:,} dead"),
-                ("programs", f"{sums.sessions:,}, {sums.workers:,} of them workers that report"),
+                ("sessions", f"{sums.sessions:,} (workers: {sums.workers:,})"),
             ]
         ),
         *found[:FINDINGS],
@@ -197,7 +197,7 @@ def describe(seen: TopView, order: str, height: int) -> str:
     if seen.queues:
         lines.append(table_of(seen.queues[:room], QUEUES, kept=4))
     else:
-        lines.append("there are no queues")
+        lines.append("No queues.")
     if len(seen.queues) > room:
         lines.append(f"... and {len(seen.queues) - room:,} more queues")
     keys = HELP if _hears_keys() else "Ctrl-C quits"

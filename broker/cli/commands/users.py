@@ -25,21 +25,19 @@ role_option = click.option(
     type=click.Choice(list(ROLES)),
     default="app",
     show_default=True,
-    help="The role of the user.",
+    help="The user's role.",
 )
 vhosts_option = click.option(
     "--vhost",
     "vhosts",
     multiple=True,
-    help=(
-        "Virtual host, or * for all. Can be given several times. [default: /, and * for the role "
-        "admin]"
-    ),
+    help=("Virtual host, or * for all. Can be repeated. [default: /, or * for the admin role]"),
 )
 password_option = click.option(
     "--password-file",
     metavar="FILE",
-    help="File with the password, or - for the standard input. By default one is generated.",
+    help="File that contains the password, or - for standard input. By default, a password is "
+    "generated.",
 )
 
 
@@ -65,7 +63,7 @@ def add(name: str, role: str, vhosts: tuple[str, ...], password_file: str | None
     with connected(url) as client:
         known = client.add_user(name, grants, password)
     places = ", ".join(grants)
-    _tell_password(f"user '{name}' is added: {role} in {places}", known if not password else "")
+    _tell_password(f"added user '{name}': {role} in {places}", known if not password else "")
 
 
 @user.command("grant")
@@ -79,7 +77,7 @@ def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
     places = _places(role, vhosts)
     with connected(url) as client:
         client.set_user(name, grants=dict.fromkeys(places, role))
-    echo(f"user '{name}' has {role} in {', '.join(places)}")
+    echo(f"user '{name}' now has the {role} role in {', '.join(places)}")
 
 
 @user.command("revoke")
@@ -93,7 +91,7 @@ def revoke(name: str, vhosts: tuple[str, ...], url: str) -> None:
         if missing:
             raise click.ClickException(f"user '{name}' has no role in {', '.join(missing)}")
         client.set_user(name, grants=dict.fromkeys(vhosts))
-    echo(f"user '{name}' has no role in {', '.join(vhosts)} any more")
+    echo(f"user '{name}' no longer has a role in {', '.join(vhosts)}")
 
 
 @user.command("password")
@@ -101,7 +99,7 @@ def revoke(name: str, vhosts: tuple[str, ...], url: str) -> None:
 @click.option(
     "--keep-old",
     metavar="TIME",
-    help="For how long the old password stays valid, as in 7d. By default it ends at once.",
+    help="How long the old password stays valid, such as 7d. By default, it expires immediately.",
 )
 @options(password_option, url_option)
 def password(name: str, keep_old: str | None, password_file: str | None, url: str) -> None:
@@ -115,7 +113,7 @@ def password(name: str, keep_old: str | None, password_file: str | None, url: st
     new = given or generated()
     with connected(url) as client:
         client.set_user(name, password=new, keep_old=_keep_s(keep_old))
-    kept = f"; the old one counts for {keep_old}, too" if keep_old else ""
+    kept = f"; the old one stays valid for {keep_old}" if keep_old else ""
     _tell_password(f"user '{name}' has a new password{kept}", "" if given else new)
 
 
@@ -128,7 +126,7 @@ def _tell_password(done: str, generated: str) -> None:
     if not generated:
         echo(done)
         return
-    echo(f"{done}. This is the password, which is shown only now:", err=True)
+    echo(f"{done}. The password is shown only once:", err=True)
     click.echo(generated)
 
 
@@ -138,7 +136,7 @@ def _password_from(file: str | None) -> str | None:
     if file == "-" and sys.stdin.isatty():
         given = prompt("Password", hide_input=True, confirmation_prompt=True)
     elif file == "-":
-        place = "the standard input"
+        place = "standard input"
         found = password_in(decoded(Path(place), sys.stdin.buffer.read()), place)
         given = without_blanks_behind(found.decode("utf-8", "surrogateescape"))
     else:
@@ -146,7 +144,7 @@ def _password_from(file: str | None) -> str | None:
         given = without_blanks_behind(found.decode("utf-8", "surrogateescape"))
     if len(given) < LEAST["admin_password"]:
         echo(
-            f"the password is short, and easy to guess: use {LEAST['admin_password']} characters "
+            f"the password is short and easy to guess: use {LEAST['admin_password']} characters "
             "or more, or let the command generate one",
             err=True,
         )

@@ -59,13 +59,13 @@ class _Signals:
     type=click.IntRange(1, 65000),
     default=7650,
     show_default=True,
-    help="First port for clients. The ports for peers are 100 higher, those for HTTP 200 higher.",
+    help="Client port of the first node. Peer ports are 100 higher, and HTTP ports 200 higher.",
 )
 @click.option("--http-port", type=click.IntRange(1, 65000), help="HTTP port of the first node.")
 @click.option(
     "--data-dir",
     type=directory,
-    help="Directory for the data. Without this option the data is deleted at the end.",
+    help="Data directory. By default, data is temporary and deleted on exit.",
 )
 def dev(nodes: int, port: int, http_port: int | None, data_dir: str | None) -> None:
     """Run a local cluster for development."""
@@ -132,7 +132,7 @@ def _serve(cluster: LocalCluster, told: _Signals) -> int:
             return 0
     click.echo(f"ready {cluster.url}")
     _print("dev", f"HTTP at {' '.join(node.http_url for node in cluster.nodes)}")
-    _print("dev", f"web page: {cluster.nodes[0].http_url}/")
+    _print("dev", f"dashboard: {cluster.nodes[0].http_url}/")
     return _watch(cluster, told)
 
 
@@ -144,7 +144,7 @@ def _watch(cluster: LocalCluster, told: _Signals) -> int:
             assert node.process is not None
             _print(
                 node.id,
-                f"stopped with exit code {node.process.returncode}; to start it again: kill -USR1 "
+                f"stopped with exit code {node.process.returncode}; to restart it: kill -USR1 "
                 f"{os.getpid()}",
             )
         if not running:
@@ -153,7 +153,7 @@ def _watch(cluster: LocalCluster, told: _Signals) -> int:
         if told.start_ended.is_set():
             told.start_ended.clear()
             for node in [node for node in cluster.nodes if not node.running]:
-                _print(node.id, "is starting again")
+                _print(node.id, "restarting")
                 cluster.start_node(node)
                 running.append(node)
     return 0

@@ -53,7 +53,7 @@ class DemoFailed(Exception):
     type=click.IntRange(10, 100_000),
     default=2000,
     show_default=True,
-    help="How many tasks to send.",
+    help="Number of tasks to send.",
 )
 def demo(tasks: int) -> None:
     """Demonstrate failover: kill the leader under a Celery workload and count lost tasks."""
@@ -111,13 +111,13 @@ class _Demo:
         self.say(f"starting {NODES} nodes, data in {self.folder}")
         self.cluster.start()
         wait_for(self._is_ready, READY_S, "the nodes to be ready")
-        self.say(f"the cluster serves at {self.cluster.url}")
-        self.say(f"look at it in a browser: {self.cluster.nodes[0].http_url}/")
+        self.say(f"the cluster is ready at {self.cluster.url}")
+        self.say(f"dashboard: {self.cluster.nodes[0].http_url}/")
         send = self._publisher()
         self._start_worker()
         send(0)
         wait_for(lambda: self.executed(), FIRST_TASK_S, "the worker to run the first task")
-        self.say("the worker runs tasks (prefork, 2 processes)")
+        self.say("the worker is running (prefork, 2 processes)")
 
         third = self.tasks // 3
         self.pauses.begin(time.monotonic())
@@ -126,7 +126,7 @@ class _Demo:
         killed = self._kill_leader()
         for number in range(third, 2 * third):
             send(number)
-        self.say(f"starting {killed.id} again on its data")
+        self.say(f"restarting {killed.id} with its existing data")
         self.cluster.start_node(killed)
         for number in range(2 * third, self.tasks):
             send(number)
@@ -194,7 +194,7 @@ class _Demo:
             self.explain()  # the report shows how many tasks are missing
 
     def _wait_level(self, killed: LocalNode) -> bool:
-        self.say(f"waiting until {killed.id} has applied what the others have")
+        self.say(f"waiting for {killed.id} to catch up")
 
         def level() -> bool:
             applied = self.cluster.applied()
@@ -216,7 +216,7 @@ class _Demo:
             ("executed", len(executed)),
             ("lost", lost),
             ("executed twice", twice),
-            ("longest pause of confirmed publishes, ms", round(self.pauses.longest_s * 1000)),
+            ("longest gap between confirms, ms", round(self.pauses.longest_s * 1000)),
             (f"{killed.id} rejoined and caught up", "yes" if rejoined else "NO"),
         ]
         click.echo()

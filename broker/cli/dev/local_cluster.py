@@ -108,7 +108,7 @@ class LocalCluster:
         for node in self.nodes:
             status = statuses.get(node.id)
             if status is None:
-                reasons.append(f"{node.id} does not answer")
+                reasons.append(f"{node.id} is not responding")
             elif not status.ready:
                 reasons.append(f"{node.id}: {status.reason}")
         return "; ".join(reasons)
@@ -194,7 +194,7 @@ class LocalCluster:
                 if port in uses:
                     raise ConfigError(
                         f"{uses[port]} and {node.id} would share port {port}: "
-                        f"choose another --http-port, or leave it out"
+                        f"choose another --http-port, or omit it"
                     )
                 uses[port] = node.id
                 fault = port_fault(HOST, port, option)
@@ -270,5 +270,5 @@ def port_fault(host: str, port: int, option: str) -> str:
         return ""
     return (
         f"cannot listen on {place} (in use): choose another {option}, "
-        f"or end the process that uses it"
+        f"or stop the process that is using it"
     )

@@ -149,8 +149,9 @@ def _certificate(config: Config) -> str:
         shaken(certificates.server(), strict, host)
     except TlsFault as fault:
         text += (
-            f"\nprograms that use HTTPS with Python 3.13 or newer refuse it: {fault}. If "
-            "deploy/certificates.sh made it, run that again, and give these programs the new ca.crt"
+            f"\nHTTPS clients on Python 3.13 or later will reject it: {fault}. If "
+            "deploy/certificates.sh created it, run that script again and give those clients the "
+            "new ca.crt"
         )
     return text
 
@@ -183,9 +184,9 @@ def _directory(config: Config) -> str:
     refuse_foreign(path, stored, Identity(charter.cluster.hex(), config.node_id))
     if owner is not None:
         charter.check(config)
-        return f"{path} has the data of node {owner.node} of cluster {charter.name!r}"
+        return f"{path} contains the data of node {owner.node} of cluster {charter.name!r}"
     if (path / DATA_FILE).exists():
-        return f"{path} has data that cannot be read: `raftmq node verify` shows why"
+        return f"{path} contains data that cannot be read: `raftmq node verify` shows why"
     if config.join:
         return f"{path} is new: the node will ask {config.join} to join the cluster"
     return f"{path} is new: the node will create cluster {config.cluster_name!r}"

@@ -26,6 +26,6 @@ def compact(data_dir: str) -> None:
     from raftlog.store.compaction import compact_directory
 
     with directory_errors(), ProgressLine() as say:
-        say(f"copying what is in use of {data_dir}")
+        say(f"copying the live data in {data_dir}")
         sizes = compact_directory(Path(data_dir))
-    click.echo(f"{data_dir}: {sizes.before} bytes before, {sizes.after} now")
+    click.echo(f"{data_dir}: {sizes.before} bytes before, {sizes.after} after")

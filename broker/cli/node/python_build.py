@@ -9,8 +9,8 @@ import sysconfig
 import click
 
 SLOW = (
-    "this Python was built without optimization, which makes a confirmed publish some 15 % slower. "
-    "Use the Python of your system, or build one with --enable-optimizations"
+    "this Python was built without optimization, which makes a confirmed publish about 15% slower. "
+    "Use your system's Python, or build one with --enable-optimizations"
 )
 
 

@@ -44,12 +44,12 @@ CACHE_BYTES: Final = 1 << 20
     multiple=True,
     required=True,
     type=directory,
-    help="The data directory of a stopped node. Name all that are left.",
+    help="The data directory of a stopped node. Repeat for every surviving node.",
 )
 @click.option(
     "--accept-loss",
     metavar="CLUSTER",
-    help="The name of the cluster, to go on without a question.",
+    help="The cluster's name, to proceed without a prompt.",
 )
 def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -> None:
     """Salvage a cluster that has lost a majority of its disks into a backup FILE.
@@ -67,8 +67,8 @@ def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -
         copies = copies_of(disks)
         if has_majority(disks, copies):
             raise ConfigError(
-                "these disks are a majority: start their nodes, and nothing is lost. If one of "
-                "them cannot start, leave it out"
+                "these disks form a majority, so no recovery is needed: start their nodes. If one "
+                "of them cannot start, omit its directory"
             )
         losses = losses_of(disks, copies)
         click.echo(f"{_shown(disks, copies)}\n\n{losses}")
@@ -113,7 +113,7 @@ def _shown(disks: Sequence[Disk], copies: dict[int, list[ShardCopy]]) -> str:
     rows: list[tuple[str | int, ...]] = []
     for number, found in copies.items():
         if not found:
-            rows.append((number, "-", "-", "-", "-", "all of it is lost"))
+            rows.append((number, "-", "-", "-", "-", "completely lost"))
             continue
         best, others = found[0], ", ".join(f"{c.node}: {c.last}" for c in found[1:])
         at = moment_text(ms) if (ms := best.written_ms()) else "-"
@@ -148,7 +148,7 @@ def _agree(name: str, given: str | None) -> None:
     if given is None:
         if not sys.stdin.isatty():
             raise click.UsageError("add --accept-loss with the name of the cluster")
-        given = prompt("Type the name of the cluster to go on")
+        given = prompt("Type the name of the cluster to continue")
     if given != name:
         raise click.ClickException(f"{given!r} is not the name of the cluster: nothing was changed")
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 REPLACE = (
     "The remaining damage cannot be repaired. Keep this directory for inspection, remove this "
     "node from the cluster (raftmq cluster remove) and add one under a new name, with an empty "
-    "directory (raftmq cluster add). The other nodes continue meanwhile."
+    "directory (raftmq cluster add). The other nodes keep running in the meantime."
 )
 PAGE = 100
 """Number of records fetched per request."""
@@ -194,13 +194,13 @@ class NodeRepair:
         part = self._sources.ask(node, group, incarnation, entries=entries, bodies=bodies)
         if part is None:
             self._away.add(node)
-            self._say(f"node {node} does not answer")
+            self._say(f"node {node} is not responding")
         return part
 
     def _who_was_away(self) -> str:
         if not self._away:
             return ""
         return (
-            f" (these nodes did not answer: {', '.join(sorted(self._away))}; run this command "
+            f" (these nodes did not respond: {', '.join(sorted(self._away))}; run this command "
             "again when they are running)"
         )

@@ -58,7 +58,7 @@ NOT_OURS = (
     type=click.Choice(LOG_LEVELS, case_sensitive=False),
     default="info",
     show_default=True,
-    help="Lowest level of log lines to write.",
+    help="Minimum level of log messages.",
 )
 @click.option(
     "--log-format",
@@ -66,13 +66,13 @@ NOT_OURS = (
     type=click.Choice(("text", "json"), case_sensitive=False),
     default="text",
     show_default=True,
-    help="Format of log lines: json writes a JSON object for each line.",
+    help="Log format; json writes one JSON object per line.",
 )
 @click.option(
     "--check",
     "only_check",
     is_flag=True,
-    help="Check and show the settings, and do not start the node.",
+    help="Validate and show the settings without starting the node.",
 )
 def node(log_level: str, log_format: str, only_check: bool, **settings: Any) -> None:
     """Run a node, or maintain the data directory of a stopped one.

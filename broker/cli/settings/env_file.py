@@ -25,7 +25,7 @@ NO_SETTING = "is not a setting, and is ignored"
 _NO_EQUALS = "is ignored; write it as NAME=value"
 _IN_SINGLE_QUOTES = re.compile(r"[^=]*(?:PASSWORD|SECRET)[^\S\r\n]*=[^\S\r\n]*'")
 _TYPOGRAPHIC = re.compile("[\u2018-\u201e\xab].*[\u2018-\u201e\xbb]", re.DOTALL)
-_PART_OF_VALUE = "has typographic quotes, which are a part of its value; use straight ones"
+_PART_OF_VALUE = "has typographic quotes, which become part of its value; use straight ones"
 _COMMENTS = (";", "//", "--", "REM ", "rem ")
 
 
@@ -122,7 +122,7 @@ def _misread(binding: Binding, where: str) -> list[Misread]:
         return [Misread(name[0], where, NO_SETTING if sets else _NO_EQUALS)]
     # An unclosed quote swallows the following lines into the value.
     swallowed = [
-        Misread(ours, where, "is ignored, because it is inside a quote that begins in this line")
+        Misread(ours, where, "is ignored, because it is inside a quote that starts on this line")
         for ours in _LINE_OF_OURS.findall(text)
     ]
     if binding.error and not swallowed:

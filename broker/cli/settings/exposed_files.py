@@ -26,8 +26,8 @@ def exposed_files(config: Config, places: Mapping[str, str]) -> Iterator[str]:
     for setting, path in files.items():
         if path and _is_exposed(path):
             yield (
-                f"every user of this machine can read {path}, which has {setting}: "
-                f"chmod o-rwx {path}"
+                f"every user of this machine can read {path}, which contains the value of "
+                f"{setting}: run chmod o-rwx {path}"
             )
 
 

@@ -11,8 +11,8 @@ from broker.tables import Columns, listed, table_of
 from broker.wire.status import age_text, moment_text, printable
 
 NO_SCHEDULER: Final = (
-    "No RaftMQ scheduler is known; `celery -A app beat -S raftmq` starts one. The periodic tasks "
-    "of other schedulers, such as django-celery-beat, are not shown here."
+    "No RaftMQ scheduler was found; start one with `celery -A app beat -S raftmq`. The periodic "
+    "tasks of other schedulers, such as django-celery-beat, are not shown here."
 )
 
 
@@ -25,7 +25,7 @@ def schedule_text(view: ScheduleView) -> str:
         columns: Columns = {
             "DUE": lambda line: _from_now(line.due_ms, view.now_ms),
             "TASK": lambda line: line.task or f"message {line.message_id}",
-            "AT": lambda line: moment_text(line.due_ms or 0),
+            "TIME": lambda line: moment_text(line.due_ms or 0),
             "QUEUE": lambda line: line.queue,
             "TASK ID": lambda line: line.task_id or None,
             "NOTE": lambda line: line.note or (f"retry {line.retries}" if line.retries else ""),
@@ -33,8 +33,8 @@ def schedule_text(view: ScheduleView) -> str:
         lines += ["", "Tasks with an ETA:"]
         lines += listed(view.scheduled, columns, view.scheduled_count)[1:]
     else:
-        lines += ["", "No task with an ETA waits in a queue."]
-    gaps = [f"Not seen: {printable(gap)}" for gap in view.gaps]
+        lines += ["", "No tasks with an ETA are queued."]
+    gaps = [f"Incomplete: {printable(gap)}" for gap in view.gaps]
     return "\n".join([*lines, "", *gaps] if gaps else lines)
 
 

@@ -79,17 +79,17 @@ class ScheduleReader:
         holder = lock.holders[0] if lock is not None and lock.holders else None
         is_current = holder is None or (description and description.token >= holder.token)
         if holder is not None and not is_current and holder.held_ms > LATE_MS:
-            shown = "those of the scheduler before it" if description else "not shown"
+            shown = "those of the previous scheduler" if description else "not shown"
             self._limits.miss(
-                f"The active scheduler of {name} has not described its entries, so they are "
-                f"{shown}. It may be of an earlier version."
+                f"The active scheduler of {name} has not published its entries, so they are "
+                f"{shown}. It may be running an earlier version."
             )
         if description is None:
             return []
         if description.ignores_database:
             self._limits.miss(f"The RaftMQ scheduler of {name} {DATABASE_IGNORED}")
         if description.left_out:
-            self._limits.miss(f"{description.left_out:,} entries of {name} are left out.")
+            self._limits.miss(f"{description.left_out:,} entries of {name} are omitted.")
         values = results.get_many(record_key(name, each.name) for each in description.entries)
         records = [json_of(value, Record) or Record(0) for value in values]
         late_ms = 0 if holder is None else LATE_MS
@@ -107,7 +107,7 @@ class ScheduleReader:
         # Start with the most recent tasks, whose searches are the shortest.
         for id in sorted(sent.keys() - traces.keys(), key=sent.__getitem__, reverse=True):
             if self._limits.is_over():
-                self._limits.miss("There was no time to look for the last task of every entry.")
+                self._limits.miss("The search for each entry's latest task timed out.")
                 break
             wanted = TaskFilter(task_id=id, since_ms=max(0, sent[id] - CLOCKS_MS))
             traces |= present(past.runs(wanted, 1).traces)
@@ -126,9 +126,7 @@ class ScheduleReader:
         queues = sorted(self._now.queues.values(), key=lambda queue: -queue.scheduled)
         names = [queue.name for queue in queues if queue.scheduled]
         if len(names) > QUEUES_MAX:
-            self._limits.miss(
-                f"Scheduled tasks of {len(names) - QUEUES_MAX:,} queues are left out."
-            )
+            self._limits.miss(f"Scheduled tasks of {len(names) - QUEUES_MAX:,} queues are omitted.")
         size = min(PAGE, max(1, 2 * limit // max(1, len(names))))
         queued = [self._messages(name, size) for name in names[:QUEUES_MAX]]
         first = islice(merge(*queued, key=lambda message: message.due_ms or 0), limit)

@@ -31,15 +31,15 @@ def _sections(story: Story, with_details: bool) -> Iterator[str]:
             runs = (task, *story.runs[::-1])
             traceback = next((run.traceback for run in runs if run.traceback), "")
             yield indent("\n".join(map(printable, traceback.splitlines())), "  ")
-    yield _table("It follows:", story.before, story.now_ms)
-    yield _table("Its parents, the root first:", story.parents, story.now_ms)
-    yield _list("It has sent:", story.children, story.now_ms)
-    yield _table("After it come:", story.after, story.now_ms)
+    yield _table("Preceded by:", story.before, story.now_ms)
+    yield _table("Parents, starting with the root:", story.parents, story.now_ms)
+    yield _list("Children:", story.children, story.now_ms)
+    yield _table("Followed by:", story.after, story.now_ms)
     if story.header is not None:
-        yield _group("The header of the chord is group", story.header, story)
+        yield _group("Chord header: group", story.header, story)
     if story.group is not None:
-        yield _group("It is a part of group" if task else "Group", story.group, story)
-    yield "\n".join(f"Not seen: {printable(gap)}" for gap in story.gaps)
+        yield _group("Member of group" if task else "Group", story.group, story)
+    yield "\n".join(f"Incomplete: {printable(gap)}" for gap in story.gaps)
 
 
 def _event(event: StoryEvent) -> str:
@@ -50,7 +50,7 @@ def _event(event: StoryEvent) -> str:
 def _group(title: str, group: GroupStory, story: Story) -> str:
     title = f"{title} {group.group_id}"
     if group.body is not None and group.body.task_id != story.id:
-        title += f", with the body {group.body.task} {group.body.task_id}"
+        title += f", with chord body {group.body.task} {group.body.task_id}"
     title += ":" if group.sentence in story.sentence else f". {group.sentence}"
     return _list(printable(title), group.parts, story.now_ms) or printable(title)
 
@@ -59,7 +59,7 @@ def _list(title: str, some: TaskList, now_ms: int) -> str:
     text = _table(title, some.tasks, now_ms)
     if (more := sum(some.states.values()) - len(some.tasks)) > 0:
         counts = ", ".join(f"{count:,} {word_of(state)}" for state, count in some.states.items())
-        text += f"\n... and {more:,} more, which --limit shows. In all: {counts}"
+        text += f"\n... and {more:,} more (use --limit to see them). Total: {counts}"
     return text
 
 
@@ -70,7 +70,7 @@ def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
         "TASK": lambda line: line.task or None,
         "QUEUE": lambda line: line.queue or None,
         "WORKER": lambda line: line.worker or None,
-        "RAN": lambda line: _ran(line, now_ms),
+        "RUN TIME": lambda line: _ran(line, now_ms),
         "NOTE": lambda line: "; ".join(filter(None, (error_text(line), line.note))),
         "ARGUMENTS": lambda line: line.arguments[:60],
     }
@@ -79,7 +79,7 @@ def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
 
 def word_of(state: str) -> str:
     """Return the display name of a task state."""
-    return state.replace("_", " ")
+    return "reserved" if state == views.HELD else state.replace("_", " ")
 
 
 def _ran(line: TaskLine, now_ms: int) -> str | None:

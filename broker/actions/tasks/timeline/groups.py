@@ -141,8 +141,8 @@ class Gathering:
             wanted = TaskFilter(leads_to=self._id, states=_WRONG, until_ms=until_ms)
             self._add(self._past.runs(wanted, WRONG_MAX).traces)
             self._limits.miss(
-                f"Of group {self._id}, only the last {len(runs.traces):,} runs were read, and up "
-                f"to {WRONG_MAX:,} earlier ones that did not succeed."
+                f"Only the latest {len(runs.traces):,} runs of group {self._id} were read, plus "
+                f"up to {WRONG_MAX:,} earlier ones that did not succeed."
             )
         return max(0, (runs.traces[0].line.ended_ms or 0) - 1000) if runs.traces else 0
 
@@ -203,7 +203,7 @@ class Gathering:
             return None
         if members := present(self._body_members()):
             line = min((each.line for each in members.values()), key=attention_of)
-            return replace(line, note="one of the tasks of a group")
+            return replace(line, note="one task of a group")
         id = self._body.task_id
         sent = [each.line.sent_ms for each in self._traces if each.line.sent_ms]
         since_ms = max(0, min(sent, default=0) - 60_000)
@@ -306,7 +306,7 @@ def _stand_in(part: Follower, steps: list[Trace]) -> TaskLine:
     broken = [each.line for each in steps if each.line.state in views.BROKEN]
     if not going and not broken:
         last = max(steps, key=age_of).line
-        return replace(unsent(part), note=f"it follows {last.task}, which has ended")
+        return replace(unsent(part), note=f"it follows {last.task}, which has finished")
     step = min(going or broken, key=attention_of)
     note = "; ".join(filter(None, (f"a step before {part.task}", step.note)))
     return replace(step, group_index=unsent(part).group_index, note=note)

@@ -63,11 +63,11 @@ class Past:
         except AccessRefused:
             raise
         except Refused as error:
-            limits.miss(f"Ended runs are not shown: {error}.")
+            limits.miss(f"Finished runs are not shown: {error}.")
             return
         self.is_kept, self.oldest_ms = size.keep_ms > 0, size.oldest_ms
         if not self.is_kept:
-            limits.miss("Ended runs are not shown, because the history is switched off.")
+            limits.miss("Finished runs are not shown, because the task history is disabled.")
 
     def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> Runs:
         """Return up to `most` runs that match a filter, newest first."""
@@ -81,7 +81,7 @@ class Past:
             found += map(trace_of_row, step.rows)
             after = step.next
             if after is not None and len(found) < most and time.monotonic() >= ends:
-                self._limits.miss("There was no time to search the whole history.")
+                self._limits.miss("The search timed out before covering the whole history.")
                 break
         return Runs(found, after is None)
 

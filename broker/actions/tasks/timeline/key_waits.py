@@ -47,13 +47,13 @@ class KeyWaits:
 
 
 def _text(key: KeyView, queue: KeysView) -> str:
-    name = f"key '{key.key}'" if key.key else "the key of tasks without one"
+    name = f"key '{key.key}'" if key.key else "the default key"
     match key.waits_for:
         case "":
             return ""
         case "hold":
             left_s = max(0, (key.held_until_ms or 0) / 1000 - time.time())
-            return f"{name} is held for another {age_text(left_s)}"
+            return f"{name} is on hold for another {age_text(left_s)}"
         case "running-per-key":
             return f"{name} has reached running-per-key={key.running_max}"
         case "rate-per-key":

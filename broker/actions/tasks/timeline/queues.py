@@ -36,7 +36,7 @@ PREVIEW: Final = 4096
 """Number of characters read from each message body during a search."""
 FOUND_MAX: Final = 256
 """Maximum number of tasks whose messages are looked up by ID."""
-STATE_WORDS: Final = {"checked_out": "checked out", "parked": "dead"}
+STATE_WORDS: Final = {"checked_out": "in-flight", "parked": "dead"}
 _ID_MAX: Final = (1 << 63) - 1
 
 
@@ -59,7 +59,7 @@ class Unread(NamedTuple):
     def text(self) -> str:
         state = STATE_WORDS.get(self.state, self.state)
         has = f"Queue {self.queue} has {self.messages:,} {state} messages"
-        return f"{has}, and only {self.looked:,} of them were looked at."
+        return f"{has}, of which only {self.looked:,} were searched."
 
 
 class Present:

@@ -26,7 +26,7 @@ ERROR_MAX: Final = 120
 _ENDS: Final = {
     "success": ("succeeded", "succeeded"),
     "failure": ("failed", "failed"),
-    "retry": ("asked for a retry", "asked for a retry"),
+    "retry": ("requested a retry", "requested a retry"),
     "crashed": ("crashed", "crashed"),
     "rejected": ("was rejected", "were rejected"),
     "revoked": ("was revoked", "were revoked"),
@@ -88,14 +88,16 @@ def state_text(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
         case views.RUNNING:
             return f"has been running on {line.worker}{_for(line.begun_ms, now_ms)}"
         case views.HELD:
-            return f"has been with worker {line.worker}{_for(line.begun_ms, now_ms)}"
+            return f"has been reserved by worker {line.worker}{_for(line.begun_ms, now_ms)}"
         case views.WAITING:
             since_ms = max(line.sent_ms or 0, line.due_ms or 0)
-            return f"has waited{_for(since_ms, now_ms)} in {_queue(line.queue, obstacle)}{note}"
+            return (
+                f"has been waiting{_for(since_ms, now_ms)} in {_queue(line.queue, obstacle)}{note}"
+            )
         case views.SCHEDULED:
             return f"is {_due(line.due_ms, now_ms)} in {_queue(line.queue, obstacle)}"
         case views.DEAD:
-            return f"is dead in queue {line.queue}{note}"
+            return f"is a dead letter in queue {line.queue}{note}"
         case views.NOT_SENT:
             return "has not been sent"
         case views.UNKNOWN:
@@ -120,7 +122,7 @@ def task_sentence(line: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
         name = f"Retry {line.retries} of {line.task or 'the task'}"
     text = f"{name} {state_text(line, obstacle, now_ms)}".rstrip(".") + "."
     is_missing = line.state in views.RUNS_AGAIN
-    return f"{text} The message of the retry was not found." if is_missing else text
+    return f"{text} The retry's message was not found." if is_missing else text
 
 
 def unsent_sentence(name: str, before: TaskLine, obstacle: Obstacle, now_ms: int) -> str:
@@ -143,7 +145,9 @@ def events_of(runs: Sequence[TaskLine], obstacle: Obstacle, now_ms: int) -> Iter
         sent_ms = run.sent_ms
         if run.begun_ms is not None and run.state != views.HELD:
             waited = duration_text(run.begun_ms - (run.sent_ms or run.begun_ms))
-            yield StoryEvent(run.begun_ms, views.RUNNING, f"began on {run.worker} after {waited}")
+            yield StoryEvent(
+                run.begun_ms, views.RUNNING, f"started on {run.worker} after waiting {waited}"
+            )
         yield StoryEvent(run.ended_ms, run.state, state_text(run, obstacle, now_ms))
 
 
@@ -172,7 +176,7 @@ def _some(count: int, one: str, several: str) -> str:
 def _ended_clause(tally: Tally, by_state: dict[str, list[TaskLine]]) -> str:
     size = f"{tally.size:,}" if tally.is_size_exact else f"at least {tally.size:,}"
     least = "" if tally.is_ended_exact else "At least "
-    text = f"{least}{tally.ended:,} of {size} {'has' if tally.ended == 1 else 'have'} ended"
+    text = f"{least}{tally.ended:,} of {size} {'has' if tally.ended == 1 else 'have'} finished"
     wrong = []
     for state in (*views.BROKEN, views.IGNORED):
         if parts := by_state.get(state):
@@ -186,7 +190,10 @@ def _ended_clause(tally: Tally, by_state: dict[str, list[TaskLine]]) -> str:
 def _queue_clauses(
     by_state: dict[str, list[TaskLine]], obstacle: Obstacle, now_ms: int
 ) -> Iterator[str]:
-    for state, verbs in ((views.WAITING, ("waits", "wait")), (views.DEAD, ("is dead", "are dead"))):
+    for state, verbs in (
+        (views.WAITING, ("is waiting", "are waiting")),
+        (views.DEAD, ("is a dead letter", "are dead letters")),
+    ):
         by_queue: dict[str, list[TaskLine]] = {}
         for part in by_state.get(state, ()):
             by_queue.setdefault(part.queue, []).append(part)
@@ -218,8 +225,8 @@ def _why(parts: Sequence[TaskLine]) -> str:
 
 def _worker_clauses(by_state: dict[str, list[TaskLine]], now_ms: int) -> Iterator[str]:
     for state, verbs in (
-        (views.RUNNING, ("has been running on", "run on")),
-        (views.HELD, ("has been with", "are with")),
+        (views.RUNNING, ("has been running on", "are running on")),
+        (views.HELD, ("has been reserved by", "are reserved by")),
     ):
         if parts := by_state.get(state):
             workers = sorted({part.worker for part in parts})
@@ -233,7 +240,7 @@ def _missing_clauses(
     tally: Tally, by_state: dict[str, list[TaskLine]], obstacle: Obstacle
 ) -> Iterator[str]:
     if parts := by_state.get("retry", []) + by_state.get("crashed", []) or None:
-        yield f"{len(parts):,} asked for a retry that was not found"
+        yield f"{len(parts):,} requested a retry that was not found"
     if parts := by_state.get(views.NOT_SENT):
         yield _some(len(parts), "has not been sent", "have not been sent")
     if not tally.unseen:
@@ -242,38 +249,38 @@ def _missing_clauses(
         have = {part.queue for part in by_state.get(views.WAITING, ())}
         name = max(tally.deep, key=lambda name: (name in have, bool(obstacle(name))))
         place = f"queue {name}" if name in have else _queue(name, obstacle)
-        yield f"{_some(tally.unseen, 'was', 'were')} not seen, and may be further back in {place}"
+        yield f"{_some(tally.unseen, 'was', 'were')} not found and may be further back in {place}"
     elif tally.is_ended_exact:
         yield f"{_some(tally.unseen, 'is', 'are')} neither in a queue nor in the history"
     else:
-        yield f"{_some(tally.unseen, 'was', 'were')} not seen, and may have ended"
+        yield f"{_some(tally.unseen, 'was', 'were')} not found and may have finished"
 
 
 def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: int) -> str:
     """Describe the outlook for a chord's body; return "" if there is none or it is just waiting."""
     if body is not None and body.state != views.NOT_SENT:
-        text = f"The body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
+        text = f"The chord body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
         # A chord with a failed part sends its body only after that part was retried.
         is_repaired = body.sent_ms and any(part.state in views.BROKEN for part in tally.parts)
         return f"Retries of the failed parts succeeded. {text}" if is_repaired else text
     if body is None and tally.counted is None:
         return ""
-    name = f"body {body.task}" if body is not None else "body"
+    name = f"chord body {body.task}" if body is not None else "chord body"
     states = {part.state for part in tally.parts}
     if broken := [part for part in tally.parts if part.state in views.BROKEN]:
-        text = f"The {name} does not run, because a part did not succeed."
+        text = f"The {name} will not run, because a part did not succeed."
         # A removed or lost task is finalized by a worker that consumes from its queue.
         queues = {part.queue for part in broken if part.state in ("revoked", "lost")}
         idle = sorted(queue for queue in queues if obstacle(queue) == NO_CONSUMER)
         if idle and tally.counted is not None and tally.counted < tally.size:
-            text += f" The chord may fail only when queue {idle[0]} has a worker."
+            text += f" The chord may not be marked as failed until queue {idle[0]} has a worker."
         return text
     if tally.counted is not None and tally.counted >= tally.size and not tally.is_sending:
-        return f"All parts are counted, but the {name} was not found." if body else ""
+        return f"All parts have been counted, but the {name} was not found." if body else ""
     if views.IGNORED in states:
-        return "Celery does not count a part that raises Ignore, so the chord stays open."
+        return "Celery does not count a part that raises Ignore, so the chord will not complete."
     if tally.is_sending:
-        return "The program that sends the chord has not sent its last part."
+        return "The application has not sent the chord's last part."
     if tally.ended < tally.size or not tally.is_size_exact:
         return ""
     if tally.counted is not None:
@@ -282,6 +289,6 @@ def _verdict(tally: Tally, body: TaskLine | None, obstacle: Obstacle, now_ms: in
             "backend?"
         )
     return (
-        f"The {name} was not found. If that stays so, a part was never sent, a part stores no "
-        "result, or the result backend has lost the chord."
+        f"The {name} was not found. If this persists, a part was never sent, a part does not store "
+        "its result, or the result backend has lost the chord."
     )

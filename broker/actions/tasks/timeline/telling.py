@@ -86,9 +86,9 @@ class Teller:
 
     def _nothing(self) -> str:
         vhost, oldest_ms = self._client.address.vhost, self._past.oldest_ms
-        said = [f"no task or group in virtual host '{vhost}' has the id '{self._id}'."]
+        said = [f"no task or group in virtual host '{vhost}' has the ID '{self._id}'."]
         if self._past.is_kept and oldest_ms is not None:
-            said.append(f"The history begins at {moment_text(oldest_ms)}.")
+            said.append(f"The history starts at {moment_text(oldest_ms)}.")
         return " ".join(said + self._limits.gaps)
 
     def _group(self, id: str, known: list[Trace]) -> GroupStory | None:
@@ -185,9 +185,7 @@ class Teller:
         wanted = TaskFilter(parent_id=self._id, since_ms=max(0, since_ms))
         ended = self._past.runs(wanted, CHILDREN_MAX).traces
         if len(ended) == CHILDREN_MAX:
-            self._limits.miss(
-                f"Of what it has sent, only the last {CHILDREN_MAX:,} runs were read."
-            )
+            self._limits.miss(f"Only the latest {CHILDREN_MAX:,} runs of child tasks were read.")
         for each in unread:
             self._limits.miss(each.text)
         children = present(traces + ended)
@@ -219,7 +217,7 @@ class Teller:
         for each in unread:
             self._limits.miss(each.text)
         if is_some_cut:
-            self._limits.miss("Of some large messages, only the beginning was looked at.")
+            self._limits.miss("Some large messages were only partly searched.")
         return []
 
     def _lead(self, trace: Trace, body: str) -> Trace | None:
@@ -228,7 +226,7 @@ class Teller:
             return trace
         if len(self._id) >= 32 and self._id in body and not body.startswith("["):
             # Nodes never unpickle messages, but an ID this long cannot appear by coincidence.
-            self._limits.miss("The messages are not JSON, so the id may also be an argument.")
+            self._limits.miss("The messages are not JSON, so the ID may also be an argument.")
             return trace._replace(followers=(Follower(self._id, "", trace.line.group_id),))
         return None
 
@@ -250,7 +248,7 @@ class Teller:
             task = replace(stored[0].line, task=stored[0].line.task or task.task)
         name = task.task or "The task"
         if header is not None and (header.body is None or header.body.state == views.NOT_SENT):
-            how = "was not sent" if stored else "waits for a chord"
+            how = "was not sent" if stored else "is waiting for a chord"
             sentence, before = f"{name} {how}: {header.sentence}", []
         elif before and task.state != "success":
             sentence = unsent_sentence(name, before[0], obstacle, self._now_ms)

@@ -113,14 +113,14 @@ def _line(end: TaskEnd, **more: Any) -> TaskLine:
 def _note_for(message: MessageView, found: Status) -> str:
     if found in (Status.LOST, Status.REVOKED):
         has_expired = found is Status.REVOKED and not message.revoked
-        return f"{'it has expired, and ' if has_expired else ''}the next worker finalizes it"
+        return f"{'it has expired, and ' if has_expired else ''}the next worker will finalize it"
     if found is not Status.DEAD:
         return ""
     if message.state == "parked":
         return REASONS.get(message.reason, message.reason)
     if message.queue == FAILED_TASKS:
-        return "it has failed, and is kept to run again"
-    return f"a dead letter of queue {message.deaths[0].get('queue')}"
+        return "it failed and is kept for a manual retry"
+    return f"dead-lettered from queue {message.deaths[0].get('queue')}"
 
 
 def body_of(message: MessageView) -> tuple[Any, Any, Any] | None:
