@@ -1,11 +1,12 @@
-"""The simulation's command line.
+"""Command-line interface of the deterministic simulation.
 
-    python -m tests.simulation run 1-500 [--hours 2]   seed after seed; ends with what was simulated
-    python -m tests.simulation replay 42               one seed again, with all of its trace
-    python -m tests.simulation replay bug.json         the same of a scenario in a file
-    python -m tests.simulation shrink 42 -o bug.json   fewer faults that still show the bug
+    python -m tests.simulation run 1-500 [--hours 2]   run seeds and print a summary
+    python -m tests.simulation replay 42               rerun one seed with its full trace
+    python -m tests.simulation replay bug.json         rerun a saved scenario
+    python -m tests.simulation shrink 42 -o bug.json   minimize the faults that reproduce a bug
 
-`--level cluster` is the whole cluster with its clients, `--level raft` one Raft group.
+`--level cluster` simulates the whole cluster with its clients; `--level raft` simulates one Raft
+group.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from tests.simulation.violation import Violation
 
 
 def main() -> int:
-    """Do what is asked; the exit code is 1 when a bug was seen."""
+    """Run the selected command and return the exit code, which is 1 if a bug was found."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.simulation",
         description=__doc__,
@@ -53,7 +54,7 @@ def main() -> int:
 
 
 def _calm_garbage_collector() -> None:
-    """As in a node: a history is kept whole and grows, so looking through all of it costs much."""
+    """Reduce the frequency of garbage collection, which is slow because the history only grows."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
@@ -70,7 +71,7 @@ def _run(arguments: argparse.Namespace) -> int:
                 break
             _run_one(level, seed, chaos_ms, tally)
     except KeyboardInterrupt:
-        pass  # enough; what was seen until now is told
+        pass  # stop early, but still print the summary
     print("\n".join(tally.lines()))
     return 1 if tally.failed else 0
 
@@ -96,7 +97,7 @@ def _seeds(text: str) -> Iterator[int]:
 
 
 def _script(arguments: argparse.Namespace) -> Script:
-    """What is to be replayed, with its faults written out."""
+    """Return the script to replay: loaded from a file, or generated from a seed."""
     path = Path(arguments.what)
     if not arguments.what.isdecimal():
         return load(path)

@@ -1,7 +1,7 @@
-"""The whole cluster in a setting where snapshots happen all the time.
+"""Simulation level that forces frequent snapshot transfers.
 
-Logs keep little, nodes are away for long, snapshots take many parts, and whoever receives,
-gives or installs one is killed in the middle of it; all other faults come as the seed has them.
+Logs retain few entries, nodes stay down for a long time, and snapshots are split into many parts.
+Nodes crash while receiving, sending or installing a snapshot. The seed selects the other faults.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`."""
+    """Simulate one seed, raising `Violation` if an invariant fails."""
     return scene(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     return scene(seed, chaos_ms).faults
 
 
@@ -40,7 +40,7 @@ def scene(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Scenario:
-    """A seed's cluster before it lives."""
+    """Build the scenario for a seed without running it."""
     scenario = Scenario(seed, chaos_ms, faults, tell, _setting(seed))
     if faults is None:
         scenario.faults = CLUSTER.draw(

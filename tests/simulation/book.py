@@ -1,17 +1,17 @@
-"""The book that is kept of one shard: its history, and what by that must be true of its queues.
+"""Reference model of one shard: its committed log and the invariants of its queues.
 
-    entry, once any node has applied it -> a machine that has only ever applied entries
-                                        -> who was put where, handed to whom, settled by whom
+Each entry is applied to a reference state machine as soon as any node has applied it. That machine
+never restores a snapshot. The model tracks every enqueue, delivery and settlement, and checks:
 
-    conservation                 present = put and not settled; the counts add up
-    a retry enqueues once        one payload, one message
-    nothing after its settlement not even to another session, not even out of a snapshot
-    one session per checkout     a live one, until it gave the message back
-    begun work is not repeated   whoever gets its message after the session's end only ends the task
-    first come, first served     per queue and priority, for the first delivery
+- Conservation: the messages present are exactly those enqueued and not settled.
+- A retried publish enqueues only one message.
+- A settled message is never delivered again, even to another session or after a snapshot.
+- A message is in flight for only one session, which is alive, until it is requeued.
+- Started work is not repeated: after the session ends, the next consumer only finalizes the task.
+- First deliveries are FIFO for each queue and priority.
 
-What is written here comes from the commands and the effects alone; the machine is asked only
-what it has and holds.
+Expectations are derived only from commands and effects. The state machine is queried only for its
+current contents.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from tests.simulation.sessions import SessionBook
 from tests.simulation.violation import Violation
 
 COUNT_EVERY = 64
-"""Entries between two comparisons of all that is present."""
+"""Number of entries between full comparisons of the queue contents."""
 
 _REMOVES = (Outcome.ACK, Outcome.DROP, Outcome.ENDED)
 _GIVES_BACK = (Outcome.REQUEUE, Outcome.RELEASE)
@@ -48,34 +48,35 @@ _GIVES_BACK = (Outcome.REQUEUE, Outcome.RELEASE)
 
 @dataclass
 class Book:
-    """Of one shard. `machine` is empty at first."""
+    """Reference model of one shard. `machine` must be empty initially."""
 
     shard: int
     machine: ShardMachine
-    history: list[Entry | None] = field(default_factory=lambda: [None])  #: by index
+    history: list[Entry | None] = field(default_factory=lambda: [None])  #: by log index
     present: dict[int, dict[int, bytes]] = field(default_factory=dict)  #: queue -> id -> payload
-    payloads: dict[bytes, int] = field(default_factory=dict)  #: of all that was ever put -> id
-    settled: dict[int, int] = field(default_factory=dict)  #: id -> by which entry
-    priorities: dict[int, int] = field(default_factory=dict)  #: of what was never delivered
-    holders: dict[int, int] = field(default_factory=dict)  #: id -> session it was last handed to
-    ended: dict[int, int] = field(default_factory=dict)  #: session -> by which entry
+    payloads: dict[bytes, int] = field(default_factory=dict)  #: every payload ever enqueued -> id
+    settled: dict[int, int] = field(default_factory=dict)  #: id -> index of the settling entry
+    priorities: dict[int, int] = field(default_factory=dict)  #: of messages not yet delivered
+    holders: dict[int, int] = field(default_factory=dict)  #: id -> session of the last delivery
+    #: session -> index of the entry that ended it
+    ended: dict[int, int] = field(default_factory=dict)
     _back: dict[int, int] = field(default_factory=dict)
-    """Given back, by which entry, and not handed out since."""
+    """Requeued messages that have not been redelivered: id -> index of the requeuing entry."""
     _begun: dict[int, int] = field(default_factory=dict)
-    """Messages whose work has begun, by which entry."""
+    """Messages whose task has started: id -> index of the entry that recorded the start."""
     _newest: dict[tuple[int, int], int] = field(default_factory=dict)
-    """(queue, priority) -> the last that was delivered for the first time."""
+    """(queue, priority) -> ID of the message most recently delivered for the first time."""
     _hash: tuple[int, bytes] = (-1, b"")
     _counted: int = 0
-    sessions: SessionBook = field(default_factory=SessionBook)  #: of shard 0
+    sessions: SessionBook = field(default_factory=SessionBook)  #: used for shard 0 only
 
     @property
     def index(self) -> int:
-        """The last entry that any node has applied."""
+        """Index of the last entry that any node has applied."""
         return len(self.history) - 1
 
     def see(self, entry: Entry, node: str) -> None:
-        """A node has applied this."""
+        """Record an entry that `node` applied and check that it matches the committed history."""
         index = entry.index
         if index <= self.index:
             known = self.history[index]
@@ -91,12 +92,12 @@ class Book:
             self._take(index, Batch(entry.data))
 
     def state_hash(self) -> bytes:
-        """Of the fold of all of the history."""
+        """Return the state hash of the reference machine after the whole history."""
         if self._hash[0] != self.index:
             self._hash = (self.index, self.machine.state_hash())
         return self._hash[1]
 
-    # --- an entry -------------------------------------------------------------------------
+    # --- applying an entry ----------------------------------------------------------------
 
     def _take(self, index: int, batch: Batch) -> None:
         commands = batch.commands()
@@ -123,12 +124,12 @@ class Book:
             self.count()
 
     def _applied(self, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
-        """More to look at after an entry, for books that keep more."""
+        """Hook for subclasses that run additional checks after each entry."""
 
     def _put(self, id: int, command: Enqueue) -> None:
         for queue in command.queues:
             if not self.machine[QueueMachine].holds(queue, id):
-                continue  # a repeat, a late one, refused or misrouted
+                continue  # duplicate, late, rejected or misrouted
             first = self.payloads.setdefault(command.payload, id)
             if first != id:
                 text = f"{command.payload!r} is message {first} and {id} of shard {self.shard}"
@@ -137,7 +138,7 @@ class Book:
             self.priorities[id] = command.priority
 
     def _settle(self, settles: list[Settle]) -> None:
-        """All of an entry: repeats of what was done before may stand among them."""
+        """Process all settlements in one entry, which may include duplicates of earlier ones."""
         removed: set[tuple[int, int]] = set()
         for command in settles:
             if command.outcome in _REMOVES:
@@ -169,7 +170,8 @@ class Book:
 
     def _handed(self, effect: Deliver | MessageFetched) -> None:
         id, session = effect.id, effect.session
-        if self.settled.get(id, self.index) < self.index:  # in one entry it may come before
+        # within one entry, delivery may come first
+        if self.settled.get(id, self.index) < self.index:
             text = f"message {id} of shard {self.shard} goes to session {session}"
             raise Violation("nothing after its settlement", text)
         if self.ended.get(session, self.index) < self.index:
@@ -186,7 +188,7 @@ class Book:
         elif holder != session and holder not in self.ended and id not in self._back:
             text = f"message {id} of shard {self.shard} goes to {session}, {holder} has it"
             raise Violation("one session per checkout", text)
-        # In one entry a message may be sent to its holder again and then be given back.
+        # Within one entry, a message may be resent to its session and then requeued.
         if holder != session or self._back.get(id) != self.index:
             self._back.pop(id, None)
         self.holders[id] = session
@@ -199,10 +201,12 @@ class Book:
             raise Violation("first come, first served", text)
         self._newest[key] = id
 
-    # --- now and then ---------------------------------------------------------------------
+    # --- periodic checks ------------------------------------------------------------------
 
     def count(self) -> None:
-        """What is present is what was put and not settled, and the counts add up."""
+        """Check that each queue contains exactly the unsettled messages and that its counts
+        match.
+        """
         self._counted = self.index
         self.machine.check()
         for queue in self.machine[QueueMachine].queues():

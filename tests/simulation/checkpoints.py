@@ -1,9 +1,8 @@
-"""What must hold of checkpoints, kept entries and survivors.
+"""Invariants of checkpoints, retained log entries and stored message bodies.
 
-a checkpoint is the fold of the log     its chunks are the bytes of a machine that has applied
-                                        every entry up to there, its membership that of the log
-every living message has its body       on each replica that has applied as much as any ever has
-nothing is left of what is gone         after a drain, when all is swept
+- A checkpoint equals the state and membership obtained by replaying the log up to its index.
+- Every live message has its body on each replica that is fully up to date.
+- Once the queues are drained and swept, no entries or bodies remain.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ from tests.simulation.node import SimNode
 from tests.simulation.violation import Violation
 
 COUNTER, ENDED = 2, 4
-"""The flags of records without a body."""
+"""Flags of result records that have no body."""
 CACHED_MAX = 1000
-"""Keys of a shard, more than there are."""
+"""Limit for listing a shard's cache keys; larger than any simulated workload needs."""
 EVERY = 16
-"""All bodies are looked at whenever so many entries more are applied, and at the end."""
+"""Number of applied entries between checks of all bodies. They are also checked at the end."""
 
 
 @dataclass
 class _Fold:
-    """A machine that has only ever applied entries."""
+    """Reference state machine built only by applying entries, never from a snapshot."""
 
     machine: ShardMachine
     membership: Membership
@@ -54,7 +53,7 @@ class _Fold:
 
 @dataclass
 class CheckpointChecker:
-    """Told of every entry once it is committed; looks at the nodes' disks."""
+    """Checks the checkpoints and bodies on the nodes' disks against the committed log."""
 
     nodes: dict[str, SimNode]
     entries: dict[tuple[int, int], Entry] = field(default_factory=dict)
@@ -62,16 +61,16 @@ class CheckpointChecker:
     proved: dict[tuple[int, int], tuple[bytes, Membership]] = field(default_factory=dict)
     marks: dict[tuple[str, int], int] = field(default_factory=dict)
     looked: dict[tuple[str, int], int] = field(default_factory=dict)
-    top: dict[int, int] = field(default_factory=dict)  #: applied by whoever has applied most
-    checkpoints: int = 0  #: that were proved
+    top: dict[int, int] = field(default_factory=dict)  #: shard -> highest applied index
+    checkpoints: int = 0  #: number of checkpoints verified
 
     def committed(self, number: int, entry: Entry) -> None:
-        """Any node has applied this entry."""
+        """Record an entry that a node has applied."""
         self.entries.setdefault((number, entry.index), entry)
         self.top[number] = max(self.top.get(number, 0), entry.index)
 
     def step(self, node: SimNode) -> None:
-        """A node that runs."""
+        """Check a running node's new checkpoints and, periodically, its bodies."""
         assert node.engine is not None
         for number, shard in node.engine.shards.items():
             self.top[number] = max(self.top.get(number, 0), shard.applied)
@@ -83,7 +82,7 @@ class CheckpointChecker:
                 self._bodies(node, number)
 
     def finish(self) -> None:
-        """All is still."""
+        """Check the bodies on every node once the cluster is idle."""
         for node in self.nodes.values():
             if node.engine is None:
                 assert node.gone, node.name
@@ -93,7 +92,7 @@ class CheckpointChecker:
                 self._bodies(node, number)
 
     def leftovers(self) -> list[str]:
-        """What lies on disk for messages although there are none."""
+        """Describe the entries and bodies still on disk for shards that have no live messages."""
         left = []
         for node in self.nodes.values():
             if node.engine is None:
@@ -109,10 +108,10 @@ class CheckpointChecker:
                     left.append(f"{node.name}: shard {number} {text}")
         return left
 
-    # --- the fold -------------------------------------------------------------------------
+    # --- checkpoints ----------------------------------------------------------------------
 
     def _marked(self, node: SimNode, number: int, storage: GroupStorage, mark: Mark) -> None:
-        """A node has a new checkpoint."""
+        """Compare a node's new checkpoint with the result of replaying the log."""
         self.checkpoints += 1
         state = b"".join(map(storage.chunk, range(mark.chunks)))
         at = f"shard {number} on {node.name} at {mark.index}"
@@ -128,7 +127,7 @@ class CheckpointChecker:
     def _folded(self, node: SimNode, number: int, index: int) -> tuple[bytes, Membership]:
         fold = self.folds.get(number)
         if fold is None or fold.index > index:
-            # Behind what was folded: from the log's beginning once more, which is rare.
+            # Rarely, a checkpoint is older than the reference; replay from the start of the log.
             founder = next(iter(self.nodes.values())).config
             ids = sorted(map(raft_id, replicas(founder)[number]))
             membership = Membership(voters=tuple(ids))
@@ -140,7 +139,7 @@ class CheckpointChecker:
             self.folds[number] = fold
         return fold.machine.snapshot(), fold.membership
 
-    # --- the bodies -----------------------------------------------------------------------
+    # --- bodies ---------------------------------------------------------------------------
 
     def _bodies(self, node: SimNode, number: int) -> None:
         assert node.engine is not None
@@ -156,13 +155,13 @@ class CheckpointChecker:
 
 
 def _living(machine: ShardMachine) -> set[int]:
-    """All messages, results and cached values, found in another way than the sweeper's."""
+    """Return the IDs of live messages, results and cached values, independently of the sweeper."""
     messages = {
         id
         for queue in machine[QueueMachine].queues()
         for id in machine[QueueMachine].messages(queue)
     }
-    for each in machine[QueueMachine].unended.values():  # a deleted queue's may wait for days
+    for each in machine[QueueMachine].unended.values():  # these can outlive a deleted queue by days
         messages.update(each.unsorted, each.waiting, each.following, each.out, each.marked)
     results = machine[ResultMachine]
     records = [

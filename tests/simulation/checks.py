@@ -1,12 +1,11 @@
-"""What must hold at every step of a simulated cluster, and at its end.
+"""Invariants of a simulated cluster.
 
-after every turn    of the node that took it, and of what has changed there:
-                    one leader per term · nothing goes back · one history of commits
-                    · the books of the shards (book.py)
-at any confirm      what is confirmed is in the history
-now and then        a node's machine is the fold of the history, to the hash of its state;
-                    checkpoints, bodies (checkpoints.py)
-at the end          confirmed = delivered · nothing is left · nobody holds anything
+after each loop iteration   one leader per term; terms and commit indexes never decrease;
+                            one committed history; queue invariants (book.py)
+on each confirm             the confirmed message is in the history
+periodically                each state machine has the same hash as the reference machine;
+                            checkpoints and bodies (checkpoints.py)
+at the end                  all confirmed messages were delivered; none is left or in flight
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from tests.simulation.node import SimNode
 from tests.simulation.violation import Violation
 
 HASH_EVERY = 32
-"""Entries between two looks at the whole state of a node's machine."""
+"""Number of entries between comparisons of a replica's full state."""
 
 
 @dataclass(slots=True)
 class _Seen:
-    """What a node's replica of a shard was like when last looked at."""
+    """State of a replica at its last check."""
 
     life: object
     applied: int
@@ -44,24 +43,24 @@ class _Seen:
 
 @dataclass
 class Checker:
-    """Looks at a node when it has done something; remembers what may never change."""
+    """Checks each node after it acts, and records the facts that must never change."""
 
     nodes: dict[str, SimNode]
     history: History
     books: dict[int, Book] = field(default_factory=dict)
     leaders: dict[tuple[int, int], str] = field(default_factory=dict)
     durable: dict[tuple[str, int], HardState] = field(default_factory=dict)
-    hashes: int = 0  #: states that were compared
+    hashes: int = 0  #: number of state comparisons
     _seen: dict[tuple[str, int], _Seen] = field(default_factory=dict)
-    _lives: set[tuple[str, int, bytes]] = field(default_factory=set)  #: node, group and disk
-    _groups: dict[tuple[str, int], object] = field(default_factory=dict)  #: as they stand on disk
+    _lives: set[tuple[str, int, bytes]] = field(default_factory=set)  #: (node, group, disk ID)
+    _groups: dict[tuple[str, int], object] = field(default_factory=dict)  #: current storage objects
 
     def __post_init__(self) -> None:
         self.checkpoints = CheckpointChecker(self.nodes)
         self.history.books = self.books
 
     def turned(self, node: SimNode, shards: list[Shard]) -> None:
-        """A node has started, or taken a turn that changed these shards."""
+        """Check the shards that a node changed at startup or in a loop iteration."""
         name, storages = node.name, node.disk.storages
         for shard in shards:
             number = shard.number
@@ -87,7 +86,7 @@ class Checker:
             seen.commit, seen.term, seen.leads = raft.commit, raft.term, leads
 
     def step(self) -> None:
-        """What is looked at now and then."""
+        """Run the periodic checks."""
         for node in self.nodes.values():
             if node.engine is not None:
                 self.checkpoints.step(node)
@@ -97,7 +96,7 @@ class Checker:
         if self.history.faults:
             raise Violation(*self.history.faults[0])
 
-    # --- one replica ----------------------------------------------------------------------
+    # --- replica checks -------------------------------------------------------------------
 
     def _wrote(self, key: tuple[str, int], hard: HardState) -> None:
         old = self.durable.get(key)
@@ -111,7 +110,9 @@ class Checker:
     def _made_anew(
         self, life: tuple[str, int, bytes], key: tuple[str, int], hard: HardState
     ) -> None:
-        """A group that was dropped has come back, or is on another disk: its own history."""
+        """Reset tracking for a group recreated after a drop or on a new disk, and check its
+        term.
+        """
         old = self.durable.pop(key, None)
         if old is not None and life in self._lives and hard.term <= old.term:
             text = f"{key} was dropped in term {old.term}, and is back in {hard.term}"
@@ -119,7 +120,7 @@ class Checker:
         self._lives.add(life)
 
     def _started(self, number: int, shard: Shard) -> _Seen:
-        """It restored a checkpoint: its machine is compared at the next occasion."""
+        """Start tracking a restored replica, whose state is compared at the next opportunity."""
         if number not in self.books:
             node = next(iter(self.nodes.values()))
             self.books[number] = self._new_book(number, new_machine(node.config, MACHINES, number))
@@ -136,7 +137,7 @@ class Checker:
             except Compacted:
                 if index > book.index:
                     raise
-                continue  # part of a snapshot, and known from others
+                continue  # covered by a snapshot, and already seen on another node
             self.checkpoints.committed(number, entry)
             book.see(entry, node.name)
         seen.applied = shard.applied
@@ -156,10 +157,10 @@ class Checker:
             text = f"shard {number} has two leaders in term {term}: {known} and {node}"
             raise Violation("one leader per term", text)
 
-    # --- the end --------------------------------------------------------------------------
+    # --- final checks ---------------------------------------------------------------------
 
     def finish(self, queues: list[str]) -> None:
-        """After everything was drained."""
+        """Run the final checks after all queues have been drained."""
         history = self.history
         lost = [p for p in history.confirmed if p not in history.delivered]
         if lost:
@@ -184,7 +185,7 @@ class Checker:
                     raise Violation("all is drained", text)
 
     def _all_are_folds(self) -> None:
-        """What every node has in the end is what the log makes of it."""
+        """Check that the final state of every up-to-date replica matches the reference machine."""
         self.checkpoints.finish()
         for node in self.nodes.values():
             if node.engine is None:

@@ -1,8 +1,8 @@
-"""A client in the simulation: the real session core, a simple application, and its own memory.
+"""Simulated client: the real session core, driven by a simple application.
 
-The application publishes numbered messages and remembers which were confirmed; it consumes,
-holds each delivery for a while, and acknowledges or requeues it; it remembers what the broker
-confirmed as settled. Links fail as sockets do: silence, or a node that is not there.
+The application publishes numbered messages and records which are confirmed. It also consumes, keeps
+each delivery for a while, acknowledges or requeues it, and records the confirmed settlements. Links
+fail as sockets do: they go silent, or the node is unreachable.
 """
 
 from __future__ import annotations
@@ -30,28 +30,28 @@ from tests.simulation.node import SimNode
 from tests.simulation.world import World
 
 LOOK_MS = 100.0
-"""How often it looks after its link, and repeats what has no answer."""
+"""Interval at which a client checks its link and resends unanswered operations."""
 HELLO_TIMEOUT_MS = 1500.0
 SILENCE_MS = 3500.0
 
 
 @dataclass
 class History:
-    """What all clients together know: the checkers compare it with the queues."""
+    """Observations of all clients, which the checkers compare with the queues."""
 
     published: dict[bytes, str] = field(default_factory=dict)  #: payload -> queue
     confirmed: set[bytes] = field(default_factory=set)
-    rejected: set[bytes] = field(default_factory=set)  #: for lack of space
+    rejected: set[bytes] = field(default_factory=set)  #: rejected because storage was full
     delivered: dict[bytes, list[tuple[int, int]]] = field(default_factory=dict)
-    """payload -> (message id, count) of each delivery into an application's hands."""
-    acked: set[bytes] = field(default_factory=set)  #: the broker confirmed the settlement
-    books: Mapping[int, Book] = field(default_factory=dict)  #: of all shards
+    """Payload -> (message ID, delivery count) of each delivery to an application."""
+    acked: set[bytes] = field(default_factory=set)  #: acknowledgements that the broker confirmed
+    books: Mapping[int, Book] = field(default_factory=dict)  #: by shard
     faults: list[tuple[str, str]] = field(default_factory=list)
-    """(checker, what is wrong), found by the clients themselves."""
+    """Violations detected by the clients, as (invariant, description)."""
 
 
 class SimClient:
-    """One client process; after a failed session it begins a new one, as Celery does."""
+    """Simulated client process. Like Celery, it opens a new session when its session fails."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class SimClient:
         self.stopped = False
         self.hold_ms = 200.0
         self.sessions = 0
-        self.moves = 0  #: to the node that leads most of what it uses
+        self.moves = 0  #: reconnections to the node that leads most of its queues
         self.core = ClientCore(token=b"")
         self._world, self._network, self._nodes = world, network, nodes
         self._chance = world.chance(name)
@@ -87,16 +87,18 @@ class SimClient:
         self._heard_ms = 0.0
         self._connected_ms = 0.0
         self._acking: list[tuple[dict[int, tuple[int, int]], int, bytes]] = []
-        """What the core knows of settlements, a message and its payload, until it is confirmed."""
+        """Unconfirmed acknowledgements, as (the core's pending settlements, message ID,
+        payload).
+        """
         self._consumers: list[Consumer] = []
         self._newest: dict[tuple[Consumer, QueueCheckouts], int] = {}
-        """The token of what each consumer got last: the entry that handed it out."""
+        """Token of each consumer's latest delivery, which is the index of the delivering entry."""
         self._declared: list[Call] = []
         self._open_session()
         self._look()
         self._publish_later()
 
-    # --- the process ----------------------------------------------------------------------
+    # --- process lifecycle ----------------------------------------------------------------
 
     def _open_session(self) -> None:
         self.sessions += 1
@@ -117,7 +119,7 @@ class SimClient:
         return DeclareQueue(seq, queue)
 
     def _consume_declared(self) -> None:
-        """Consume, once the queues are there: from its reply on a declared queue counts."""
+        """Start consuming once all declarations have completed; the queues must then exist."""
         if self._consumers or not self.consuming or not all(c.done for c in self._declared):
             return
         window = ChannelWindow()
@@ -133,13 +135,13 @@ class SimClient:
         return shared
 
     def kill(self) -> None:
-        """kill -9: its deliveries come back to others after the grace."""
+        """Simulate `kill -9`. The client's messages are redelivered after the grace period."""
         self._world.note(f"{self.name} is killed")
         self._identity = b""
         self._open_session()
 
     def unplug(self) -> None:
-        """Its link breaks."""
+        """Break the client's connection."""
         self._world.note(f"{self.name} loses its link")
         self.cut(self._identity)
 
@@ -172,11 +174,11 @@ class SimClient:
 
     @property
     def may_publish(self) -> bool:
-        """Whether its session lives, and the queues are declared."""
+        """Whether the session is alive and the queues are declared."""
         return self.core.error is None and all(call.done for call in self._declared)
 
     def publish(self, queue: str, priority: int = 0) -> bytes:
-        """One message; its payload."""
+        """Publish one message and return its payload."""
         payload = self._next_payload()
         self.history.published[payload] = queue
         call = Call()
@@ -189,11 +191,11 @@ class SimClient:
         return f"{self.name}/{self.sessions}/{self._count}".encode()
 
     def _name_of(self, delivery: Delivery) -> bytes:
-        """How the history names a message."""
+        """Return the key that identifies a message in the history."""
         return delivery.payload
 
     def _work_off(self, core: ClientCore, delivery: Delivery) -> None:
-        """The application has done with a delivery, unless its process was killed meanwhile."""
+        """Finish processing a delivery, unless the process was killed in the meantime."""
         if core is not self.core or core.error is not None or self.stopped:
             return
         if self._end_begun(delivery):
@@ -208,14 +210,14 @@ class SimClient:
         self._transmit()
 
     def _maybe_begin(self, delivery: Delivery) -> None:
-        """As a worker of Celery that acknowledges early: the work is never repeated."""
+        """Randomly mark a task as started, like a Celery worker with early acknowledgement."""
         message = delivery.message
         if message.may_begin and not message.ending and self._begins.random() < 0.2:
             self._begun.add(delivery)
             self.core.consuming.settle((delivery,), Outcome.BEGUN)
 
     def _end_begun(self, delivery: Delivery) -> bool:
-        """Tell of the end of work that had begun; False: the message is to be settled."""
+        """Report the end of a started task. Return False if it must be settled normally instead."""
         if delivery not in self._begun:
             return False
         self._begun.discard(delivery)
@@ -223,7 +225,7 @@ class SimClient:
         return True
 
     def _note_acks(self) -> None:
-        """A settlement is confirmed when the core forgets it while its session lives."""
+        """Record the acknowledgements that the core no longer tracks, which are confirmed."""
         if not self._acking or self.core.error is not None:
             return
         acking, self._acking = self._acking, []
@@ -234,20 +236,20 @@ class SimClient:
             else:
                 self.history.acked.add(payload)
 
-    # --- the link -------------------------------------------------------------------------
+    # --- link -----------------------------------------------------------------------------
 
     def has(self, identity: bytes) -> bool:
-        """Whether a node that speaks to this identity still has somebody there."""
+        """Return whether `identity` is the client's current connection."""
         return identity == self._identity
 
     def cut(self, identity: bytes) -> None:
-        """The link broke; both ends notice when they look next."""
+        """Break the link with this identity. Both ends detect it at their next check."""
         if identity == self._identity:
             self._identity = b""
             self._node = None
 
     def receive(self, identity: bytes, frame: bytes) -> None:
-        """A frame of the node."""
+        """Process a frame from the node."""
         if identity != self._identity or self.stopped:
             return
         self._heard_ms = self._world.now
@@ -330,7 +332,7 @@ class SimClient:
 
 
 class _Consumes:
-    """Notes a consumer that was refused though its queue is declared."""
+    """Callback that records a violation if consuming from a declared queue is rejected."""
 
     def __init__(self, history: History, queue: str, call: Call) -> None:
         self._history, self._queue, self._call = history, queue, call
@@ -343,7 +345,7 @@ class _Consumes:
 
 
 class Confirmed:
-    """Notes a confirmed publish."""
+    """Callback that records the result of a publish."""
 
     def __init__(self, history: History, payload: bytes, call: Call) -> None:
         self._history, self._payload, self._call = history, payload, call

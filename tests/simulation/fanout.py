@@ -1,8 +1,8 @@
-"""The whole cluster with messages that go to a queue on every shard, while clients move.
+"""Simulation level that publishes to a queue on every shard while clients switch nodes.
 
-A confirm says that all of these queues have the message. Frames between nodes are lost and clients
-change their nodes all the time, so that some shards take a publish of the old node and others do
-not; all other faults come as the seed has them.
+A confirm guarantees that all of these queues have the message. Frames between nodes are lost and
+clients reconnect constantly, so some shards accept a publish through the old node and others do
+not. The seed selects the other faults.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from tests.simulation.setting import Setting, draw_setting
 EXCHANGE = "amq.fanout"
 ALWAYS = ("loss", "cut_client", "crash", "transfer")
 SHARE = 0.6
-"""Of the publishes: for all shards."""
+"""Fraction of publishes that go to all shards."""
 
 
 class FanoutClient(SimClient):
-    """Each copy of a message has a name of its own in the history: payload@queue."""
+    """Client that publishes to a fanout exchange and records each copy as `payload@queue`."""
 
     def _open_session(self) -> None:
-        self._bound: dict[str, Call] = {}  #: a queue of each shard
+        self._bound: dict[str, Call] = {}  #: one queue per shard
         super()._open_session()
 
     @property
     def may_publish(self) -> bool:
-        """Whether its queues are declared and bound too."""
+        """Whether the client's queues are both declared and bound."""
         if not super().may_publish:
             return False
         if not self._bound:
@@ -55,7 +55,7 @@ class FanoutClient(SimClient):
             self.core.request(call, lambda seq, queue=queue: BindQueue(seq, queue, EXCHANGE, ""))  # type: ignore[misc]
 
     def publish(self, queue: str, priority: int = 0) -> bytes:
-        """For one queue, or for one on each shard."""
+        """Publish to the given queue or, at random, to one queue on each shard."""
         if priority or self._chance.random() > SHARE:
             return super().publish(queue, priority)
         payload = self._next_payload()
@@ -72,7 +72,7 @@ class FanoutClient(SimClient):
 
 
 class _Confirmed:
-    """Notes a confirmed publish, which every shard must have."""
+    """Callback that records a confirmed publish and checks that every shard has the message."""
 
     def __init__(self, history: History, payload: bytes, queues: list[str], call: Call) -> None:
         self._history, self._payload, self._queues, self._call = history, payload, queues, call
@@ -93,7 +93,7 @@ def _copy(payload: bytes, queue: str) -> bytes:
 
 
 class Fanout(Scenario):
-    """A seed's cluster."""
+    """Simulation of one seed at the `fanout` level."""
 
     client = FanoutClient
 
@@ -104,12 +104,12 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`."""
+    """Simulate one seed, raising `Violation` if an invariant fails."""
     return _scene(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     return _scene(seed, chaos_ms).faults
 
 

@@ -1,4 +1,4 @@
-"""The levels of the simulation under their names."""
+"""Registry of simulation levels by name."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ Tell = Callable[[str], None]
 
 
 class Outcome(Protocol):
-    """What is said of every run."""
+    """Result fields common to all simulation levels."""
 
     seed: int
     simulated_ms: float
     confirmed: int
     faults: dict[str, int]
-    like: str  #: sizes and speeds: what the speed of the simulation depends on
+    like: str  #: description of the parameters that affect simulation speed
 
 
 class Run(Protocol):
-    """One seed to its end. `Violation` when something did not hold."""
+    """Function that simulates one seed and raises `Violation` if an invariant fails."""
 
     def __call__(
         self,
@@ -39,7 +39,7 @@ class Run(Protocol):
 
 
 class Level(NamedTuple):
-    """A level: how to run a seed, and the faults that it draws when none are given."""
+    """A simulation level: how to run a seed and how to generate its default faults."""
 
     run: Run
     draw: Callable[[int, float], list[Fault]]

@@ -1,12 +1,10 @@
-"""Before the peace of all, in some seeds, that of a majority: the rest stays broken all the while.
+"""Optional liveness phase in which only a majority of the nodes is healthy.
 
-    faults -> a majority is well, the others are broken for ever -> it must do all the work
-           -> all is well
+    faults -> a majority is healed and must do all the work -> all nodes are healed
 
-So many nodes are broken that each shard just keeps a majority of its voters. Where nodes came or
-went, a calm comes first in which the list of nodes settles, or the phase is left out.
-
-Clients may reach broken nodes too: one that cannot serve has to say so, and they go elsewhere.
+As many nodes stay broken as possible while every shard keeps a majority of its voters. If the
+membership has changed, it must settle first, or the phase is skipped. Clients may also connect to
+broken nodes, which must report that they cannot serve so that the clients move elsewhere.
 """
 
 from __future__ import annotations
@@ -22,44 +20,46 @@ if TYPE_CHECKING:
     from tests.simulation.scenario import Scenario
 
 SHARE = 0.4
-"""Of the seeds, how many have this phase, about."""
+"""Approximate fraction of seeds that include this phase."""
 PROGRESS_MS = 60_000.0
-"""What the majority gets. Beside one another: clients that try four silent nodes for 1.5 s each,
-elections that fail four times at 2 s, sessions of nodes that are gone, noticed after 3 s and
-closed 5 s later. A lock may wait for a lease of 15 s that begins anew with a new leader."""
+"""Time allowed for the majority to make progress.
+
+It covers several overlapping delays: a client trying four silent nodes for 1.5 s each, four failed
+elections of 2 s each, and sessions of lost nodes, which are detected after 3 s and closed 5 s
+later. A lock may also wait for a 15 s lease that restarts under a new leader.
+"""
 SETTLE_MS = 20_000.0
 REPLAY_MS = 5.0
-"""A node that has just started knows the voters only when it has replayed its logs."""
+"""Time for a restarted node to replay its logs and learn the current voters."""
 LOOK_MS = 500.0
 AGAIN_MS = 15_000.0
-"""A message not delivered by then is followed by another: a purge that its client had asked for
-earlier may have come after it."""
+"""Time after which an undelivered probe is republished, as a delayed purge may have removed it."""
 CHANGES = ("join", "leave", "replace")
 
 WAYS = (
     "crashed",
     "paused",
     "cut off",  # from all other nodes
-    "deaf",  # is heard by them, hears none
-    "mute",  # hears them, is heard by none
-    "bridge",  # has a link with one of the majority alone, which passes on what it says
+    "deaf",  # can send to other nodes, but not receive
+    "mute",  # can receive from other nodes, but not send
+    "bridge",  # reaches only one node of the majority, which relays its messages
 )
 
 
 class Majority:
-    """The phase of one scenario. Its chance is a stream of its own."""
+    """Majority phase of one scenario, with its own random stream."""
 
     def __init__(self, scene: Scenario) -> None:
         self._scene = scene
         self._chance = scene.world.chance("majority")
         self.wanted = self._chance.random() < SHARE
-        self.broken: dict[str, str] = {}  #: node -> in which way
+        self.broken: dict[str, str] = {}  #: node -> failure mode
         self.took_ms = 0.0
         self._sent: dict[tuple[str, str], tuple[int, bytes, float]] = {}
-        """(client, queue) -> the client's session that published, the payload, and when."""
+        """(client, queue) -> (publishing session, payload, publish time) of the probe message."""
 
     def run(self) -> None:
-        """Heal a majority, break the rest. `Violation` when the work does not get done."""
+        """Heal a majority and break the other nodes. Raise `Violation` if the work stalls."""
         scene = self._scene
         if not self.wanted or not self._settles():
             return
@@ -67,7 +67,7 @@ class Majority:
         scene.until(scene.world.now + REPLAY_MS)
         minority = self._minority()
         if not minority:
-            return  # there are two nodes
+            return  # a two-node cluster cannot lose a node
         majority = [name for name in self._members() if name not in minority]
         self._chance.shuffle(majority)
         for name in minority:
@@ -81,10 +81,10 @@ class Majority:
             scene.until(scene.world.now + LOOK_MS)
         self.took_ms = scene.world.now - start
 
-    # --- who is broken, and how -----------------------------------------------------------
+    # --- breaking the minority ------------------------------------------------------------
 
     def _settles(self) -> bool:
-        """Whether the list of nodes stands still; where nodes came or went, after a calm."""
+        """Wait for any membership changes to finish, and return whether they did."""
         scene = self._scene
         if not any(scene.counts[kind] for kind in CHANGES):
             return True
@@ -97,12 +97,12 @@ class Majority:
         return True
 
     def _members(self) -> list[str]:
-        """Who belongs to the cluster, and is no learner."""
+        """Return the names of the cluster members, excluding learners."""
         zero = self._voters()[0]
         return [name for name in self._scene.nodes if raft_id(name) in zero]
 
     def _voters(self) -> dict[int, set[int]]:
-        """Of each shard, as who has applied most of it knows them."""
+        """Return the voters of each shard according to its most up-to-date replica."""
         replicas = [
             shard
             for node in self._scene.nodes.values()
@@ -113,7 +113,7 @@ class Majority:
         return {shard.number: {*shard.raft.membership.voters} for shard in replicas}
 
     def _minority(self) -> list[str]:
-        """As many members as all shards can do without, at random."""
+        """Choose as many random members as can fail without any shard losing its quorum."""
         members, left = self._members(), list(self._voters().values())
         names: list[str] = []
         for name in self._chance.sample(members, len(members)):
@@ -145,10 +145,10 @@ class Majority:
             self.broken[name] += ", no clients"
             scene.network.block(between([name], scene.clients), FOR_EVER)
 
-    # --- what is demanded -----------------------------------------------------------------
+    # --- required progress ----------------------------------------------------------------
 
     def _lacking(self) -> list[str]:
-        """What the majority still owes. Clients find its nodes by themselves."""
+        """Describe the work that the majority has not finished. Clients must find it unaided."""
         scene = self._scene
         lacking = [
             f"shard {number} has no leader in service"
@@ -163,7 +163,7 @@ class Majority:
         return lacking + scene.owed()
 
     def _is_led(self, number: int) -> bool:
-        """Whether a node leads a shard that a majority of its voters can have elected."""
+        """Return whether the shard has a serving leader that can reach a majority."""
         return any(
             (shard := node.engine.shards.get(number)) is not None and shard.in_service
             for node in self._scene.nodes.values()
@@ -172,7 +172,7 @@ class Majority:
         )
 
     def _owes(self, client: SimClient, queue: str) -> str:
-        """What becomes of a new message; it is sent once in each session of its client."""
+        """Publish one probe message per session and describe its state, or "" once delivered."""
         history, now = self._scene.history, self._scene.world.now
         session, payload, sent = self._sent.get((client.name, queue), (0, b"", now))
         if payload in history.delivered:
@@ -181,7 +181,7 @@ class Majority:
             if now - sent < AGAIN_MS or not client.may_publish:
                 return f"{payload!r} is not delivered"
             session = 0
-        if payload in history.rejected:  # the report of a full disk was still in force
+        if payload in history.rejected:  # a disk-full report was still in effect
             session = 0
         if session != client.sessions and client.may_publish:
             payload = client.publish(queue, priority=9)

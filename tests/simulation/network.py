@@ -1,11 +1,11 @@
-"""One-way links between named ends, as TCP and ZeroMQ behave, and how they can be bad.
+"""Simulated network of one-way links that behave like TCP and ZeroMQ, with these faults.
 
-    blocked    frames are dropped, those under way too
-    clogged    frames wait, and come all at once when it is over
-    lossy      between nodes a whole frame may be lost; a client's link breaks instead
-    reset      what was under way is lost, or comes after what is sent on the new connection
+    blocked    frames are dropped, including those in transit
+    clogged    frames are delayed until the stall ends, then arrive in a burst
+    lossy      whole frames between nodes may be lost; a client's link breaks instead
+    reset      frames in transit are lost, or arrive after those of the new connection
 
-Each trouble has an end in virtual time; of two on one link the later end counts.
+Each fault ends at a set virtual time. If two overlap on one link, the later end applies.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from tests.simulation.world import World
 CALM_MS = (0.1, 1.0)
 FOR_EVER = float("inf")
 LATE_MS = 300.0
-"""How late a frame of an old connection may come after the new one's first."""
+"""Maximum extra delay of a frame that was sent on a connection before it was reset."""
 
 Link = tuple[str, str]
 
 
 class Network:
-    """In order on each link, unless a connection is made anew."""
+    """Simulated network that preserves frame order on each link, except across a reset."""
 
     def __init__(self, world: World) -> None:
         self.lost = 0
@@ -31,13 +31,13 @@ class Network:
         self._world = world
         self._chance = world.chance("network")
         self._arrival: dict[tuple[Link, bool], float] = {}
-        self._blocked: dict[Link, float] = {}  #: until when
+        self._blocked: dict[Link, float] = {}  #: link -> end time
         self._clogged: dict[Link, float] = {}
         self._resets: dict[Link, int] = {}
         self._loss, self._loss_until = 0.0, 0.0
         self._latency_ms, self._latency_until = CALM_MS, 0.0
 
-    # --- carrying -------------------------------------------------------------------------
+    # --- transmission ---------------------------------------------------------------------
 
     def send(
         self,
@@ -48,12 +48,11 @@ class Network:
         *,
         parts: bool = False,
     ) -> None:
-        """Deliver after a while, unless the link says otherwise now or then.
+        """Call `deliver` after a random latency, unless a fault drops the frame.
 
-        parts: over the second connection between two nodes, which has an order of its own.
-
-        Between nodes whole frames are lost, as when a socket that is not connected drops them.
-        A client's link is one TCP connection: it loses nothing, or it is `cut`.
+        Between nodes, whole frames are lost, as when a disconnected socket drops them. A client's
+        link is a single TCP connection, so instead of losing a frame it breaks and calls `cut`.
+        `parts` selects the second connection between two nodes, which is ordered independently.
         """
         world, link, now = self._world, (source, target), self._world.now
         if self._blocked.get(link, 0.0) > now or (
@@ -84,50 +83,50 @@ class Network:
         world.at(arrival, arrive)
 
     def _came_late(self, deliver: Callable[[], None]) -> None:
-        """A frame of a connection that is no more."""
+        """Drop or delay a frame whose connection has been reset."""
         if self._chance.random() < 0.5:
             self.lost += 1
         else:
             self.carried += 1
             self._world.after(self._chance.uniform(0, LATE_MS), deliver)
 
-    # --- troubles -------------------------------------------------------------------------
+    # --- faults ---------------------------------------------------------------------------
 
     def block(self, links: Iterable[Link], for_ms: float) -> None:
-        """These links, in this direction, drop everything."""
+        """Drop all frames on the given one-way links for `for_ms`."""
         until = self._world.now + for_ms
         for link in links:
             self._blocked[link] = max(until, self._blocked.get(link, 0.0))
 
     def clog(self, link: Link, for_ms: float) -> None:
-        """What is sent on this link waits until it is over."""
+        """Delay all frames sent on a link until `for_ms` has passed."""
         until = self._world.now + for_ms
         self._clogged[link] = max(until, self._clogged.get(link, 0.0))
 
     def reset(self, one: str, other: str) -> None:
-        """The connections between two nodes are made anew, in both directions."""
+        """Reset the connections between two nodes in both directions."""
         for link in ((one, other), (other, one)):
             self._resets[link] = self._resets.get(link, 0) + 1
             for parts in (False, True):
                 self._arrival.pop((link, parts), None)
 
     def lose(self, share: float, for_ms: float) -> None:
-        """Each frame is lost with this probability."""
+        """Drop each frame with probability `share` for `for_ms`."""
         self._loss, self._loss_until = share, self._world.now + for_ms
 
     def slow(self, low_ms: float, high_ms: float, for_ms: float) -> None:
-        """Latency is drawn between these."""
+        """Use a latency between `low_ms` and `high_ms` for `for_ms`."""
         self._latency_ms, self._latency_until = (low_ms, high_ms), self._world.now + for_ms
 
     def heal(self) -> None:
-        """All links work again."""
+        """End all network faults."""
         self._blocked.clear()
         self._clogged.clear()
         self._loss_until = self._latency_until = 0.0
 
 
 def between(*sides: Iterable[str]) -> list[Link]:
-    """Every link from one side to another."""
+    """Return all links, in both directions, between different groups of endpoints."""
     return [
         (a, b)
         for i, side in enumerate(sides)

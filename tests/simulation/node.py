@@ -1,8 +1,8 @@
-"""A node in the simulation: the real engine, driven as the real loop drives it.
+"""Simulated node: the real engine, driven in the same way as by the real event loop.
 
-While a write is on its way to the disk, frames pile up; or the node goes on, if a thread waits for
-the write. A crash in between loses the write, or, as the process may die after the disk was done,
-keeps it unseen.
+During a disk write, incoming frames queue up, unless the write runs in a background thread and the
+node keeps working. A crash during the write either loses it or, if the disk had just finished,
+keeps it without the engine being notified.
 """
 
 from __future__ import annotations
@@ -32,29 +32,29 @@ from tests.support.stored_bytes import stored_bytes
 
 EPOCH_MS = 1_700_000_000_000
 RESERVE = 1 << 30
-"""So large that a full disk never evicts results, which the model of the results does not allow."""
+"""Disk reserve, large enough that a full disk never evicts results, which the model forbids."""
 WRITE_MS = (0.2, 1.0)
 WAKE_MS = 0.1
-"""From the first frame in a socket to the turn that takes it, with whatever came meanwhile."""
+"""Delay from a frame's arrival to the loop iteration that reads it and any later frames."""
 
 
 class ClientEnd(Protocol):
-    """A client's end of a link."""
+    """Client end of a simulated link."""
 
     name: str
 
     def receive(self, identity: bytes, frame: bytes) -> None:
-        """A frame of the node."""
+        """Process a frame from the node."""
 
     def has(self, identity: bytes) -> bool:
-        """Whether the client still uses this link."""
+        """Return whether the client still uses the link with this identity."""
 
     def cut(self, identity: bytes) -> None:
-        """The link broke."""
+        """Notify the client that the link with this identity has broken."""
 
 
 class SimNode:
-    """One node: its disk for ever, its engine from start to crash."""
+    """Simulated node. Its disk survives crashes, while its engine is recreated at each start."""
 
     def __init__(
         self,
@@ -64,14 +64,14 @@ class SimNode:
         nodes: dict[str, SimNode],
         founding: Config | None = None,
     ) -> None:
-        """founding: of one of the cluster's founders, for a node that joins it."""
+        """Create a node. A joining node needs a founding node's configuration as `founding`."""
         self.name = config.node_id
         self.config = config
         self.engine: Engine | None = None
         self.boots = 0
         self.paused = False
-        self.earlier = False  #: it says that it cannot read the newest commands
-        self.held = False  #: it stays down or paused until it is mended
+        self.earlier = False  #: advertises the feature set of an older release
+        self.held = False  #: stays down or paused until `mend` is called
         self.clients: dict[bytes, ClientEnd] = {}
         self.clock_skew_ms = 0
         self.clock = SteadyClock(world)
@@ -79,31 +79,31 @@ class SimNode:
         self._world, self._network, self._nodes = world, network, nodes
         self._chance = world.chance(self.name)
         self._write_ms, self._slow_until, self._stalled_until = WRITE_MS, 0.0, 0.0
-        self._capacity = 0  #: of its disk; 0: unlimited
-        self.wiped = False  #: its disk was lost
-        self.gone = False  #: it was told that it does not belong to the cluster
+        self._capacity = 0  #: disk capacity; 0 means unlimited
+        self.wiped = False  #: the disk was lost
+        self.gone = False  #: the cluster has dismissed this node
         self._cluster_id = (founding or config).cluster_id
         self.disk = MemoryStore({} if founding else voters(config), self._disk_id(0))
         self._inbox: list[Callable[[Engine], None]] = []
-        self._busy = False  #: its loop waits for the disk
+        self._busy = False  #: the loop is blocked on a disk write
         self._writing_ms = 0.0
-        self._writing: list[GroupWrite] = []  #: on their way to the disk
+        self._writing: list[GroupWrite] = []  #: writes in progress
         self._tick_waits = False
         self._awake = False
-        self._flush_waits = False  #: `_flush` will be called soon
+        self._flush_waits = False  #: a call of `_flush` is scheduled
         self._ended_in_pause = False
-        self._touched: list[Shard] = []  #: by the turn under way
-        self.dies_installing_ms = 0.0  #: how long it is down when its next snapshot was written
+        self._touched: list[Shard] = []  #: shards changed by the current loop iteration
+        self.dies_installing_ms = 0.0  #: downtime of a crash at the next snapshot installation
         self.died_installing = 0
-        self.installed = 0  #: snapshots that came to its disk
+        self.installed = 0  #: number of snapshots installed
 
     def _disk_id(self, number: int) -> bytes:
         return f"{self.name}/{number}".encode()
 
-    # --- life -----------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start, or start again after a crash."""
+        """Start the node, or restart it after a crash."""
         assert self.engine is None
         self.boots += 1
         self._world.note(f"{self.name} starts")
@@ -122,11 +122,11 @@ class SimNode:
         self._tick(self.boots)
 
     def crash(self) -> None:
-        """The process dies at once. Its peers and clients see their links reset."""
+        """Kill the process. Its peers and clients see their connections reset."""
         self._world.note(f"{self.name} crashes")
         self.engine = None
         if self._writing and self._chance.random() < 0.5:
-            self._write(self._writing)  # the disk was done just before
+            self._write(self._writing)  # the write completed just before the crash
         self._writing = []
         self.clients = {}
         for node in self._nodes.values():
@@ -134,7 +134,7 @@ class SimNode:
                 node.take(lambda engine, name=self.name: engine.peer_reset(name))  # type: ignore[misc]
 
     def crash_for(self, down_ms: float) -> bool:
-        """Crash, and start again after a while; False when it is down already."""
+        """Crash the node and restart it after `down_ms`. Return False if it is already down."""
         if self.engine is None:
             return False
         self.crash()
@@ -142,12 +142,12 @@ class SimNode:
         return True
 
     def restart(self) -> None:
-        """Start, unless that has happened, or would be for nothing."""
+        """Start the node unless it is running, dismissed or held down."""
         if self.engine is None and not self.gone and not self.held:
             self.start()
 
     def lose_disk(self) -> None:
-        """The process ends and the disk is lost; in its place is an empty one."""
+        """Kill the process and replace its disk with an empty one."""
         if self.engine is not None:
             self._writing = []
             self.crash()
@@ -157,19 +157,19 @@ class SimNode:
         self.disk = MemoryStore(voters(self.config) if founder else {}, self._disk_id(1))
 
     def _leave(self, engine: Engine) -> None:
-        """The cluster has told it to go, and it ends."""
+        """Stop the node after the cluster has dismissed it."""
         assert engine.dismissed is not None
         self._world.note(f"{self.name} ends with code {engine.dismissed[0]}")
         self.gone = True
         self.crash()
 
     def pause(self) -> None:
-        """SIGSTOP: nothing moves; what comes in waits."""
+        """Suspend the node as SIGSTOP does. Incoming frames are buffered."""
         self._world.note(f"{self.name} is paused")
         self.paused = True
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume a suspended node, as SIGCONT does."""
         if self.paused and not self.held:
             self._world.note(f"{self.name} goes on")
             self.paused = False
@@ -178,26 +178,26 @@ class SimNode:
                 self._end(self.boots)
             self._begin()
 
-    # --- the shell around it --------------------------------------------------------------
+    # --- environment ----------------------------------------------------------------------
 
     def slow_disk(self, write_ms: float, for_ms: float) -> None:
-        """For a while each write takes from a tenth of this to all of it."""
+        """Make each write take between 10% and 100% of `write_ms` for `for_ms`."""
         self._write_ms, self._slow_until = (write_ms / 10, write_ms), self._world.now + for_ms
 
     def stall_disk(self, for_ms: float) -> None:
-        """A write that begins now ends after this."""
+        """Prevent new writes from completing until `for_ms` has passed."""
         self._stalled_until = self._world.now + for_ms
 
     def fill_disk(self, reserves: float) -> None:
-        """Another program leaves only this many times the reserve free; 0: it frees the disk."""
+        """Fill the disk until only `reserves` times the reserve is free; 0 frees the disk."""
         self._capacity = reserves and stored_bytes(self.disk) + int(reserves * RESERVE)
 
     def hold(self) -> None:
-        """Whatever was to start it again or have it go on does not, until it is mended."""
+        """Ignore scheduled restarts and resumptions until `mend` is called."""
         self.held = True
 
     def mend(self) -> None:
-        """Everything about it is well again."""
+        """Clear the node's disk and process faults, and resume or restart it."""
         self.held, self._capacity = False, 0
         self._slow_until = self._stalled_until = self.dies_installing_ms = 0.0
         self.resume()
@@ -209,7 +209,7 @@ class SimNode:
         return max(low + (high - low) * self._chance.random(), self._stalled_until - now)
 
     def latest_entry_ms(self) -> int:
-        """The latest time of an entry in its logs, also of those on their way to the disk."""
+        """Return the latest entry timestamp in the node's logs, including writes in progress."""
         entries = [entry for write in self._writing for entry in write.entries]
         for log in self.disk.storages.values():
             first, end = log.first_index(), log.last_index() + 1
@@ -224,7 +224,7 @@ class SimNode:
         if self.engine is None or self.boots != boot:
             return
         if not self.paused and not self._tick_waits:
-            self._tick_waits = True  # a loop that was held up makes one tick of all it missed
+            self._tick_waits = True  # a blocked loop coalesces its missed ticks into one
             self.take(self._tick_engine)
         self._world.after(self.config.tick_ms, lambda: self._tick(boot))
 
@@ -241,7 +241,7 @@ class SimNode:
     # --- frames ---------------------------------------------------------------------------
 
     def take(self, act: Callable[[Engine], None]) -> None:
-        """Something for the engine: at once, or when the write under way is done."""
+        """Queue an action on the engine for the next loop iteration."""
         if self.engine is None:
             return
         self._inbox.append(act)
@@ -255,14 +255,14 @@ class SimNode:
             self._begin()
 
     def connect(self, client: ClientEnd, identity: bytes) -> bool:
-        """A client's new link; False when nobody listens."""
+        """Accept a client's connection. Return False if the node is down."""
         if self.engine is None:
             return False
         self.clients[identity] = client
         return True
 
     def _begin(self) -> None:
-        """Turns, until nothing is left to do or the loop waits for a write."""
+        """Run loop iterations until there is no work or the loop blocks on a write."""
         while (engine := self.engine) is not None and not self._busy and not self.paused:
             inbox, self._inbox = self._inbox, []
             for act in inbox:
@@ -283,14 +283,14 @@ class SimNode:
                 self._send(engine)
                 return
             writes = engine.begin(self._unix_ms())
-            # What a turn changes of a shard, its Ready says.
+            # An iteration changes only the shards that produced a Ready.
             self._touched = [shard for shard, _ in engine._turns._readies]
             self._send(engine)
             if not writes:
                 self._finish_turn(engine)
                 continue
             engine.apply_durable()
-            self.on_turn(self, self._touched)  # the checkers know of it before anybody is told
+            self.on_turn(self, self._touched)  # update the checkers before any response is sent
             self._send(engine)
             self._busy, self._writing = not engine.disk.wants_thread, writes
             if self._dies_by(writes):
@@ -311,7 +311,7 @@ class SimNode:
             self.take(Engine.flush)
 
     def _dies_by(self, writes: list[GroupWrite]) -> bool:
-        """Whether this node was to die when its next snapshot is written."""
+        """Crash and return True if a crash is armed and these writes install a snapshot."""
         if self.dies_installing_ms and any(write.install is not None for write in writes):
             down_ms, self.dies_installing_ms = self.dies_installing_ms, 0.0
             self.died_installing += 1
@@ -326,10 +326,10 @@ class SimNode:
         )
 
     def _end(self, boot: int) -> None:
-        """The write has ended; a process that stands still hears of it when it goes on."""
+        """Complete the write in progress, or defer that until a suspended node resumes."""
         engine = self.engine
         if self.boots != boot or engine is None:
-            return  # crashed meanwhile
+            return  # the node crashed during the write
         if self.paused:
             self._ended_in_pause = True
             return
@@ -369,7 +369,7 @@ class SimNode:
     def _send_peer(self, target: str, frame: bytes, *, parts: bool = False) -> None:
         node = self._nodes.get(target)
         if node is None:
-            return  # it is in the list, and was never started
+            return  # listed as a member, but never started
         if self.earlier:
             said = msgspec.structs.replace(
                 decode_peer_frame(frame), features=Feature.EVEN_START - 1

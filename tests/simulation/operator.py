@@ -1,12 +1,12 @@
-"""An operator in the simulation: changes the nodes and who leads, one after the other.
+"""Simulated operator that makes one membership or leadership change at a time.
 
-    join      add -> start the new node -> promote, asked again until it is so
-    leave     remove
-    replace   a disk is lost; the node comes back empty under its old name, for nobody to
-              believe; it is removed, and a new one joins
+    join      add the node, start it, and retry the promotion until it succeeds
+    leave     remove the node
+    replace   wipe a disk; the node restarts empty under its old name and must not be
+              trusted; remove it and add a new node
     lead      drain, undrain, transfer or rebalance
 
-What is asked goes to a node that lives, as `raftmq cluster` does it; a refusal is an answer.
+As with `raftmq cluster`, each request goes to a running node. A rejection is a valid response.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TRIES_MAX = 10
 
 
 class Operator:
-    """Does one thing at a time; `busy` says what."""
+    """Simulated operator. `busy` describes the change in progress, if any."""
 
     def __init__(self, scene: Scenario) -> None:
         self.busy = ""
@@ -40,10 +40,10 @@ class Operator:
         self._count = len(scene.nodes)
         self._tries = 0
 
-    # --- what there is to do --------------------------------------------------------------
+    # --- operations -----------------------------------------------------------------------
 
     def join(self) -> bool:
-        """A new node; False when there is no time for it."""
+        """Start adding a new node. Return False if that is not possible now."""
         members = self._members()
         if self.busy or members is None or len(members.present) >= NODES_MAX:
             return False
@@ -54,7 +54,7 @@ class Operator:
         return True
 
     def leave(self, place: int) -> bool:
-        """One of the members goes; which one is counted from the oldest on."""
+        """Start removing the member at position `place`, counted from the oldest."""
         name = self._one_of_members(place)
         if self.busy or name is None:
             return False
@@ -63,7 +63,7 @@ class Operator:
         return True
 
     def replace(self, place: int) -> bool:
-        """A member's disk is lost, when all the others have what was on it."""
+        """Wipe and replace a member, provided that the rest of the cluster is healthy."""
         name = self._one_of_members(place)
         if self.busy or name is None or not self.all_is_well():
             return False
@@ -75,7 +75,7 @@ class Operator:
         return True
 
     def lead(self, kind: str, place: int = 0, shards: tuple[int, ...] = ()) -> bool:
-        """Who leads is to change. kind: as in `raftmq cluster`."""
+        """Request a leadership change. `kind` is the name of a `raftmq cluster` subcommand."""
         name = "" if kind == "rebalance" else self._one_of_members(place)
         if self.busy or name is None:
             return False
@@ -87,13 +87,13 @@ class Operator:
 
     def _added(self, name: str, code: int | None) -> None:
         if code == Code.PRECONDITION_FAILED and self._tries < TRIES_MAX:
-            self._tries += 1  # another change runs, as far as that node knows
+            self._tries += 1  # the node reports another change in progress
             again = lambda: self._ask("add", name, lambda code: self._added(name, code))  # noqa: E731
             self._scene.world.after(PROMOTE_AGAIN_MS, again)
             return
         self._tries = 0
         if code != OK:
-            self._done()  # refused, or nobody could say: it may be listed, and never come
+            self._done()  # rejected or timed out; the node may be listed but never starts
             return
         scene = self._scene
         node = scene.nodes[name] = SimNode(
@@ -128,7 +128,7 @@ class Operator:
     def _done(self) -> None:
         self.busy = ""
 
-    # --- asking ---------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------
 
     def _ask(
         self,
@@ -137,7 +137,7 @@ class Operator:
         then: Callable[[int | None], None],
         shards: tuple[int, ...] = (),
     ) -> None:
-        """Ask a node that lives, again and again; `then` gets the code, or None for no answer."""
+        """Submit a change to a running node and pass its code, or None on timeout, to `then`."""
         world = self._scene.world
         node = self._some_node()
         if node is None or node.engine is None:
@@ -157,13 +157,13 @@ class Operator:
                 engine.changes.end(number)
                 then(answer.code)
                 return
-            # In a turn of the node, when it has one: a node that stands still answers nothing.
+            # Poll through the node's loop, so that a suspended node does not respond.
             node.take(lambda engine: answers.append(engine.changes.answer(number)))
             world.after(ASK_MS, look)
 
         look()
 
-    # --- looking --------------------------------------------------------------------------
+    # --- cluster state --------------------------------------------------------------------
 
     def _some_node(self) -> SimNode | None:
         nodes = [node for node in self._scene.nodes.values() if self._is_well(node)]
@@ -174,7 +174,7 @@ class Operator:
         return node.engine is not None and not node.paused and not node.wiped
 
     def _members(self) -> Members | None:
-        """The newest list that any node has."""
+        """Return the newest member list known to any running node."""
         lists = [
             node.engine.shards[0].machine[MetadataMachine].members
             for node in self._scene.nodes.values()
@@ -191,9 +191,10 @@ class Operator:
         return names[place % len(names)] if len(names) >= 3 else None
 
     def all_is_well(self) -> bool:
-        """No change runs, and every member's disk is registered on every node that lives.
+        """Return whether no change is in progress and all nodes know every member's disk.
 
-        As who leads shard 0 knows it, too: nodes that have just started may know an older list.
+        Shard 0 must also have a serving leader, because nodes that have just started may all have
+        an outdated member list.
         """
         lists = [
             node.engine.shards[0].machine[MetadataMachine].members
@@ -213,7 +214,7 @@ class Operator:
         return next(iter(self._scene.nodes.values())).config
 
     def _config(self, name: str) -> Config:
-        """What a node that joins is told: the list as it is."""
+        """Return the configuration for a joining node, based on the current member list."""
         members = self._members()
         assert members is not None
         own = Peer(name, "sim", int(name[1:]))

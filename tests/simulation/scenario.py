@@ -1,9 +1,9 @@
-"""A cluster, its clients and the faults of one seed; then peace, and the reckoning.
+"""Base scenario: a cluster and its clients under the faults of one seed.
 
-    start -> traffic -> faults as scheduled -> in some seeds peace for a majority (majority.py)
-          -> peace: all works, nothing new -> drained?
+    start -> traffic -> scheduled faults -> in some seeds, a majority phase (majority.py)
+          -> recovery phase ("peace"): no faults or new messages -> drain -> final checks
 
-`run(seed)` is the way in for tests.
+Tests call `run(seed)`.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ CHAOS_MS = 20_000.0
 WARM_UP_MS = 3_000.0
 DRAIN_MS = 60_000.0
 LOOK_MS = 100.0
-"""Between two looks at what is not looked at after each turn."""
+"""Interval of the periodic checks, which do not run after every loop iteration."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a run was like."""
+    """Statistics of a completed run."""
 
     seed: int
     simulated_ms: float
@@ -44,9 +44,9 @@ class Outcome:
     published: int
     confirmed: int
     delivered: int
-    faults: dict[str, int] = field(default_factory=dict)  #: by kind, those that did something
-    seen: dict[str, int] = field(default_factory=dict)  #: what came of it, by its name
-    like: str = ""  #: sizes and speeds
+    faults: dict[str, int] = field(default_factory=dict)  #: faults that took effect, by kind
+    seen: dict[str, int] = field(default_factory=dict)  #: counts of notable events, by name
+    like: str = ""  #: description of the cluster size and load
 
 
 def run(
@@ -55,17 +55,17 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`, whatever it was that showed the bug."""
+    """Simulate one seed, raising `Violation` for any kind of failure."""
     return Scenario(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     return Scenario(seed, chaos_ms).faults
 
 
 class Scenario:
-    """One seed's cluster. `faults` and `setting` in place of those that the seed draws."""
+    """Simulation of one seed. `faults` and `setting` override the generated ones."""
 
     client = SimClient
 
@@ -91,7 +91,7 @@ class Scenario:
         self.checker = self._new_checker()
         for node in self.nodes.values():
             node.on_turn = self.checker.turned
-        self.counts: Counter[str] = Counter()  #: faults that did something, by kind
+        self.counts: Counter[str] = Counter()  #: faults that took effect, by kind
         self.chaos_ms = chaos_ms
         self.peace = False
         self.majority = Majority(self)
@@ -105,11 +105,11 @@ class Scenario:
 
     @property
     def place(self) -> Place:
-        """What faults are drawn of."""
+        """Nodes, clients and shards that faults can target."""
         return Place(list(self.nodes), [*PUBLISHERS, *CONSUMERS, *BOTH], self.setting.shards)
 
     def run(self) -> Outcome:
-        """Chaos, then peace until everything is drained. `Violation` when it is not."""
+        """Inject faults, then heal and drain the cluster. Raise `Violation` on failure."""
         try:
             self._live()
         except Violation:
@@ -119,7 +119,7 @@ class Scenario:
         return self.outcome()
 
     def outcome(self) -> Outcome:
-        """What it was like up to now."""
+        """Return the statistics of the run so far."""
         history = self.history
         return Outcome(
             self.world.seed,
@@ -139,15 +139,15 @@ class Scenario:
         )
 
     def owed(self) -> list[str]:
-        """What else a majority that is well must get done; asked until it is nothing."""
+        """Describe additional work that a healthy majority must finish; polled until empty."""
         return []
 
     def while_chaos(self, act: Callable[..., object], *arguments: object) -> None:
-        """Do a later part of a fault, unless there is peace by now."""
+        """Run a later step of a fault, unless the recovery phase has started."""
         if not self.peace:
             act(*arguments)
 
-    # --- the course of it -----------------------------------------------------------------
+    # --- phases ---------------------------------------------------------------------------
 
     def _live(self) -> None:
         world = self.world
@@ -173,7 +173,7 @@ class Scenario:
             self._add_client(name, publishes=True, consumes=True)
 
     def _finish(self) -> None:
-        """All is drained."""
+        """Stop the clients and run the final checks on the drained cluster."""
         for client in self.clients.values():
             client.stopped = True
         self.checker.finish(self.queues)
@@ -207,10 +207,10 @@ class Scenario:
     def _do(self, fault: Fault) -> bool:
         return CLUSTER.strike(self, fault)
 
-    # --- peace ----------------------------------------------------------------------------
+    # --- recovery phase -------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Everything works again; nothing new is published by itself."""
+        """Enter the recovery phase: clear all faults and stop the random publishing."""
         self.peace = True
         self.network.heal()
         for node in self.nodes.values():
@@ -220,10 +220,10 @@ class Scenario:
             client.hold_ms = 5.0
 
     def agree_on_time(self) -> None:
-        """Set all clocks to one time of day, which no entry is ahead of.
+        """Synchronize all wall clocks to a time that is not earlier than any entry's.
 
-        Entry time never goes back: in a shard with a later entry it would stand still, and nothing
-        would fall due. An entry may be in a log and not applied yet.
+        Entry time never decreases, so a shard with a later entry would see time stop and nothing
+        would become due. Entries that are in a log but not yet applied count too.
         """
         latest = [book.machine.now_ms for book in self.checker.books.values()]
         latest += [node.latest_entry_ms() for node in self.nodes.values()]
@@ -232,7 +232,9 @@ class Scenario:
             node.clock_skew_ms = skew
 
     def _await_drained(self) -> None:
-        """Progress is owed: a leader everywhere, all answers, empty queues."""
+        """Wait until every shard has a leader, all requests are answered and the queues are
+        empty.
+        """
         end = self.world.now + DRAIN_MS
         while self.world.now < end:
             self.until(self.world.now + 500)
@@ -241,9 +243,9 @@ class Scenario:
         raise Violation("liveness", f"no rest within {DRAIN_MS:g} ms of peace: {self._unrest()}")
 
     def _is_forgotten(self, node: SimNode) -> bool:
-        """Whether it was removed, and all that it knows went before they could tell it so.
+        """Return whether a node was removed but has no known peer left that could notify it.
 
-        It may have lost its disk, and with it the names of those that came later.
+        This can happen if it lost its disk, and with it the names of nodes that joined later.
         """
         running = [each for each in self.nodes.values() if each.engine is not None]
         known = node.engine.endpoints()

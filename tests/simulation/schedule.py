@@ -1,10 +1,10 @@
-"""Faults drawn up front from a seed: a list of (time, kind, arguments).
+"""Fault schedules: lists of (time, kind, arguments) generated in advance from a seed.
 
     Catalogue --kind(...)--> kinds --draw(seed)--> Schedule --at each time--> strike(scene, ...)
 
-Each seed draws which kinds are on at all (swarm testing), how often they strike, and with what
-arguments, each kind from a stream of its own: a new kind leaves the schedules of the others as
-they are. A schedule is plain JSON, so it can be kept, shortened and replayed.
+The seed determines which fault kinds are enabled (swarm testing), how often they occur, and their
+arguments. Each kind has its own random stream, so adding a kind does not change the schedules of
+the others. A schedule is plain JSON, so it can be saved, shrunk and replayed.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 Scene = TypeVar("Scene")
 ON_SHARE = 0.5
-"""Of the kinds, how many are on in a seed, about."""
+"""Approximate fraction of fault kinds that each seed enables."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """What arguments are drawn of."""
+    """Nodes, clients and shards from which fault arguments are chosen."""
 
     nodes: list[str]
     clients: list[str]
@@ -31,11 +31,11 @@ class Place:
 
 
 Draw = Callable[[Random, Place], Any]
-"""One argument of a fault, plain JSON."""
+"""Generator of one fault argument, which must be a plain JSON value."""
 
 
 class Fault(NamedTuple):
-    """Something bad at a moment, in virtual ms."""
+    """Fault scheduled at a virtual time in milliseconds."""
 
     at_ms: float
     kind: str
@@ -44,23 +44,23 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True)
 class Kind(Generic[Scene]):
-    """A kind of fault. `strike` returns False when there was nothing to do it to."""
+    """Fault kind. `strike` injects it and returns False if it had no target."""
 
-    every_ms: float  #: how often it strikes where it is on, on average, give or take a factor
+    every_ms: float  #: mean interval when enabled; each seed scales it by 0.5, 1 or 2
     draws: dict[str, Draw]
     strike: Callable[..., bool | None]
 
 
 @dataclass
 class Catalogue(Generic[Scene]):
-    """All kinds of faults of one level of the simulation."""
+    """Registry of the fault kinds of one simulation level."""
 
     kinds: dict[str, Kind[Scene]] = field(default_factory=dict)
 
     def kind(
         self, every_ms: float, **draws: Draw
     ) -> Callable[[Callable[..., bool | None]], Callable[..., bool | None]]:
-        """Decorates `name(scene, **arguments)`, which makes the fault of that name happen."""
+        """Return a decorator that registers `name(scene, **arguments)` as the fault kind `name`."""
 
         def register(strike: Callable[..., bool | None]) -> Callable[..., bool | None]:
             name = strike.__name__
@@ -78,7 +78,7 @@ class Catalogue(Generic[Scene]):
         end_ms: float,
         always: Collection[str] = (),
     ) -> list[Fault]:
-        """The faults of a seed, in order. always: kinds that are on whatever the seed says."""
+        """Generate a seed's faults in time order. The kinds in `always` are always enabled."""
         faults = []
         for name in sorted(self.kinds):
             kind, random = self.kinds[name], Random(f"{seed}/fault/{name}")
@@ -93,50 +93,50 @@ class Catalogue(Generic[Scene]):
         return sorted(faults, key=lambda fault: (fault.at_ms, fault.kind))
 
     def strike(self, scene: Scene, fault: Fault) -> bool:
-        """Make it happen; whether anything did."""
+        """Inject a fault and return whether it took effect."""
         return self.kinds[fault.kind].strike(scene, **fault.arguments) is not False
 
 
-# --- arguments ----------------------------------------------------------------------------
+# --- argument generators ------------------------------------------------------------------
 
 
 def between(low: float, high: float) -> Draw:
-    """A number, rounded so that people can read it."""
+    """Return a generator of numbers in a range, rounded for readability."""
     return lambda random, place: round(random.uniform(low, high), 2)
 
 
 def one_of(*values: Any) -> Draw:
-    """One of these."""
+    """Return a generator that picks one of the given values."""
     return lambda random, place: random.choice(values)
 
 
 def a_node(random: Random, place: Place) -> str:
-    """A node's name."""
+    """Pick the name of a random node."""
     return random.choice(place.nodes)
 
 
 def two_nodes(random: Random, place: Place) -> list[str]:
-    """Two nodes' names."""
+    """Pick the names of two different nodes."""
     return random.sample(place.nodes, 2)
 
 
 def nodes_in_order(random: Random, place: Place) -> list[str]:
-    """All nodes' names, shuffled."""
+    """Return the names of all nodes in random order."""
     return random.sample(place.nodes, len(place.nodes))
 
 
 def some_nodes(random: Random, place: Place) -> list[str]:
-    """Some nodes' names, not all."""
+    """Pick the names of at least one node, but not all nodes."""
     return sorted(random.sample(place.nodes, random.randrange(1, len(place.nodes))))
 
 
 def a_client(random: Random, place: Place) -> str:
-    """A client's name."""
+    """Pick the name of a random client."""
     return random.choice(place.clients)
 
 
 def a_shard(random: Random, place: Place) -> int:
-    """A shard's number."""
+    """Pick a random shard number."""
     return random.randrange(place.shards)
 
 
@@ -144,7 +144,7 @@ def a_shard(random: Random, place: Place) -> int:
 
 
 class Script(NamedTuple):
-    """A scenario as a file has it: what a seed means, with its faults written out."""
+    """Replayable scenario: a level and a seed with an explicit list of faults."""
 
     level: str
     seed: int
@@ -152,14 +152,14 @@ class Script(NamedTuple):
     faults: list[Fault]
 
     def save(self, path: Path) -> None:
-        """One fault a line."""
+        """Write the script as JSON, with one fault per line."""
         head = {"level": self.level, "seed": self.seed, "chaos_ms": self.chaos_ms}
         lines = ",\n".join("  " + json.dumps(list(fault)) for fault in self.faults)
         path.write_text(json.dumps(head)[:-1] + f', "faults": [\n{lines}\n]}}\n')
 
 
 def load(path: Path) -> Script:
-    """What `Script.save` wrote."""
+    """Read a script written by `Script.save`."""
     data = json.loads(path.read_text())
     faults = [Fault(*fault) for fault in data.pop("faults")]
     return Script(**data, faults=faults)

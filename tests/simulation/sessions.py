@@ -1,8 +1,8 @@
-"""Which sessions there are, by a second reading of shard 0's log.
+"""Independent model of the live sessions, derived from the metadata shard's log.
 
-An expiry names the epoch in which its proposer knew the session. One that a stalled node or a
-deposed leader proposes after the session has been resumed elsewhere must end nothing. And what was
-said for a link that the client has given up since must not move the session.
+An expiry carries the session epoch that its proposer knew. If a stalled node or a deposed leader
+proposes it after the session has resumed elsewhere, it must have no effect. Likewise, a command
+from a link that the client has since abandoned must not move the session.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from tests.simulation.violation import Violation
 
 @dataclass
 class _Session:
-    place: tuple[str, int, int]  #: where its client opened it
+    place: tuple[str, int, int]  #: (node, boot, link) where the client opened the session
     turn: int
     epoch: int = 1
     resumed: bool = False
 
     def moves(self, turn: int) -> bool:
-        """Whether the client has begun no later link; then it is this one that it has."""
+        """Move the session to link number `turn`, or return False if a later link exists."""
         if turn < self.turn:
             return False
         self.epoch += 1
@@ -32,13 +32,13 @@ class _Session:
 
 @dataclass
 class SessionBook:
-    """Told of each entry of shard 0, in order."""
+    """Model of the session registry. It must receive every entry of shard 0 in order."""
 
     living: dict[int, _Session] = field(default_factory=dict)
     tokens: dict[bytes, int] = field(default_factory=dict)
 
     def take(self, index: int, commands: Sequence[AnyCommand], found: Collection[int]) -> None:
-        """An entry, and the sessions that a machine has after it."""
+        """Apply an entry to the model and compare it with the sessions `found` in the machine."""
         for offset, command in enumerate(commands):
             match command:
                 case SessionOpen():

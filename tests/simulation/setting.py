@@ -1,6 +1,6 @@
-"""What a cluster of the simulation is like: drawn from the seed, one stream of chance a field.
+"""Cluster configuration generated from a seed, with a separate random stream per field.
 
-A field of `Config` that is to be tried out with small or odd values is a line in `_CONFIG`.
+To test a `Config` field with small or unusual values, add a line to `_CONFIG`.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ _CONFIG: dict[str, Callable[[Random], Any]] = {
 
 @dataclass(frozen=True)
 class Setting:
-    """Sizes and speeds of one scenario."""
+    """Cluster size, load and node configuration of one scenario."""
 
     nodes: int
     shards: int
-    publishes_per_s: float  #: of each publisher; two messages each, on average
+    publishes_per_s: float  #: bursts per publisher, averaging two messages each
     config: dict[str, Any]
     earlier: bool = False
-    """As a cluster of an earlier version: copies are placed as before, nobody chooses leaders."""
+    """Emulate an older release, with its replica placement and no control of leader placement."""
 
     @property
     def queues(self) -> list[str]:
-        """At least one on every shard but 0, and two with a neighbour."""
+        """Queue names: at least one on every shard except 0, with some sharing a shard."""
         left, names = set(range(self.shards - 1)), []
         for number in range(1000):
             name = f"q{number}"
@@ -56,12 +56,12 @@ class Setting:
         return f"{self.nodes} nodes x {self.shards} shards, {self.publishes_per_s:g} publishes/s"
 
     def configs(self) -> list[Config]:
-        """One for each node."""
+        """Return the configuration of each node."""
         peers = tuple(Peer(f"n{i}", "sim", i) for i in range(1, self.nodes + 1))
         return [self.config_of(peer, peers) for peer in peers]
 
     def config_of(self, own: Peer, peers: tuple[Peer, ...]) -> Config:
-        """Of one node, which is told of these peers."""
+        """Return the configuration of node `own` with the given peers."""
         return Config(
             node_id=own.id,
             cluster_nodes=peers,
@@ -74,7 +74,7 @@ class Setting:
 
 
 def draw_setting(seed: int) -> Setting:
-    """The setting of a seed."""
+    """Generate the cluster configuration for a seed."""
 
     def choose(name: str, *values: Any) -> Any:
         return Random(f"{seed}/setting/{name}").choice(values)

@@ -1,6 +1,6 @@
-"""Fewer faults that still show the bug: delta debugging over a scenario's list of faults.
+"""Minimizes a failing fault schedule by delta debugging.
 
-drop halves, then quarters, ... then single faults, as long as the run still fails
+It removes halves, then quarters, and so on down to single faults, as long as the run still fails.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ RUNS_MAX = 200
 def shrink(
     faults: list[Fault], fails: Callable[[list[Fault]], bool], runs_max: int = RUNS_MAX
 ) -> list[Fault]:
-    """A part of `faults` with which `fails` is still true, small if not the smallest.
+    """Return a small, not necessarily minimal, subset of `faults` for which `fails` is true.
 
-    `fails(faults)` must be true. After `runs_max` runs what is found until then is returned.
+    `fails(faults)` must be true. After `runs_max` runs, the best result so far is returned.
     """
     runs, parts = 0, 2
     if faults and fails([]):

@@ -1,8 +1,8 @@
-"""The seeds that `make test` runs on each level: to one of them each known bug shows itself.
+"""Seeds that `make test` runs at each level, chosen so that together they detect every known bug.
 
-The known bugs are those of `tests/mutants` that a simulation or a random walk catches. `make
-mutants SLICE=yes` looks whether they still show, and names the seed that is missing here when one
-does not: a change of the product changes what a seed does.
+The known bugs are the mutants in `tests/mutants` that a simulation or a random walk detects.
+Product changes alter what a seed does, so `make mutants SLICE=yes` checks that each mutant is still
+detected and, if not, reports a seed to add here.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The clock of one machine that nobody sets, by which durations are measured.
+"""Simulated monotonic clock, used for measuring durations.
 
-It shows the simulation's own time as long as it is well: pace 1. Within its bound a clock is a
-little fast or slow for ever; beyond it, it is much so, or leaps ahead.
+At pace 1, it shows simulation time. A clock within its drift bound runs slightly fast or slow; a
+faulty one drifts much more or jumps forward.
 """
 
 from __future__ import annotations
@@ -12,30 +12,30 @@ from tests.simulation.world import World
 
 
 class SteadyClock:
-    """Of a node or a client."""
+    """Monotonic clock of a node or a client."""
 
     def __init__(self, world: World) -> None:
         self.pace = 1.0
         self._world = world
         self._since, self._shown = 0.0, 0.0
-        self._starts = [0.0]  #: what it showed when it was changed, and ...
-        self._changes = [(0.0, 1.0)]  #: ... when that was, and its pace from then on
+        self._starts = [0.0]  #: clock reading at each change
+        self._changes = [(0.0, 1.0)]  #: (simulation time, new pace) of each change
 
     @property
     def now(self) -> float:
-        """What it shows, in ms."""
+        """Current reading in milliseconds."""
         return self._shown + (self._world.now - self._since) * self.pace
 
     def go_at(self, pace: float) -> None:
-        """From now on it goes so fast."""
+        """Set the clock's speed relative to simulation time."""
         self._change(self.now, pace)
 
     def leap(self, by_ms: float) -> None:
-        """It shows at once that so much more time has passed."""
+        """Move the clock forward by `by_ms` instantly."""
         self._change(self.now + by_ms, self.pace)
 
     def world_at(self, shown: float) -> float:
-        """When it showed that, or will if it goes on as it does."""
+        """Convert a reading to simulation time, extrapolating at the current pace."""
         place = max(0, bisect_right(self._starts, shown) - 1)
         since, pace = self._changes[place]
         return since + (shown - self._starts[place]) / pace

@@ -1,4 +1,4 @@
-"""What many seeds were like together: hours, faults by kind, failures, speed."""
+"""Summary statistics over many seeds: simulated time, faults by kind, failures and speed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.levels import Outcome
 
 @dataclass
 class Tally:
-    """Of one run of the command line. Seeds that fail count, their time does not."""
+    """Totals for one command-line run. Failed seeds are counted, but their time is not."""
 
     level: str
     seeds: int = 0
@@ -21,12 +21,12 @@ class Tally:
     faults: Counter[str] = field(default_factory=Counter)
     seen: Counter[str] = field(default_factory=Counter)
     speeds: dict[str, list[float]] = field(default_factory=dict)
-    """By what a seed is like: seeds, simulated seconds, seconds of CPU."""
+    """Scenario description -> [seeds, simulated seconds, CPU seconds]."""
     start_s: float = field(default_factory=time.perf_counter)
     start_cpu_s: float = field(default_factory=time.process_time)
 
     def add(self, outcome: Outcome, cpu_s: float) -> None:
-        """A seed that ended well."""
+        """Add the outcome of a seed that passed."""
         self.simulated_ms += outcome.simulated_ms
         self.confirmed += outcome.confirmed
         self.faults.update(outcome.faults)
@@ -37,7 +37,7 @@ class Tally:
         speed[2] += cpu_s
 
     def lines(self) -> list[str]:
-        """For people."""
+        """Return the human-readable summary as lines."""
         wall_s = time.perf_counter() - self.start_s
         cpu_s = time.process_time() - self.start_cpu_s
         simulated_s = self.simulated_ms / 1000

@@ -1,6 +1,6 @@
-"""Snapshots under faults: a slice of seeds, and proof that what guards them is needed.
+"""Runs a few seeds of the snapshot simulation and verifies that it detects known bugs.
 
-More seeds: `python -m tests.simulation run 1-500 --level absences`.
+To run more seeds, use `python -m tests.simulation run 1-500 --level absences`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SLICE = range(1, 5)
 CHAOS_MS = 25_000
 
 
-def test_snapshots_lose_and_double_nothing_whoever_dies_on_the_way() -> None:
+def test_interrupted_snapshots_never_lose_or_duplicate_messages() -> None:
     outcomes = [absences.run(seed, CHAOS_MS) for seed in SLICE]
     assert sum(outcome.seen["snapshots installed"] for outcome in outcomes) > len(SLICE) // 2
     assert any(outcome.faults.get("crash_receiver") for outcome in outcomes)
@@ -37,15 +37,15 @@ def _must_be_caught(seeds: range) -> None:
     pytest.fail(f"no seed of {seeds} noticed the bug")
 
 
-def test_a_request_that_is_stepped_before_its_bodies_are_here_is_caught(
+def test_detects_snapshot_installed_before_bodies_arrive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(IncomingSnapshot, "needs_bodies", False)
     _must_be_caught(range(5, 30))
 
 
-def test_a_cursor_that_is_ahead_of_the_disk_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a restart the transfer goes on behind bodies that were never written."""
+def test_detects_transfer_cursor_ahead_of_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a restart, the transfer skips bodies that were never written."""
     real = snapshots.saved_progress
 
     def ahead(storage: GroupStorage) -> Progress:
@@ -56,7 +56,7 @@ def test_a_cursor_that_is_ahead_of_the_disk_is_caught(monkeypatch: pytest.Monkey
     _must_be_caught(range(88, 130))
 
 
-def test_bodies_that_are_left_out_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_bodies_omitted_from_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LivingBodies.part
 
     def some(
@@ -69,10 +69,10 @@ def test_bodies_that_are_left_out_are_caught(monkeypatch: pytest.MonkeyPatch) ->
     _must_be_caught(range(5, 30))
 
 
-def test_chunks_of_two_checkpoints_in_one_state_are_caught(
+def test_detects_snapshot_mixing_chunks_of_two_checkpoints(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whatever the giver has by now is taken for what was asked."""
+    """The receiver accepts the sender's current checkpoint in place of the one it requested."""
 
     def careless(self: IncomingSnapshot, part: State) -> bool:
         mark = Mark(self.index, part.term, part.membership, part.chunks)

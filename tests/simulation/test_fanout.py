@@ -1,7 +1,7 @@
-"""Messages for queues on all shards, while their publishers move: a slice of seeds.
+"""Runs a few seeds of the fanout simulation, in which publishers move between nodes.
 
-More seeds: `python -m tests.simulation run 1-500 --level fanout`. A mutant shows that a
-publish which is confirmed too early is noticed.
+To run more seeds, use `python -m tests.simulation run 1-500 --level fanout`. A mutant verifies that
+a premature confirm is detected.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from tests.simulation.slices import SLICES
 CHAOS_MS = 12_000
 
 
-def test_a_confirmed_message_is_on_every_shard_that_was_to_have_it() -> None:
+def test_confirmed_fanout_message_is_on_every_target_shard() -> None:
     outcomes = [fanout.run(seed, CHAOS_MS) for seed in SLICES["fanout"]]
     assert sum(outcome.confirmed for outcome in outcomes) > 300
     assert sum(outcome.seen["moves to nearer nodes"] for outcome in outcomes) > 2

@@ -1,7 +1,7 @@
-"""A slice of seeds of the whole-cluster simulation, and proof that its checkers bite.
+"""Runs a few seeds of the cluster simulation and verifies that its checkers detect known bugs.
 
-Longer runs: `make sim SEEDS=1-5000`. One seed with its trace:
-`python -m tests.simulation replay 42`.
+For longer runs, use `make sim SEEDS=1-5000`. To trace one seed, use `python -m tests.simulation
+replay 42`.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from tests.simulation.violation import Violation
 
 
 @pytest.mark.parametrize("seed", SLICES["cluster"])
-def test_a_seed_of_faults_loses_and_doubles_nothing(seed: int) -> None:
+def test_faults_never_lose_or_duplicate_messages(seed: int) -> None:
     outcome = run(seed, 12_000)
     assert outcome.confirmed > 0
 
 
-def test_a_seed_repeats_itself_exactly() -> None:
+def test_seed_is_deterministic() -> None:
     first, second = Scenario(7, 2_000), Scenario(7, 2_000)
     assert first.run() == second.run()
     assert first.world.trace == second.world.trace
 
 
-def test_clocks_agree_on_the_time_of_entries_that_are_not_applied() -> None:
-    """Otherwise time stands still in their shard, and what is due there waits for a minute."""
+def test_clock_synchronization_includes_unapplied_entries() -> None:
+    """Otherwise, time would stop in that shard and scheduled work would be a minute late."""
     scene = Scenario(1, 1_000, faults=[])
     for node in scene.nodes.values():
         node.start()
@@ -70,8 +70,8 @@ def _must_be_caught(seeds: range) -> Violation:
     return pytest.fail(f"no seed of {seeds} noticed the bug")
 
 
-def test_a_majority_goes_on_alone_in_many_ways() -> None:
-    """Not that many seeds have the phase and do nothing in it."""
+def test_majority_phase_covers_several_failure_modes() -> None:
+    """Guard against the phase being selected but never breaking a node."""
     ways: set[str] = set()
     for seed in range(100, 130):
         scene = Scenario(seed, 1_000)
@@ -97,34 +97,34 @@ def _majority_must_catch(seeds: range) -> None:
     pytest.fail(f"no majority of {seeds} noticed the bug")
 
 
-def test_a_leader_that_hears_no_majority_and_stays_is_caught(
+def test_detects_leader_that_stays_without_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It is deaf, and all others hear it for ever."""
+    """The leader receives nothing, but its heartbeats keep the others from electing a new one."""
     monkeypatch.setattr(Leader, "_check_quorum", lambda self: True)
     _majority_must_catch(range(19, 60))
 
 
-def test_a_leader_without_news_of_sessions_that_stays_is_caught(
+def test_detects_leader_that_stays_without_session_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A bridge is between it and the leader of shard 0, of a version that passes nothing on."""
+    """Its only path to the metadata leader is a node that, like an old release, does not relay."""
     monkeypatch.setattr(Detours, "_third", lambda self, peer, peers: None)
     monkeypatch.setattr(Leaving, "tick", lambda self: None)
     _majority_must_catch(range(70, 150))
 
 
-def test_without_deduplication_a_repeat_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_missing_deduplication(monkeypatch: pytest.MonkeyPatch) -> None:
     nothing_remembered(monkeypatch)
     _must_be_caught(range(20))
 
 
-def test_a_commit_by_one_node_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_commit_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "joint_index", lambda voters, outgoing, acked: max(acked.values()))
     _must_be_caught(range(1, 20))
 
 
-def test_a_queue_that_serves_the_newest_first_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_lifo_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
     first = ReadyIds.take
 
     def take(self: ReadyIds) -> int:
@@ -140,7 +140,7 @@ def test_a_queue_that_serves_the_newest_first_is_caught(monkeypatch: pytest.Monk
     assert _must_be_caught(range(20)).checker == "first come, first served"
 
 
-def test_a_checkpoint_without_what_sessions_have_done_is_caught(
+def test_detects_checkpoint_without_deduplication_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def forgetful(state: SessionState) -> DoneOperations:
@@ -158,8 +158,8 @@ def test_a_checkpoint_without_what_sessions_have_done_is_caught(
     )
 
 
-def test_machines_that_differ_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Something that is not in the log decides in `apply`."""
+def test_detects_diverging_state_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The injected bug makes `apply` depend on data that is not in the log."""
     settle = QueueMachine._settle
 
     def moody(self: QueueMachine, command: Settle) -> Refusal | None:
@@ -170,10 +170,10 @@ def test_machines_that_differ_are_caught(monkeypatch: pytest.MonkeyPatch) -> Non
     assert seen in ("equal machines at equal indexes", "a checkpoint is the fold of the log")
 
 
-def test_a_checkpoint_that_names_the_wrong_entry_is_caught(
+def test_detects_checkpoint_with_wrong_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The state is taken after an entry that the checkpoint does not claim to have."""
+    """The checkpoint's state includes one entry more than its index claims."""
     begin = Checkpointer.begin
 
     def early(self: Checkpointer) -> None:
@@ -187,11 +187,11 @@ def test_a_checkpoint_that_names_the_wrong_entry_is_caught(
     _must_be_caught(range(20))
 
 
-def test_a_sweep_that_drops_what_somebody_holds_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is checked out is overlooked when the living are counted."""
+def test_detects_sweep_of_in_flight_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The injected bug omits in-flight messages from the set of live messages."""
     monkeypatch.setattr(Queue, "between", Queue.waiting_between)
     monkeypatch.setattr(Queue, "count_between", Queue.count_waiting_between)
-    # Either the checker sees it first, or the node that is to deliver the message.
+    # Either the checker or the delivering node may detect the missing body first.
     seen = _must_be_caught(range(40)).checker
     assert seen in (
         "every living message has its body",
@@ -200,6 +200,6 @@ def test_a_sweep_that_drops_what_somebody_holds_is_caught(monkeypatch: pytest.Mo
     )
 
 
-def test_a_sweep_that_overlooks_copied_bodies_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_sweep_that_skips_copied_bodies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sweeper, "_look_at_survivors", lambda self, low, swept: None)
     assert _must_be_caught(range(20)).checker == "liveness"

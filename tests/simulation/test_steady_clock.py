@@ -1,4 +1,4 @@
-"""Clocks of nodes and clients that go wrong, seen by the simulation's own time."""
+"""Tests for the simulated monotonic clock with drift and jumps."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.simulation.steady_clock import SteadyClock
 from tests.simulation.world import World
 
 
-def test_a_clock_is_read_by_how_fast_it_went_then() -> None:
+def test_clock_reading_converts_to_world_time_across_pace_changes() -> None:
     world = World(1)
     clock = SteadyClock(world)
     world.run_until(100)
@@ -21,7 +21,7 @@ def test_a_clock_is_read_by_how_fast_it_went_then() -> None:
     assert [clock.world_at(shown) for shown in (50, 120, 200, 250, 300)] == [50, 110, 150, 250, 350]
 
 
-def test_a_leap_shows_time_that_has_not_passed() -> None:
+def test_leap_advances_clock_but_not_world_time() -> None:
     world = World(1)
     clock = SteadyClock(world)
     world.run_until(10)

@@ -1,4 +1,4 @@
-"""What a run ends with when something does not hold."""
+"""Exception that ends a simulation run when an invariant fails."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import traceback
 
 
 class Violation(AssertionError):
-    """`checker` is the invariant's name; for a bug that the code noticed itself, its place."""
+    """Failed invariant. `checker` is its name, or the location of an exception in the product."""
 
     def __init__(self, checker: str, text: str) -> None:
         super().__init__(f"{checker}: {text}")
@@ -15,7 +15,7 @@ class Violation(AssertionError):
 
 
 def noticed(error: Exception) -> Violation:
-    """The violation that an exception out of the product stands for."""
+    """Convert an exception raised by the product into a `Violation`."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     place = "/".join(frame.filename.split("/")[-2:])
     return Violation(f"assertion in {place}:{frame.name}", f"{type(error).__name__}: {error}")

@@ -1,7 +1,7 @@
-"""Virtual time, chance and the trace: what every simulation stands on.
+"""Foundation of every simulation: virtual time, randomness and the trace.
 
-One seed gives one history, to the last bit. Each part draws from a stream of chance of its own,
-so that a fault left out changes as little as possible of all the rest.
+A seed determines the run exactly. Each component has its own random stream, so removing a fault
+changes the rest of the run as little as possible.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ TRACE_LINES = 5000
 
 
 class World:
-    """An event queue in virtual milliseconds."""
+    """Event queue in virtual milliseconds."""
 
     def __init__(self, seed: int, tell: Callable[[str], None] | None = None) -> None:
-        """`tell` is given every line of the trace, the small ones too."""
+        """Create a world. If given, `tell` receives every trace line, including details."""
         self.seed = seed
         self.now = 0.0  #: virtual milliseconds
         self.events = 0
@@ -29,21 +29,21 @@ class World:
         self._count = 0
 
     def chance(self, name: str) -> Random:
-        """A stream of chance for one part: the same for this seed and name."""
+        """Return a new random stream determined by the seed and `name`."""
         return Random(f"{self.seed}/{name}")
 
     def after(self, delay_ms: float, act: Callable[[], None]) -> None:
-        """Have something happen later."""
+        """Schedule an action to run after `delay_ms`."""
         self._count += 1
         heapq.heappush(self._queue, (self.now + delay_ms, self._count, act))
 
     def at(self, time_ms: float, act: Callable[[], None]) -> None:
-        """Have something happen at a moment that is not past."""
+        """Schedule an action for `time_ms`, or for now if that time has passed."""
         self._count += 1
         heapq.heappush(self._queue, (max(time_ms, self.now), self._count, act))
 
     def run_until(self, time_ms: float) -> None:
-        """Let everything happen up to a moment."""
+        """Run all events up to `time_ms` and advance the time to it."""
         queue, pop = self._queue, heapq.heappop
         while queue and queue[0][0] <= time_ms:
             self.now, _, act = pop(queue)
@@ -52,13 +52,13 @@ class World:
         self.now = time_ms
 
     def note(self, text: str) -> None:
-        """A line of the trace that is always kept."""
+        """Add a line to the trace."""
         line = f"{self.now:11.2f} {text}"
         self.trace.append(line)
         if self._tell is not None:
             self._tell(line)
 
     def detail(self, text: str) -> None:
-        """A line that is only told; ask `tracing` before making it."""
+        """Emit a verbose trace line without storing it. Check `tracing` before formatting one."""
         if self._tell is not None:
             self._tell(f"{self.now:11.2f}   {text}")

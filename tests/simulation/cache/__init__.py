@@ -1,1 +1,1 @@
-"""The cluster's simulation with caches: clients that have copies, and what really stands there."""
+"""Simulation level that checks clients' cached copies against a model of the true values."""

@@ -1,4 +1,4 @@
-"""The book of a shard that has cached keys: what its entries do to them is the truth's business."""
+"""Shard model that forwards each applied entry to the cache model in `truth.py`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Applied: TypeAlias = Callable[[int, Entry, Sequence[AnyCommand], ShardMachine], 
 
 @dataclass
 class CacheBook(Book):
-    applied: Applied = lambda *_: None  #: told of each entry once any node has applied it
+    applied: Applied = lambda *_: None  #: called when an entry is first applied on any node
 
     def see(self, entry: Entry, node: str) -> None:
         self._entry = entry

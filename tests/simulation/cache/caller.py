@@ -1,8 +1,8 @@
-"""A thread that uses caches, as one of an application does.
+"""Simulated application thread that performs random cache operations.
 
-    think --> read, many, newest, put, add, set where this stands, delete, count, touch, flush
-
-A life is a generator: it yields how long it sleeps, or asks that it waits for.
+The thread alternates between sleeping and one operation: get, get many, consistent read, put, add,
+compare-and-set, delete, increment, touch or flush. It is a generator that yields either a sleep
+duration or the requests to wait for.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PEACE_MS = 20.0
 
 
 class Work(NamedTuple):
-    """What a caller waits for, and how long at most."""
+    """Requests that a caller waits for, and their timeout."""
 
     asks: Sequence[CacheAsk]
     patience_ms: float
@@ -35,19 +35,20 @@ Life: TypeAlias = "Generator[float | Work, None, Any]"
 
 
 class Caller:
-    """One thread, for one session of its client."""
+    """Simulated application thread that lives for one session of its client."""
 
     def __init__(self, client: CacheClient, number: int, plan: Plan, chance: Random) -> None:
         self._client, self._number, self._plan, self._chance = client, number, plan, chance
         self._caches = [(each, CachePlans(each)) for each in plan.options[client.name]]
         self._count = 0
-        self.wishes: list[tuple[CacheSettings, str]] = []  #: to be written and read, in peace too
+        #: keys to write and read back, even in the recovery phase
+        self.wishes: list[tuple[CacheSettings, str]] = []
         self.idle = False
 
     def life(self) -> Life:
-        """Until the session ends; in peace it does nothing by itself."""
+        """Run until the session ends. In the recovery phase, process only `wishes`."""
         while not self._client.core.cache.shards:
-            yield 10.0  # no link has been welcomed yet
+            yield 10.0  # not connected yet
         while True:
             self.idle = not self.wishes
             peace = self._client.peace
@@ -61,7 +62,7 @@ class Caller:
                 yield from self._do_something()
 
     def _fulfil(self, options: CacheSettings, key: str) -> Life:
-        """Write a key, and read it."""
+        """Write a key and read it back."""
         plans = CachePlans(options)
         done = yield from self._call(options, plans.put_one(key, self._new_value(key), 0.0))
         if done is not None and (yield from self._get(options, plans, key)) is not None:
@@ -122,21 +123,21 @@ class Caller:
         yield from self._call(options, plans.put_if(key, self._new_value(key), version, ttl))
 
     def _get(self, options: CacheSettings, plans: CachePlans, key: str) -> Life:
-        """From memory, if there is a copy."""
+        """Read a key, using the cached copy if there is one."""
         client = self._client
         table, since = client.table(options), client.truth.now()
         kept = table.copies.get(key)
         if kept is not None:
             data, version, _ = found = CachedData(kept.data, kept.version, kept.ends_ms)
             if self._chance.random() < 0.2:
-                yield self._chance.uniform(0, INTERRUPTED_MS)  # another thread runs
+                yield self._chance.uniform(0, INTERRUPTED_MS)  # simulate a thread switch
             if client.take(table, kept):
                 client.hears(table, key, since, data, version)
                 return {key: found}
         return (yield from self._call(options, plans.look((key,))))
 
     def _call(self, options: CacheSettings, calls: Calls[Any]) -> Life:
-        """What it returns; None when it has failed."""
+        """Perform a cache call and return its result, or None if it failed."""
         asks = calls.asks(self._client.table(options))
         yield Work(asks, self._plan.patience_ms)
         if any(ask.error for ask in asks):
@@ -144,13 +145,13 @@ class Caller:
         try:
             return calls.answer([ask.value for ask in asks])
         except RaftMQError:
-            return None  # there was no number to add to, say
+            return None  # for example, incrementing a non-numeric value
 
     def _new_ttl(self) -> float:
         return self._chance.choice([0.0, 0.0, 0.0, 0.05, 0.5, 3.0])
 
     def _new_value(self, key: str) -> str | int:
-        """One that nobody has written before."""
+        """Return a value that has not been written before."""
         self._count += 1
         if key.startswith("n") and self._chance.random() < 0.9:
             return self._chance.randrange(1 << 40)

@@ -1,9 +1,9 @@
-"""A client with caches: the real session core with its books of copies, and some threads.
+"""Simulated cache client: the real session core, driven by several simulated threads.
 
-callers --ask--> core.cache --operations--> link      the truth is told of every answer
+    callers --request--> core.cache --operations--> link
 
-Reads that hit are done as `Cache.get` does them, by a thread that may be interrupted, or stopped
-with its process, between taking a copy and looking at the clock.
+Every response is checked against `Truth`. Cache hits follow the same steps as `Cache.get`, and the
+thread may be preempted or its process suspended between fetching the copy and reading the clock.
 """
 
 from __future__ import annotations
@@ -47,23 +47,23 @@ from tests.simulation.violation import Violation
 
 VHOST = "/"
 WAKE_MS = 0.05
-"""From the answer that a caller waits for until it goes on."""
+"""Delay between the arrival of a response and the resumption of the waiting caller."""
 EXPECTED = (DeadlineExceeded, SessionExpired, NotFound, PreconditionFailed, StorageFull)
 CLOSING_MS = 5_000.0
-"""What is under way when a client is closed has so long to be answered."""
+"""Time that a closing client waits for responses to its pending requests."""
 
 
 class CacheClient(TimedClient):
-    """`name` is that of the process, and of those that take its place."""
+    """Simulated process that uses caches. Its replacements after a crash keep the same `name`."""
 
     def __init__(self, *arguments: Any, plan: Plan, truth: Truth, **named: Any) -> None:
         self.plan, self.truth = plan, truth
         self.callers: list[Caller] = []
-        self.closing_ms = 0.0  #: until when it says goodbye; 0: it does not
-        self.ends = False  #: when it is closed no other one takes its place
+        self.closing_ms = 0.0  #: deadline for closing; 0 if the client is not closing
+        self.ends = False  #: if true, the client is not replaced after closing
         super().__init__(*arguments, **named)
 
-    # --- the process ----------------------------------------------------------------------
+    # --- process lifecycle ----------------------------------------------------------------
 
     def _open_session(self) -> None:
         if self.sessions:
@@ -85,7 +85,7 @@ class CacheClient(TimedClient):
             self._step(self.core, caller.life())
 
     def count(self) -> None:
-        """What this session has seen is among what the truth has counted."""
+        """Add this session's cache statistics to the totals in `Truth`."""
         counts, leases = self.truth.counts, self.core.cache.leases.counts
         counts["leases that had run out when they were needed"] += leases.lapses
         counts["messages about void copies"] += leases.invalidations
@@ -96,15 +96,15 @@ class CacheClient(TimedClient):
 
     @property
     def lost(self) -> int:
-        """How many changes in memory it counts as lost."""
+        """Number of in-memory changes that the client reports as lost."""
         return sum(table.counts.lost for table in self.core.cache.tables.values())
 
     def table(self, options: CacheSettings) -> CopyTable:
-        """The copies of a cache."""
+        """Return the table of cached copies for a cache."""
         return self.core.cache.table(options, RLock(), lambda: None)
 
     def close(self) -> bool:
-        """In good order; another process takes its place."""
+        """Start a graceful shutdown, after which a new process replaces this one."""
         if self.paused or self.closing_ms or not self.core.session:
             return False
         self._world.note(f"{self.name} is closed")
@@ -126,10 +126,10 @@ class CacheClient(TimedClient):
                 self._open_session()
         super()._look()
 
-    # --- its threads ----------------------------------------------------------------------
+    # --- threads --------------------------------------------------------------------------
 
     def _step(self, core: ClientCore, life: Life) -> None:
-        """Go on with a life up to what it waits for next."""
+        """Advance a caller's generator to its next sleep or request."""
         if core is not self.core or core.error is not None or self.stopped or self.closing_ms:
             return
         wanted = next(life)
@@ -139,7 +139,7 @@ class CacheClient(TimedClient):
             self._call(core, life, wanted)
 
     def _call(self, core: ClientCore, life: Life, work: Work) -> None:
-        """As a call of `Cache` does it: what is owned is changed at once."""
+        """Submit requests as `Cache` does, changing owned keys immediately in memory."""
         answered = Call()
         answered.waiters.append(Then(lambda: self._later(WAKE_MS, partial(self._step, core, life))))
         for ask in work.asks:
@@ -160,10 +160,12 @@ class CacheClient(TimedClient):
             for ask in asks:
                 core.cache.drop(ask)
 
-    # --- what its threads see -------------------------------------------------------------
+    # --- checking results -----------------------------------------------------------------
 
     def take(self, table: CopyTable, kept: LocalCopy) -> bool:
-        """Whether a copy that was taken out before may be read, as `Cache.get` finds out."""
+        """Return whether a previously fetched copy is still valid, using the checks of
+        `Cache.get`.
+        """
         now = int(self.clock.now)
         if now >= kept.lease.deadline_ms or now >= kept.ends_ms:
             return False
@@ -176,11 +178,11 @@ class CacheClient(TimedClient):
         return True
 
     def hears(self, table: CopyTable, key: str, since: float, data: Data, version: int) -> None:
-        """One of them is told this."""
+        """Check a value that a thread has read against the model."""
         self.truth.told(self, name_of(table, key), since, data, version)
 
     def _told(self, name: bytes, edit: Edit) -> Edit:
-        """The same, and the truth hears of it in that moment."""
+        """Wrap an in-memory edit so that it is reported to the model when it runs."""
 
         def told(data: Data, version: int, next_version: int) -> Edited:
             edited = edit(data, version, next_version)
@@ -203,7 +205,7 @@ class CacheClient(TimedClient):
             case WriteCall():
                 self._judge_write(ask, since, ask.value)
             case _:
-                pass  # a flush; or a change in memory, which is judged when it is made
+                pass  # a flush, or an in-memory change that was checked when it was made
 
     def _judge_write(self, ask: WriteCall, since: float, written: Written) -> None:
         operation, name = ask.operation, name_of(ask.table, ask.operation.key)
@@ -221,7 +223,7 @@ class CacheClient(TimedClient):
                 self.truth.told(self, name, since, data, written.version, certain=True)
 
     def readable(self, name: bytes) -> LocalCopy | None:
-        """The copy that a thread would read now, or when the process goes on, without asking."""
+        """Return the copy that a thread could read without a request, now or after a pause."""
         cache, key = split(name)
         table, now = self.core.cache.tables.get(cache), int(self.clock.now)
         kept = None if table is None else table.copies.get(key)
@@ -230,16 +232,16 @@ class CacheClient(TimedClient):
         return kept
 
     def is_volatile(self, name: bytes) -> bool:
-        """Whether it may own this key."""
+        """Return whether this client may own the key, which requires a volatile cache."""
         cache, _ = split(name)
         return any(each.volatile for each in self.plan.options[self.name] if each.name == cache)
 
     @property
     def idle(self) -> bool:
-        """Whether nobody waits for an answer."""
+        """Whether no caller is waiting for a response."""
         return all(caller.idle for caller in self.callers)
 
 
 def name_of(table: CopyTable, key: str) -> bytes:
-    """What the log calls a key."""
+    """Return the full name of a key as it appears in the log."""
     return cache_key(VHOST, table.name, key)

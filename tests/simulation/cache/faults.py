@@ -1,5 +1,6 @@
-"""What caches suffer from most: clients that are closed, or hear nothing and live on; leaders that
-are deposed and do not know it; answers that are lost with their leader.
+"""Faults that target caches.
+
+They close, kill or partition clients, isolate leaders, and lose responses during a leader change.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ if TYPE_CHECKING:
 CACHE: Catalogue[CacheScenario] = Catalogue()
 LOOK_MS = 5.0
 PLACES = one_of(*range(6))
-"""Which of the shards that have keys."""
+"""Selector for one of the shards that store cache keys."""
 
 
 @CACHE.kind(6_000, client=a_client)
 def close_client(scene: CacheScenario, client: str) -> bool:
-    """It gives back what it owns, and says goodbye."""
+    """Close a client gracefully, so that it returns the keys it owns."""
     found = scene.cachers.get(client)
     return found is not None and found.close()
 
 
 @CACHE.kind(3_000)
 def kill_owner(scene: CacheScenario) -> bool:
-    """The next one dies that has changed a key in its memory, and has not told the directory."""
+    """Kill the next client that has an in-memory change not yet written back."""
     if scene.peace:
         return False
     for client in scene.cachers.values():
@@ -37,18 +38,18 @@ def kill_owner(scene: CacheScenario) -> bool:
             client.kill()
             return False
     scene.world.after(LOOK_MS, lambda: kill_owner(scene))
-    return False  # counted where it happens
+    return False  # counted when the fault actually fires
 
 
 @CACHE.kind(4_000, client=a_client, for_ms=between(100, 6_000))
 def strand(scene: CacheScenario, client: str, for_ms: float) -> None:
-    """No node is reached: its session ends perhaps, while it reads what it has."""
+    """Cut a client off from all nodes. It keeps reading its copies and its session may expire."""
     scene.network.block(links_between([client], scene.nodes), for_ms)
 
 
 @CACHE.kind(5_000, place=PLACES, for_ms=between(200, 4_000))
 def isolate(scene: CacheScenario, place: int, for_ms: float) -> bool:
-    """A leader hears no other node, nor they it; clients still reach it."""
+    """Partition a leader from the other nodes while clients can still reach it."""
     leader = scene.notes.leader(place)
     if leader is not None:
         others = [name for name in scene.nodes if name != leader[0]]
@@ -58,7 +59,7 @@ def isolate(scene: CacheScenario, place: int, for_ms: float) -> bool:
 
 @CACHE.kind(4_000, place=PLACES, node=a_node)
 def upheaval(scene: CacheScenario, place: int, node: str) -> bool:
-    """A shard gets another leader while all clients lose their links, and answers with them."""
+    """Transfer a shard's leadership and disconnect all cache clients, losing pending responses."""
     leader = scene.notes.leader(place)
     if leader is None or leader[0] == node:
         return False

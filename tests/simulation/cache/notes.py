@@ -1,6 +1,7 @@
-"""Whether the directory knows who has copies: the leaders' notes, beside all clients' memory.
+"""Checks the leaders' cache directories against the copies that clients actually hold.
 
-Whoever can read a copy is noted by the leader in service, or that one does not write yet.
+Every client that can read a copy must be tracked by the serving leader, unless that leader does not
+accept writes yet.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class Notes:
-    """Of all shards."""
+    """Checker for the cache directories of all shards."""
 
     names: Mapping[int, Sequence[bytes]]  #: by shard
     nodes: Mapping[str, SimNode]
@@ -32,12 +33,12 @@ class Notes:
     unsound: set[str]
 
     def check(self) -> None:
-        """Of all shards."""
+        """Check the directory of every shard."""
         for number in self.names:
             self.check_shard(number)
 
     def check_shard(self, number: int) -> None:
-        """Raise `Violation` when somebody has a copy that the directory does not know."""
+        """Raise `Violation` if a client has a copy that the shard's directory does not track."""
         led = max(self._led(number), key=lambda led: led[1].raft.term, default=None)
         if led is None:
             return
@@ -49,7 +50,8 @@ class Notes:
                 if kept is None or shard.machine[CacheMachine].owner(name) == session:
                     continue
                 if kept.lease.term > shard.raft.term:
-                    continue  # a later leader gave it, and is gone; this one does not know yet
+                    # granted by a newer leader that has since failed; this leader is stale
+                    continue
                 if directory is None or directory.term != shard.raft.term:
                     is_noted = shard.machine[CacheMachine].node(session) is not None
                 else:
@@ -63,7 +65,9 @@ class Notes:
                     )
 
     def leader(self, place: int) -> tuple[str, int] | None:
-        """(node, shard) of whoever leads one of the shards that have keys."""
+        """Return (leader name, shard number) for the selected shard, or None if it has no
+        leader.
+        """
         number = sorted(self.names)[place % len(self.names)]
         led = max(self._led(number), key=lambda led: led[1].raft.term, default=None)
         return None if led is None else (led[0], number)
@@ -76,7 +80,7 @@ class Notes:
                 yield name, shard, directory_of(node.engine, number)
 
     def under_way(self) -> list[str]:
-        """What leaders still do about keys."""
+        """Describe the cache operations that are still pending on leaders."""
         return [
             f"{node}: {[*known._busy]} of shard {number} wait, and {len(known._flushes)} flushes"
             for number in self.names
@@ -85,7 +89,7 @@ class Notes:
         ]
 
     def sessions(self) -> list[str]:
-        """What nodes still know of who had copies."""
+        """Describe the records of client sessions that remain in the nodes' cache state."""
         left = []
         for name, node in self.nodes.items():
             for number in self.names if node.engine is not None else ():
@@ -101,5 +105,5 @@ class Notes:
 
 
 def directory_of(engine: Engine, number: int) -> KeyDirectory | None:
-    """What a node knows as the leader of a shard, now or lately."""
+    """Return the directory that a node keeps as the current or recent leader of a shard."""
     return service_of(engine, CacheService)._directories.get(number)

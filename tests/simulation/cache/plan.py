@@ -1,4 +1,4 @@
-"""Which keys there are in a seed, and how its clients use them."""
+"""Cache workload parameters generated from a seed."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ from broker.client.cache.copies import CacheSettings
 
 CLIENTS = ("k1", "k2", "k3", "k4", "k5")
 KEYS = ("n1", "a1", "a2", "n2", "b1", "b2")
-"""Under those with an n are numbers."""
+"""Cache keys. Those that start with "n" usually store numbers."""
 
 
 class Plan(NamedTuple):
-    """Of one seed. Times in ms."""
+    """Cache workload of one seed. Times are in milliseconds."""
 
     options: Mapping[str, tuple[CacheSettings, ...]]
-    """By client: its caches. A cache may be volatile for some clients and not for others."""
+    """Cache settings by client. A cache may be volatile for some clients and not for others."""
     keys: tuple[str, ...]
-    lease_ms: int  #: of most
-    callers: int  #: threads of each client
+    lease_ms: int  #: typical lease duration
+    callers: int  #: threads per client
     think_ms: float
-    writes: float  #: the share of calls that change something
-    favour: float  #: the share of calls that are about the client's favourite key
-    patience_ms: float  #: how long a call waits for its answer
-    grace_ms: int  #: for which the session of a client that is gone lives on
-    repeat_ms: int  #: until an operation without an answer is sent again
-    config: Mapping[str, Any]  #: of the nodes
-    unseen_max: int | None  #: how many void copies are named one by one; None: as ever
-    wild: bool  #: clocks may go beyond their bound
+    writes: float  #: fraction of calls that are writes
+    favour: float  #: fraction of calls that use the client's favorite key
+    patience_ms: float  #: timeout of a call
+    grace_ms: int  #: grace period of a disconnected client's session
+    repeat_ms: int  #: interval for resending an unanswered operation
+    config: Mapping[str, Any]  #: node configuration
+    unseen_max: int | None  #: override for `UNSEEN_MAX`; None keeps the default
+    wild: bool  #: whether clock drift may exceed its assumed bound
 
 
 def favourite(client: str, keys: tuple[str, ...]) -> str:
-    """The key that a client uses most, in seeds in which clients have one."""
+    """Return the key that a client uses most in seeds with a skewed workload."""
     return keys[CLIENTS.index(client) % len(keys)]
 
 
 def draw_plan(seed: int) -> Plan:
-    """The plan of a seed."""
+    """Generate the cache workload for a seed."""
     random = Random(f"{seed}/cache/plan")
     leases = random.choice([(500,), (1000,), (2000,), (500, 4000)])
     volatile = random.choice([{"w": 0.0}, {"w": 0.0, "v": 1.0}, {"v": 1.0}, {"m": 0.5}])

@@ -1,8 +1,8 @@
-"""A seed of the cluster with clients that use caches, and what really stands there.
+"""Scenario that runs cache clients against a cluster under faults.
 
-as scenario.py -> peace: nobody calls -> nothing is under way, at clients or at leaders
-               -> each client writes and reads keys once more
-               -> some clients are closed, the others gone without a word -> is anything left?
+It extends the base scenario. In the recovery phase, callers stop their random calls, each client
+must write and read back a key, and all pending operations must complete. Finally, some clients
+close and the rest disconnect, after which no state of theirs may remain on the nodes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.simulation.violation import Violation
 
 CHAOS_MS = 20_000.0
 END_MS = 40_000.0
-"""From the death of all clients until nothing is left of them."""
+"""Time allowed for cleanup after all clients have stopped."""
 
 
 def run(
@@ -42,17 +42,17 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`."""
+    """Simulate one seed, raising `Violation` if an invariant fails."""
     return CacheScenario(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     return CacheScenario(seed, chaos_ms).faults
 
 
 class CacheChecker(Checker):
-    """With books whose entries the truth hears of."""
+    """Checker that also updates the cache model and checks the cache directories."""
 
     def __init__(self, scene: CacheScenario, *arguments: Any) -> None:
         self._scene = scene
@@ -67,7 +67,7 @@ class CacheChecker(Checker):
 
 
 class CacheScenario(TimedScenario):
-    """One seed."""
+    """Simulation of one seed at the `cache` level."""
 
     level = "cache"
     own_faults = CACHE
@@ -83,7 +83,7 @@ class CacheScenario(TimedScenario):
                 shard = cache_shard(VHOST, cache, key, setting.shards)
                 names.setdefault(shard, []).append(cache_key(VHOST, cache, key))
         self._names = names
-        self._asked: dict[str, int] = {}  #: the session in which a client was given its wishes
+        self._asked: dict[str, int] = {}  #: client -> session that received the final workload
         super().__init__(seed, *arguments, lease_ms=plan.lease_ms, wild=plan.wild, setting=setting)
         self.truth = Truth(names, lambda: self.world.now, self.cachers.values, self.unsound)
         self.notes = Notes(names, self.nodes, self.cachers.values, self.unsound)
@@ -96,7 +96,7 @@ class CacheScenario(TimedScenario):
         return Place(list(self.nodes), [*CLIENTS, *CLIENTS, "p1", "c1"], self.setting.shards)
 
     def run(self) -> Outcome:
-        """With names of void copies that are soon too many, in some seeds."""
+        """Run the scenario. Some seeds lower `UNSEEN_MAX` so that invalidations overflow."""
         few = self.plan.unseen_max
         with nullcontext() if few is None else patch.object(sharer, "UNSEEN_MAX", few):
             return super().run()
@@ -121,20 +121,20 @@ class CacheScenario(TimedScenario):
     def applied(
         self, shard: int, entry: Entry, commands: Sequence[AnyCommand], machine: ShardMachine
     ) -> None:
-        """Some node is the first to have applied this."""
+        """Update the cache model with an entry that was just applied for the first time."""
         proposer = self.checker.leaders.get((shard, entry.term), "")
         self.truth.take(shard, entry.index, commands, machine, proposer)
         if shard in self._names:
             self.notes.check_shard(shard)
 
-    # --- peace ----------------------------------------------------------------------------
+    # --- recovery phase -------------------------------------------------------------------
 
     def heal(self) -> None:
         super().heal()
         self._asked.clear()
 
     def owed(self) -> list[str]:
-        """Each client writes and reads a key of each cache; again when it has a new session."""
+        """Have each session write and read a key of each cache, and describe what is unfinished."""
         for client in self.cachers.values():
             if self._asked.get(client.name) != client.sessions:
                 self._asked[client.name] = client.sessions
@@ -160,7 +160,7 @@ class CacheScenario(TimedScenario):
             ]
         return unrest
 
-    # --- the end --------------------------------------------------------------------------
+    # --- final checks ---------------------------------------------------------------------
 
     def _finish(self) -> None:
         for client in self.cachers.values():

@@ -1,6 +1,6 @@
-"""A slice of seeds with caches, and proof that the truth and the notes bite.
+"""Runs a few seeds of the cache simulation and verifies that its checkers detect known bugs.
 
-More seeds: `make sim LEVEL=cache SEEDS=1-1000`.
+To run more seeds, use `make sim LEVEL=cache SEEDS=1-1000`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ CHAOS_MS = 12_000
 
 
 @pytest.mark.timeout(300)
-def test_nothing_old_is_read_whatever_breaks() -> None:
+def test_cache_reads_are_never_stale_under_faults() -> None:
     seen: dict[str, int] = {}
     for seed in SLICES["cache"]:
         for what, count in run(seed, CHAOS_MS).seen.items():
@@ -29,14 +29,14 @@ def test_nothing_old_is_read_whatever_breaks() -> None:
     assert seen["leases that had run out when they were needed"] > 50
 
 
-def test_what_dies_with_an_owner_is_what_it_had_not_told() -> None:
-    """That nothing else is lost is looked at in every run."""
+def test_killed_owner_loses_changes_not_yet_written_back() -> None:
+    """Every simulation run also checks that no other change is lost."""
     deaths = [Fault(3_000 + 900.0 * number, "kill_owner", {}) for number in range(8)]
     outcome = run(6, 8_000, deaths)
     assert outcome.faults["kill_owner"] >= outcome.seen["owners lost with their changes"] > 4
 
 
-def test_a_seed_repeats_itself_exactly() -> None:
+def test_seed_is_deterministic() -> None:
     first, second = CacheScenario(6, 500), CacheScenario(6, 500)
     assert first.run() == second.run()
     assert first.world.trace == second.world.trace
@@ -57,9 +57,11 @@ BITES = {
     ],
     "cache_changes_are_given_back_without_their_values": ["an owner's changes reach the log"],
 }
-"""Those of the known bugs that show soon, and by what: one of these, as the seeds have it."""
+"""Mutants that are detected quickly, with the invariants they may violate, depending on the
+seed.
+"""
 
 
 @pytest.mark.parametrize("name", BITES)
-def test_a_known_bug_is_caught(name: str) -> None:
+def test_simulation_detects_cache_mutant(name: str) -> None:
     assert hunt(MUTANTS[name], seeds=20, innocent_too=False).checker in BITES[name]

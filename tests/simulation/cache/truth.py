@@ -1,17 +1,19 @@
-"""What stands under each key, and since when: by the log, and by what its owner makes in memory.
+"""Model of the true value of each cache key over time, from the log and owners' in-memory changes.
 
-    entry, once any node has applied it --> the stored value
-    a change in its owner's memory -------> the owner's --given back--> the stored value
-                                                        \\--fenced-----> the value from before
+    entry, first applied on any node ----> stored value
+    change in the owner's memory --------> owner's value --returned--> stored value
+                                                         \\--fenced---> previous value
 
-nothing old is read          what a caller is told stood there at some moment of its call
-a write is done as told      what it made stands there since some moment of its call
-nobody has an older copy     in the moment in which an entry changes a key
-who owns a key is alone      with copies, and in changing it
-an owner's changes reach the log  unless its lease ran out
+The model checks these invariants:
 
-The moments are those of the simulation. Where a clock broke its bound some of this is not promised,
-and only counted.
+- A read returns a value that was current at some point during the call.
+- A successful write takes effect at some point during the call.
+- When an entry changes a key, no client can still read an older copy.
+- While a key has an owner, no other client has a copy of it or changes it.
+- An owner's changes reach the log unless its lease expires.
+
+Times are simulation times. Some guarantees do not apply if a clock exceeds its drift bound; such
+violations are only counted.
 """
 
 from __future__ import annotations
@@ -44,17 +46,17 @@ NEVER = float("inf")
 
 
 class Stand(NamedTuple):
-    """What is under a key from a moment on."""
+    """Value of a key from a given time onward."""
 
     since: float
     data: Data
-    version: int  #: 0: there is nothing; below: of a change in memory
-    ends: float = NEVER  #: from then on its owner may say that there is nothing
-    session: int = 0  #: that has it in its memory, and nobody else
-    by: str = ""  #: the node that had proposed it, or the client
+    version: int  #: 0 if the key is absent; negative for an in-memory change
+    ends: float = NEVER  #: time from which the owner may report the key as expired
+    session: int = 0  #: owning session, if the value exists only in its memory
+    by: str = ""  #: the node that proposed the value, or the client that wrote it
 
     def is_told(self, data: Data, version: int) -> bool:
-        """Whether somebody who was told this was told the truth."""
+        """Return whether a read result matches this value."""
         if data is None:
             return self.data is None
         return version == self.version and (data is UNREAD or data == self.data)
@@ -62,11 +64,11 @@ class Stand(NamedTuple):
 
 @dataclass(slots=True)
 class _Key:
-    stored: Stand  #: what the log says
+    stored: Stand  #: value according to the log
     stands: list[Stand]
     owner: int | None = None
     crowds: dict[int, float] = field(default_factory=dict)
-    """Entries in which several wrote it, and when. What stood there in between nobody can read."""
+    """Entries with several writes to the key: index -> time. Intermediate values are unreadable."""
 
 
 def _new_key() -> _Key:
@@ -76,25 +78,25 @@ def _new_key() -> _Key:
 
 @dataclass
 class Truth:
-    """Of all keys."""
+    """Model of the values of all cache keys."""
 
     names: Mapping[int, Sequence[bytes]]  #: by shard
     now: Callable[[], float]
     clients: Callable[[], Iterable[CacheClient]]
-    unsound: set[str]  #: nodes and clients whose clocks broke their bound
+    unsound: set[str]  #: nodes and clients whose clocks exceeded the drift bound
     counts: Counter[str] = field(default_factory=Counter)
     lost: Counter[int] = field(default_factory=Counter)
-    """By session: keys whose changes in memory went with its lease."""
+    """Number of keys per session whose in-memory changes were lost when its lease expired."""
     _keys: dict[bytes, _Key] = field(default_factory=lambda: defaultdict(_new_key))
     _bodies: dict[tuple[int, int], bytes] = field(default_factory=dict)
-    """By shard and version."""
+    """Stored values by (shard, version)."""
 
-    # --- the log --------------------------------------------------------------------------
+    # --- log entries ----------------------------------------------------------------------
 
     def take(
         self, shard: int, index: int, commands: Sequence[AnyCommand], machine: ShardMachine, by: str
     ) -> None:
-        """An entry has done this; by: the node that had proposed it."""
+        """Update the model from an applied entry that node `by` proposed."""
         if not any(isinstance(command, ToCache) for command in commands):
             return
         for offset, command in enumerate(commands):
@@ -116,7 +118,7 @@ class Truth:
         if found is None:
             return Stand(now, None, 0, by=by)
         data = self._bodies[shard, found.version] if found.number is None else found.number
-        # Its time goes by the time of day, which jumps: its owner may think that it is over.
+        # Expiry uses the wall clock, which can jump, so the owner may treat it as expired.
         return Stand(now, data, found.version, 0.0 if found.expires_ms else NEVER, by=by)
 
     def _changed(
@@ -130,7 +132,7 @@ class Truth:
         before = key.stands[-1]
         key.stored, key.owner = stored, owner
         if before.session and owner == before.session:
-            return  # it has told the directory what it has made, and may have made more since
+            return  # a write-back; the owner may have made more changes since
         if before.session and not self._is_stored(before, stored):
             self._gone(name, before, stored, commands)
         key.stands.append(stored)
@@ -144,7 +146,7 @@ class Truth:
     def _gone(
         self, name: bytes, before: Stand, stored: Stand, commands: Sequence[AnyCommand]
     ) -> None:
-        """What an owner has made does not stand there any more."""
+        """Check that an owner's in-memory change was discarded only by fencing or a flush."""
         for command in commands:
             if isinstance(command, CacheFence) and command.session == before.session:
                 self.counts["owners lost with their changes"] += not self.lost[before.session]
@@ -169,12 +171,12 @@ class Truth:
         self._object(rule, text, {client.name, key.stored.by})
 
     def _object(self, rule: str, text: str, concerned: set[str]) -> None:
-        """Unless a clock among these was beyond its bound."""
+        """Raise `Violation`, or only count it if a clock in `concerned` exceeded its bound."""
         if not concerned & self.unsound:
             raise Violation(rule, text)
         self.counts[f"not so because of a clock: {rule}"] += 1
 
-    # --- callers --------------------------------------------------------------------------
+    # --- caller results -------------------------------------------------------------------
 
     def told(
         self,
@@ -186,16 +188,16 @@ class Truth:
         *,
         certain: bool = False,
     ) -> None:
-        """Somebody who has asked then hears now that this stands there.
+        """Check the result of a read that started at `since` and completes now.
 
-        certain: it holds whatever clocks say.
+        If `certain` is true, the result must be correct regardless of clock drift.
         """
         key = self._keys[name]
         for stand in self._during(name, since):
             if stand.is_told(data, version):
                 return
             if stand.session and (data, version) == (stand.data, key.stored.version):
-                return  # the directory has been told of it by now
+                return  # the change has been written back by now
             if data is None and self.now() >= stand.ends and client.is_volatile(name):
                 return
         text = f"{client.name} hears {data!r}, version {version}, of {name!r}, asked at {since:.2f}"
@@ -205,7 +207,7 @@ class Truth:
 
     @staticmethod
     def _replacing(key: _Key, data: Data, version: int) -> Iterator[str]:
-        """Who has proposed what stands there since this did: the right to change it, too."""
+        """Yield the author of each value or ownership change, back to the given value."""
         for stand in reversed(key.stands):
             yield stand.by
             if stand.is_told(data, version):
@@ -214,7 +216,7 @@ class Truth:
     def wrote(
         self, client: CacheClient, name: bytes, since: float, written: Written, data: Data
     ) -> None:
-        """Somebody who has asked for a write then hears now what became of it."""
+        """Check the result of a write that started at `since` and completes now."""
         for stand in self._during(name, since):
             if stand.since >= since and stand.is_told(data, written.version):
                 return
@@ -225,7 +227,7 @@ class Truth:
         raise Violation("a write is done as told", text)
 
     def is_crowd(self, name: bytes, since: float, written: Written) -> bool:
-        """Whether it speaks of what stood there between two commands of one entry."""
+        """Return whether a write result refers to a value between two commands of one entry."""
         return written.crowded and self._keys[name].crowds.get(written.as_of, 0.0) >= since
 
     def edited(
@@ -236,7 +238,7 @@ class Truth:
         edited: Edited,
         version: int,
     ) -> None:
-        """A client makes this of what it has found in its memory, now."""
+        """Check and record a change that a client makes to an owned key in memory."""
         key, now, session = self._keys[name], self.now(), client.core.session
         if key.owner != session:
             text = f"{client.name}, session {session}, changes {name!r}, which {key.owner} owns"
@@ -252,7 +254,7 @@ class Truth:
         self.counts["changes in memory"] += 1
 
     def closed(self, client: CacheClient) -> None:
-        """A client has closed its caches, and has all its answers."""
+        """Check that a client that has finished closing has returned all of its changes."""
         session = client.core.session
         for name, key in self._keys.items():
             if key.stands[-1].session == session:
@@ -260,7 +262,7 @@ class Truth:
                 raise Violation("an owner's changes reach the log", text)
 
     def _during(self, name: bytes, since: float) -> Iterator[Stand]:
-        """What has stood there since then, the newest first."""
+        """Yield the values that a key has had since the given time, newest first."""
         for stand in reversed(self._keys[name].stands):
             yield stand
             if stand.since <= since:

@@ -1,12 +1,13 @@
-"""The faults of the whole cluster: one small function each, in modules by what they are done to.
+"""Cluster-level faults, with one function per fault kind and one module per target.
 
     @CLUSTER.kind(8_000, node=a_node, down_ms=between(10, 5_000))
     def crash(scene: Scenario, node: str, down_ms: float) -> bool: ...
 
-The function's name is the fault's. `every_ms` says how often it strikes where it is on; the
-other keywords draw its arguments, plain JSON. It returns False when there was nothing to do it
-to, which is then not counted. What it breaks it also mends after a while; `Scenario` mends all
-the rest when there is to be peace, in `_make_peace`. A module of faults is imported below.
+The function's name is the name of the fault. `every_ms` sets how often the fault occurs in seeds
+that enable it; the other keywords generate its arguments, which must be plain JSON values. The
+function returns False if it had no target, and the fault is then not counted. A fault repairs its
+own damage after a while, and `Scenario.heal` repairs the rest when the recovery phase
+starts. Every fault module must be imported below.
 """
 
 from tests.simulation.faults import (

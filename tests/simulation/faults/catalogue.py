@@ -1,4 +1,4 @@
-"""Where the kinds of faults of the whole cluster are registered."""
+"""Registry of cluster-level fault kinds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients die, and their links break."""
+"""Client faults: crashes and broken connections."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
 
 @CLUSTER.kind(6_000, client=a_client)
 def kill_client(scene: Scenario, client: str) -> None:
-    """kill -9; another process takes its place, with a session of its own."""
+    """Kill a client. A new process with a new session replaces it."""
     scene.clients[client].kill()
 
 
 @CLUSTER.kind(4_000, client=a_client)
 def cut_client(scene: Scenario, client: str) -> None:
-    """The link breaks; the session resumes, perhaps at another node."""
+    """Break a client's connection. Its session resumes, possibly on another node."""
     scene.clients[client].unplug()

@@ -1,4 +1,4 @@
-"""Leadership moves although nothing is broken."""
+"""Leadership changes in a healthy cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @CLUSTER.kind(3_000, shard=a_shard, node=a_node)
 def transfer(scene: Scenario, shard: int, node: str) -> bool:
-    """A shard's leader hands over to another node."""
+    """Transfer the leadership of a shard to another node."""
     for each in scene.nodes.values():
         engine = each.engine
         if engine is None or each.paused or shard not in engine.shards:
@@ -35,7 +35,7 @@ def transfer(scene: Scenario, shard: int, node: str) -> bool:
     shard=a_shard,
 )
 def choose_leaders(scene: Scenario, change: str, place: int, shard: int) -> bool:
-    """An operator changes who leads. Drained nodes may stay so."""
+    """Change leader placement as an operator would. Drained nodes may remain drained."""
     if scene.setting.earlier:
         return False
     return scene.operator.lead(change, place, (shard,) if change == "transfer" else ())

@@ -1,4 +1,4 @@
-"""Nodes join, leave, lose their disks and are replaced, while everything goes on."""
+"""Membership changes under load: nodes join, leave, lose their disks and are replaced."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ PLACES = one_of(0, 1, 2, 3, 4)
 
 @CLUSTER.kind(8_000)
 def join(scene: Scenario) -> bool:
-    """A new node joins, and is made a member when it has caught up."""
+    """Add a new node, which becomes a member once it has caught up."""
     return scene.operator.join()
 
 
 @CLUSTER.kind(8_000, place=PLACES)
 def leave(scene: Scenario, place: int) -> bool:
-    """A member is to give away what it has, unless the cluster refuses."""
+    """Ask a member to hand over its replicas and leave. The cluster may reject the request."""
     return scene.operator.leave(place)
 
 
 @CLUSTER.kind(10_000, place=PLACES)
 def replace(scene: Scenario, place: int) -> bool:
-    """A member's disk is lost; it comes back empty, is removed, and another one joins."""
+    """Wipe a member's disk, restart it empty, remove it and add a replacement."""
     return scene.operator.replace(place)

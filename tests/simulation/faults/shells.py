@@ -1,4 +1,4 @@
-"""What stands around a process: its disk and its clock."""
+"""Faults in a node's environment: its disk and its clock."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ if TYPE_CHECKING:
 
 @CLUSTER.kind(8_000, node=a_node, write_ms=one_of(10.0, 50.0, 400.0), for_ms=between(500, 8_000))
 def slow_disk(scene: Scenario, node: str, write_ms: float, for_ms: float) -> None:
-    """Each write takes up to so long."""
+    """Make each write on a node take up to `write_ms`."""
     scene.nodes[node].slow_disk(write_ms, for_ms)
 
 
 @CLUSTER.kind(30_000, write_ms=one_of(20.0, 300.0, 3000.0), for_ms=between(2_000, 10_000))
 def slow_disks(scene: Scenario, write_ms: float, for_ms: float) -> None:
-    """The same at all nodes, as if they shared their storage."""
+    """Slow down the disks of all nodes, as if they shared storage."""
     for node in scene.nodes.values():
         node.slow_disk(write_ms, for_ms)
 
 
 @CLUSTER.kind(15_000, node=a_node, for_ms=between(1_000, 8_000))
 def stalled_disk(scene: Scenario, node: str, for_ms: float) -> None:
-    """One write hangs, and with it the node, unless a thread waits for it."""
+    """Make one write hang. This blocks the node unless it writes in a background thread."""
     scene.nodes[node].stall_disk(for_ms)
 
 
@@ -34,12 +34,12 @@ def stalled_disk(scene: Scenario, node: str, for_ms: float) -> None:
     12_000, node=a_node, reserves=one_of(0.3, 0.6, 0.9, 1.000004, 1.5), for_ms=between(500, 5_000)
 )
 def full_disk(scene: Scenario, node: str, reserves: float, for_ms: float) -> None:
-    """Another program fills the disk, so the node rejects data and frees its own space early."""
+    """Fill the disk externally, so that the node rejects data and reclaims space early."""
     scene.nodes[node].fill_disk(reserves)
     scene.world.after(for_ms, lambda: scene.nodes[node].fill_disk(0))
 
 
 @CLUSTER.kind(8_000, node=a_node, skew_ms=one_of(-60_000, 0, 60_000))
 def clock_jump(scene: Scenario, node: str, skew_ms: int) -> None:
-    """Somebody sets the time of day."""
+    """Set a node's wall clock forward or back."""
     scene.nodes[node].clock_skew_ms = skew_ms

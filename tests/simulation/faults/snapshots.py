@@ -1,6 +1,6 @@
-"""What makes snapshots happen, and what happens to them: long absences, and deaths on the way.
+"""Faults that trigger or interrupt snapshot transfers: long outages and targeted crashes.
 
-With small limits of what a log keeps (`setting.py`), whoever was away needs a snapshot.
+With low log retention limits (`setting.py`), a node that was down needs a snapshot to catch up.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ LOOK_MS = 20.0
 
 @CLUSTER.kind(12_000, node=a_node, down_ms=between(3_000, 12_000))
 def long_absence(scene: Scenario, node: str, down_ms: float) -> bool:
-    """A node is away for so long that the others' logs begin behind its end."""
+    """Stop a node for long enough that its peers compact the entries it is missing."""
     return scene.nodes[node].crash_for(down_ms)
 
 
 @CLUSTER.kind(5_000, down_ms=between(10, 3_000), later_ms=between(0, 500))
 def crash_receiver(scene: Scenario, down_ms: float, later_ms: float) -> bool:
-    """The next node to which a snapshot comes dies soon; what is on disk of it stays."""
+    """Crash the next node that receives a snapshot. The parts already on disk are kept."""
 
     def victim() -> str:
         return next((name for name, givers in _transfers(scene) if givers), "")
@@ -36,7 +36,7 @@ def crash_receiver(scene: Scenario, down_ms: float, later_ms: float) -> bool:
 
 @CLUSTER.kind(5_000, down_ms=between(10, 3_000), later_ms=between(0, 500))
 def crash_giver(scene: Scenario, down_ms: float, later_ms: float) -> bool:
-    """The next leader that gives a snapshot dies soon: another one offers its own."""
+    """Crash the next leader that sends a snapshot, so that a new leader offers its own."""
 
     def victim() -> str:
         return next((givers[0] for _, givers in _transfers(scene) if givers), "")
@@ -47,13 +47,13 @@ def crash_giver(scene: Scenario, down_ms: float, later_ms: float) -> bool:
 
 @CLUSTER.kind(5_000, node=a_node, down_ms=between(10, 1_000))
 def crash_at_install(scene: Scenario, node: str, down_ms: float) -> bool:
-    """The next installation on this node meets its death: all of it is on disk, or nothing."""
+    """Crash a node during its next snapshot installation, which must be atomic."""
     scene.nodes[node].dies_installing_ms = down_ms
-    return False  # counted where it happens
+    return False  # counted when the fault actually fires
 
 
 def _transfers(scene: Scenario) -> Iterator[tuple[str, list[str]]]:
-    """Each node that runs, and the nodes that snapshots come to it from."""
+    """Yield the name of each running node with the nodes it is receiving snapshots from."""
     for name, node in scene.nodes.items():
         if node.engine is not None:
             shards = node.engine.shards.values()
@@ -63,7 +63,7 @@ def _transfers(scene: Scenario) -> Iterator[tuple[str, list[str]]]:
 def _watch(
     scene: Scenario, kind: str, victim: Callable[[], str], down_ms: float, later_ms: float
 ) -> None:
-    """Look every now and then until there is somebody to crash, or peace."""
+    """Poll until `victim` returns a node to crash or the recovery phase starts."""
     if scene.peace:
         return
     if name := victim():

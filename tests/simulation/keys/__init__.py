@@ -1,1 +1,1 @@
-"""Keys and their limits in a whole cluster under faults."""
+"""Simulation level for fairness keys, concurrency limits and rate limits."""

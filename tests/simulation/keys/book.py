@@ -1,8 +1,8 @@
-"""What the log of a shard must show of keys, beside all that `Book` wants.
+"""Shard model that adds fair scheduling invariants to those of `Book`.
 
-each key in order     first come, first served within a key and a priority
-one round at most     a key that waits and runs nothing sees no other key served twice
-a hold is kept        nothing of a key is delivered before its hold is over
+- Delivery is FIFO for each fairness key and priority.
+- While a key has ready messages and none in flight, no other key is served twice.
+- No message is delivered while its key is on hold.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ from tests.simulation.violation import Violation
 
 @dataclass
 class KeyBook(Book):
-    down_ms: dict[int, int] = field(default_factory=dict)  #: session -> entry time of its end
-    passed_over: int = 0  #: deliveries while another key waited
+    #: session -> entry time at which it ended
+    down_ms: dict[int, int] = field(default_factory=dict)
+    passed_over: int = 0  #: deliveries made while another key was waiting
     _keys: dict[int, str] = field(default_factory=dict)
     _last: dict[tuple[int, str, int], int] = field(default_factory=dict)
     _held_ms: dict[tuple[int, str], int] = field(default_factory=dict)
-    _holds: list[Hold] = field(default_factory=list)  #: of the entry, as far as they count
+    _holds: list[Hold] = field(default_factory=list)  #: valid holds in the current entry
     _waiting: dict[int, dict[str, Counter[str]]] = field(default_factory=lambda: defaultdict(dict))
-    """Queue -> key that waits and runs nothing -> the keys that were served since."""
+    """Queue -> waiting key with nothing in flight -> keys served since it started waiting."""
 
     def _take(self, index: int, batch: Batch) -> None:
         self._holds = [
@@ -58,7 +59,7 @@ class KeyBook(Book):
 
     def _applied(self, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
         now_ms = self.machine.now_ms
-        served = [  # each once: an `Attach` may repeat a delivery
+        served = [  # deduplicated, because an `Attach` may repeat a delivery
             (each.queue, self._keys[each.id])
             for each in dict.fromkeys(one for one in effects if type(one) is Deliver)
             if each.token == self.index and not each.ending
@@ -68,13 +69,13 @@ class KeyBook(Book):
                 text = f"{lane} is served at {now_ms}, and held until {self._held_ms[lane]}"
                 raise Violation("a hold is kept", text)
         for hold in self._holds:
-            self._begun.pop(hold.id, None)  # this entry may have begun it too
+            self._begun.pop(hold.id, None)  # the same entry may also have started the task
             self._held_ms[hold.queue, self._keys[hold.id]] = now_ms + hold.hold_ms
         for command in commands:
             if type(command) is SessionDown:
                 self.down_ms.setdefault(command.session, now_ms)
                 self._waiting.clear()
-            # A delivery that is taken back was none, and its key has another turn.
+            # A released delivery does not count, so its key may be served again.
             elif type(command) is Settle and command.outcome == Outcome.RELEASE:
                 self._waiting.pop(command.queue, None)
         for queue in self.machine[QueueMachine].queues():

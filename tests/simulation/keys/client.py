@@ -1,8 +1,8 @@
-"""A client that sends tasks with keys, and runs them as workers of Celery do.
+"""Simulated client that publishes tasks with fairness keys and runs them like a Celery worker.
 
-    delivered --waits in the worker--> begins --> ends, is requeued, or holds its key
+    delivered --prefetched--> started --> finished, requeued, or its key is put on hold
 
-It notes when each task really ran, by the time of the world.
+The client records when each task actually ran, in simulation time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LIMITS: tuple[dict[str, Any], ...] = (
     {"x-running": 4, "x-running-per-key": 2},
     {"x-rate": "6/500ms", "x-rate-per-key": "4/400ms", "x-rate-margin": 0},
 )
-"""Of the three queues."""
+"""Limit arguments of the three queues."""
 HOLD_MS = 300
 
 
@@ -33,7 +33,7 @@ def key_of(payload: bytes) -> str:
 
 @dataclass
 class Run:
-    """A task that a client has begun."""
+    """One execution of a task on a client."""
 
     queue: str
     key: str
@@ -53,7 +53,7 @@ class KeyClient(SimClient):
         return DeclareQueue(seq, queue, arguments=LIMITS[self._queues.index(queue)] or None)
 
     def _window_of(self, queue: str, shared: ChannelWindow) -> ChannelWindow:
-        """The queue without limits has few workers, so that its keys wait for them."""
+        """Give the unlimited queue a prefetch of 1, so that its keys compete for workers."""
         return shared if LIMITS[self._queues.index(queue)] else ChannelWindow(limit=1)
 
     def publish(self, queue: str, priority: int = 0) -> bytes:
@@ -64,7 +64,7 @@ class KeyClient(SimClient):
         return encode_content(Content({}, headers, super()._next_payload()))
 
     def _maybe_begin(self, delivery: Delivery) -> None:
-        """Not yet: the message waits in the worker."""
+        """Do nothing: the message stays prefetched until `_work_off` starts it."""
 
     def _work_off(self, core: ClientCore, delivery: Delivery) -> None:
         if core is not self.core or core.error is not None or self.stopped:
@@ -88,7 +88,7 @@ class KeyClient(SimClient):
         if core is self.core and core.error is None and may_hold and self._chance.random() < 0.05:
             self.holds += 1
             message = delivery.message
-            # The delivery does not count, so the next one has the same number.
+            # A held delivery is not counted, so the redelivery has the same count.
             self.history.delivered[delivery.payload].remove((message.id, message.count))
             core.consuming.hold(delivery, HOLD_MS, delivery in self._begun)
             self._begun.discard(delivery)

@@ -1,9 +1,9 @@
-"""A seed of the cluster whose queues have keys and limits.
+"""Scenario for queues with fairness keys, concurrency limits and rate limits.
 
-In the end the runs of all clients are counted as an API would count them, by the time of the world:
-never more at a time than allowed, and never more starts in any window. A worker that goes on after
-the end of its session is beyond the cluster's reach, so its runs count only until then. The clocks
-of the nodes agree, as a strict rate needs.
+At the end, the runs of all clients are checked in simulation time, as an external API would observe
+them: neither concurrency nor the starts in any window may exceed the limit. The cluster cannot
+control a worker after its session ends, so a run counts only until then. Node clocks are
+synchronized, as strict rate limits require.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.simulation.violation import Violation
 __all__ = ["CHAOS_MS", "draw", "run"]
 
 ROUNDED_MS = 1
-"""Entries have whole milliseconds."""
+"""Tolerance for entry timestamps, which are whole milliseconds."""
 
 
 def run(
@@ -36,12 +36,12 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`, whatever it was that showed the bug."""
+    """Simulate one seed, raising `Violation` for any kind of failure."""
     return KeyScenario(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     return KeyScenario(seed, chaos_ms).faults
 
 
@@ -80,7 +80,7 @@ class KeyScenario(Scenario):
         return {n: book for n, book in self.checker.books.items() if isinstance(book, KeyBook)}
 
     def _runs(self) -> Iterator[Run]:
-        """Yield all runs, as far as their sessions lived."""
+        """Yield all runs, truncated to the lifetime of their sessions."""
         for each in (each for client in self._workers for each in client.runs):
             down_ms = self._books[each.shard].down_ms.get(each.session, inf) - EPOCH_MS
             if each.begun_ms < down_ms:

@@ -1,7 +1,7 @@
-"""Keys and their limits under faults: a slice of seeds.
+"""Runs a few seeds of the simulation of fairness keys and limits.
 
-More seeds: `python -m tests.simulation run 1-500 --level keys`. What the checkers catch:
-`tests/mutants/keys.py`.
+To run more seeds, use `python -m tests.simulation run 1-500 --level keys`. The bugs that its
+checkers detect are in `tests/mutants/keys.py`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from tests.simulation.slices import SLICES
 CHAOS_MS = 12_000
 
 
-def test_turns_and_limits_hold_under_faults() -> None:
+def test_fair_scheduling_and_limits_hold_under_faults() -> None:
     seen: Counter[str] = Counter()
     for seed in SLICES["keys"]:
         seen.update(run(seed, CHAOS_MS).seen)

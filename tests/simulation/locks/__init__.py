@@ -1,1 +1,1 @@
-"""The cluster's simulation with locks: clients that take them, and a resource that they protect."""
+"""Simulation level with clients that acquire locks to protect a shared resource."""

@@ -1,4 +1,4 @@
-"""The book of a shard that has locks: what its entries do to them is the ledger's business."""
+"""Shard model that forwards each applied entry to the lock checker in `ledger.py`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.locks.ledger import Ledger
 from tests.simulation.locks.plan import Lock
 
 EndsLease: TypeAlias = Callable[[int, int, int, int], None]
-"""Told of (shard, term, session, lease): a lease has ended, which was proposed in that term."""
+"""Callback (shard, term, session, lease) for a lease expiry that was proposed in that term."""
 
 
 @dataclass

@@ -1,6 +1,8 @@
-"""A client that takes locks: the real session core with its books of locks, and some owners.
+"""Simulated lock client: the real session core, driven by several lock owners.
 
-workers --asks--> core.locks --operations--> link      a recorder sees what the link carries
+    workers --requests--> core.locks --operations--> link
+
+A recorder observes all traffic on the link.
 """
 
 from __future__ import annotations
@@ -20,11 +22,11 @@ from tests.simulation.locks.worker import Life, Worker
 from tests.simulation.timed.client import Then, TimedClient
 
 WAKE_MS = 0.05
-"""From the answer that an owner waits for until it goes on."""
+"""Delay between the arrival of a response and the resumption of the waiting owner."""
 
 
 class LockClient(TimedClient):
-    """`name` is that of the process, and of those that take its place."""
+    """Simulated process that uses locks. Its replacements after a crash keep the same `name`."""
 
     def __init__(
         self,
@@ -36,11 +38,11 @@ class LockClient(TimedClient):
         **named: Any,
     ) -> None:
         self.plan, self.register, self.recorders = plan, register, recorders
-        self._broken = broken  #: locks, up to which token
+        self._broken = broken  #: forcibly released lock -> highest affected token
         self.workers: list[Worker] = []
         super().__init__(*arguments, **named)
 
-    # --- the process ----------------------------------------------------------------------
+    # --- process lifecycle ----------------------------------------------------------------
 
     def _open_session(self) -> None:
         self.sessions += 1
@@ -60,10 +62,10 @@ class LockClient(TimedClient):
             self.workers.append(worker)
             self._step(self.core, worker.life())
 
-    # --- its owners -----------------------------------------------------------------------
+    # --- lock owners ----------------------------------------------------------------------
 
     def _step(self, core: ClientCore, life: Life) -> None:
-        """Go on with a life up to what it waits for next."""
+        """Advance an owner's generator to its next sleep or request."""
         if core is not self.core or core.error is not None or self.stopped:
             return
         wanted = next(life)
@@ -83,17 +85,17 @@ class LockClient(TimedClient):
         self._later(WAKE_MS, partial(self._step, core, life))
 
     def _give_up(self, core: ClientCore, ask: LockCall) -> None:
-        """It has waited for as long as it wished."""
+        """Cancel a request whose timeout has expired."""
         if core is self.core and not ask.done and not self.stopped:
             core.locks.drop(ask)
             self._transmit()
 
     def read(self, key: Key, token: int) -> int:
-        """What the register has, for a holder with this token."""
+        """Read the register protected by a lock, presenting a fencing token."""
         return self.register.read(lock_name(*key[:2]), token)
 
     def write(self, key: Key, token: int, number: int) -> None:
-        """It reaches the register now."""
+        """Write to the register protected by a lock, recording whether the lock is still held."""
         domain, name, agent = key
         recorder, now = self._recorder, self._world.now
         owner = f"{recorder.session}.{agent}"
@@ -103,7 +105,7 @@ class LockClient(TimedClient):
         self.register.write(lock, owner, token, number, at=now, valid=valid)
 
     def _check(self, ask: LockCall) -> None:
-        """An ask has ended: what its owner is told must be true."""
+        """Check that the result of a completed request is valid."""
         text = f"{self.name}: {ask.key}: {ask.error}"
         if isinstance(ask.error, Deadlock) and not ask.error.cycle:
             self.history.faults.append(("a victim is told the circle", text))
@@ -114,16 +116,16 @@ class LockClient(TimedClient):
                 self.history.faults.append(("no success after the deadline", text))
 
     def break_lock(self, domain: str, name: str) -> None:
-        """As an operator does."""
+        """Forcibly release a lock, as an operator would."""
         self.core.request(Call(), lambda seq: BreakLock(seq, domain, name))
         self._transmit()
 
     @property
     def idle(self) -> bool:
-        """Whether no owner has or wants anything."""
+        """Whether no owner holds or is waiting for a lock."""
         return all(worker.idle for worker in self.workers)
 
-    # --- the link -------------------------------------------------------------------------
+    # --- link -----------------------------------------------------------------------------
 
     def receive(self, identity: bytes, frame: bytes) -> None:
         if identity == self._identity and not self.stopped and not self.paused:

@@ -1,4 +1,4 @@
-"""What only locks can suffer from."""
+"""Faults that are specific to locks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOCKS: Catalogue[LocksScenario] = Catalogue()
 
 @LOCKS.kind(12_000, client=a_client, place=one_of(*range(8)))
 def break_lock(scene: LocksScenario, client: str, place: int) -> bool:
-    """An operator takes a lock from all who hold it."""
+    """Forcibly release a lock from all of its holders, as an operator would."""
     found = scene.lockers.get(client)
     if found is None or found.paused or found.core.error is not None:
         return False

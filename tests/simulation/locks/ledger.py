@@ -1,17 +1,17 @@
-"""A second reading of what entries do to the locks of one shard.
+"""Independent check of how each entry changes the locks of one shard.
 
-before --entry--> after     who holds and who waits is taken from the machine; why that may
-                            have changed from the entry's commands and time alone
+Holders and waiters are read from the state machine before and after an entry. Every difference must
+be explained by the entry's commands and time alone. The invariants are:
 
-mutual exclusion             only what goes together is held together
-a hold ends for a cause      a release, the end of its lease, an operator
-a wait ends for a cause      the same, a grant, its time, a circle, the end of its session
-first come, first served     who waits is overtaken by nobody but an upgrade
-nobody waits for nothing     who is first could not have the lock
-tokens only grow             over all locks of the shard
-no lease ends too early      not before its client's own deadline, in the simulation's time
-a circle is cut at once      after no entry anybody waits for ever for one another
-no victim without a circle   each step of it was there, and the youngest was chosen
+- Only compatible modes are held at the same time.
+- A hold ends only through a release, the end of its lease, or an operator.
+- A wait ends for the same reasons, or through a grant, a timeout, a deadlock or session expiry.
+- Waiters are served in FIFO order; only an upgrade may overtake.
+- The first waiter is never left waiting for a lock that it could be granted.
+- Fencing tokens increase across all locks of the shard.
+- No lease ends before its client's own deadline, in simulation time.
+- No deadlock remains after an entry.
+- A deadlock victim is the youngest owner in a cycle that really existed.
 """
 
 from __future__ import annotations
@@ -44,22 +44,22 @@ from tests.simulation.violation import Violation
 
 VHOST = "/"
 Place: TypeAlias = tuple[str, str]
-"""(domain, name)."""
+"""Lock identifier: (domain, name)."""
 EndsLease: TypeAlias = Callable[[int, int], None]
-"""Told of (session, lease), in the moment in which its end is first applied anywhere."""
+"""Callback (session, lease), called when the lease's expiry is first applied on any node."""
 
 
 @dataclass(slots=True)
 class Entry:
-    """What an entry asks for."""
+    """Commands of one log entry, with the sessions and leases that it ended."""
 
     commands: Sequence[AnyCommand]
     now_ms: int
-    ended: set[int] = field(default_factory=set)  #: sessions
-    over: set[tuple[int, int]] = field(default_factory=set)  #: leases that are not there any more
+    ended: set[int] = field(default_factory=set)  #: sessions that ended
+    over: set[tuple[int, int]] = field(default_factory=set)  #: leases that ended
 
     def of(self, place: Place) -> Iterator[LockAcquire | LockConvert | LockRelease | LockBreak]:
-        """What is about this lock."""
+        """Yield the commands that concern the given lock."""
         for command in self.commands:
             if isinstance(command, LockAcquire | LockConvert | LockRelease | LockBreak) and (
                 (command.domain, command.name) == place
@@ -67,7 +67,7 @@ class Entry:
                 yield command
 
     def has(self, place: Place, kind: type, owner: Owner) -> bool:
-        """Whether an owner asks for this."""
+        """Return whether the entry has a command of this kind from `owner` for the given lock."""
         return any(
             type(command) is kind
             and not isinstance(command, LockBreak)
@@ -78,26 +78,26 @@ class Entry:
 
 @dataclass
 class Ledger:
-    """Of one shard's locks."""
+    """Invariant checker for the locks of one shard."""
 
     shard: int
     machine: ShardMachine
     locks: Sequence[Lock]
     ends_lease: EndsLease
     broken: dict[str, int] = field(default_factory=dict)
-    """Locks that an operator has broken: holds up to this token may be over."""
-    token: int = 0  #: the last that was given
-    ended: set[int] = field(default_factory=set)  #: sessions that are over here
+    """Forcibly released locks, each with the highest token whose hold may have been ended."""
+    token: int = 0  #: last fencing token issued
+    ended: set[int] = field(default_factory=set)  #: sessions that have ended on this shard
     grants: int = 0
-    handed_over: int = 0  #: grants to who had waited
-    expired: int = 0  #: leases
+    handed_over: int = 0  #: grants to owners that had to wait
+    expired: int = 0  #: number of expired leases
     victims: int = 0
     _views: dict[Place, LockView] = field(default_factory=dict)
     _leases: set[tuple[int, int]] = field(default_factory=set)
     _deadlocks: list[DeadlockRecord] = field(default_factory=list)
 
     def take(self, commands: Sequence[AnyCommand]) -> None:
-        """An entry that the machine has applied."""
+        """Check the lock changes made by the entry that was just applied."""
         now_ms, locks = self.machine.now_ms, self.machine[LockMachine]
         concerned = any(isinstance(command, ToLocks | SessionDown) for command in commands)
         if not concerned and not self._views and not len(locks):
@@ -126,7 +126,7 @@ class Ledger:
         locks.check()
 
     def counted(self) -> dict[str, int]:
-        """For the tally."""
+        """Return statistics for the run summary."""
         return {
             "grants": self.grants,
             "grants to who had waited": self.handed_over,
@@ -134,7 +134,7 @@ class Ledger:
             "victims of deadlocks": self.victims,
         }
 
-    # --- looking --------------------------------------------------------------------------
+    # --- checks ---------------------------------------------------------------------------
 
     def _look(self) -> dict[Place, LockView]:
         views = {}
@@ -158,7 +158,9 @@ class Ledger:
                 raise Violation("a lease ends for a cause", text)
 
     def _protects(self, session: int, lease: int) -> bool:
-        """Whether anything was held under it: its client may still count on that."""
+        """Return whether a lock was held under the lease, in which case its client may rely on
+        it.
+        """
         return any(
             (hold.by.session, hold.lease) == (session, lease)
             for view in self._views.values()
@@ -199,7 +201,7 @@ class Ledger:
             raise Violation("no victim without a circle", text)
         first = cycle[0]
         if len({(turn.domain, turn.name) for turn in cycle}) == 1:
-            # Two upgrades: the first one stands before all who wait.
+            # Two competing upgrades: the first is already at the head of the queue.
             if not entry.has((first.domain, first.name), LockConvert, first[:2]):
                 raise Violation("of two upgrades the second ends", text)
         elif max(turn[:2] for turn in cycle) != first[:2]:
@@ -224,7 +226,7 @@ class Ledger:
 
 
 def _new(known: list[DeadlockRecord], deadlocks: list[DeadlockRecord]) -> Iterable[DeadlockRecord]:
-    """Of a ring that forgets its oldest, what came since."""
+    """Return the records added to the deadlock ring buffer since `known` was read."""
     for start in range(len(known) + 1):
         if known[start:] == deadlocks[: len(known) - start]:
             return deadlocks[len(known) - start :]
@@ -248,7 +250,7 @@ def _holds(view: LockView | None, owner: Owner, token: int) -> bool:
 
 @dataclass(slots=True)
 class _Change:
-    """Of one lock, by one entry."""
+    """Change that one entry made to one lock."""
 
     place: Place
     before: LockView
@@ -266,7 +268,7 @@ class _Change:
         self.waits = {owner_of(wait): wait for wait in self.after.waiters}
 
     def look(self) -> list[int]:
-        """The tokens that were given; `Violation` for what must not be."""
+        """Check the change, raising `Violation` if it is invalid, and return the tokens issued."""
         self._goes_together()
         self._ends_for_a_cause()
         self._in_order()
@@ -324,11 +326,11 @@ class _Change:
                 raise self._wrong("a wait ends for a cause", f"{owner}")
 
     def _victims(self) -> bool:
-        """A new wait may have ended this one to cut a circle, which is looked at by itself."""
+        """Return whether the entry could have caused a deadlock; victims are checked separately."""
         return any(isinstance(c, LockAcquire | LockConvert) for c in self.entry.commands)
 
     def _in_order(self) -> None:
-        """Upgrades come first; the others stay as they came."""
+        """Check that waiters keep their FIFO order and are overtaken only by upgrades."""
         stayed = [owner for owner in self.waited if owner in self.waits and self._same(owner)]
         order = [owner for owner in self.waits if owner in stayed]
         if order != stayed:

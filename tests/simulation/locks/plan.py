@@ -1,4 +1,4 @@
-"""Which locks there are in a seed, and how its clients use them."""
+"""Lock workload parameters generated from a seed."""
 
 from __future__ import annotations
 
@@ -11,38 +11,38 @@ DOMAINS = ("", "two", "three")
 
 
 class Lock(NamedTuple):
-    """A lock's name, and what it is used as."""
+    """Name and configuration of a simulated lock."""
 
     domain: str
     name: str
-    limit: int  #: of permits; 0: it is shared or exclusive
+    limit: int  #: number of permits; 0 for a shared or exclusive lock
     delay_ms: int
 
     @property
     def modes(self) -> tuple[Mode, ...]:
-        """The modes in which it is taken."""
+        """Modes in which the lock is acquired."""
         return (Mode.PERMIT,) if self.limit else (Mode.SHARED, Mode.EXCLUSIVE, Mode.EXCLUSIVE)
 
 
 class Plan(NamedTuple):
-    """Of one seed. Times in ms."""
+    """Lock workload of one seed. Times are in milliseconds."""
 
     locks: tuple[Lock, ...]
-    ttls: tuple[int, ...]  #: each client draws one
-    agents: int  #: of each client
-    hold_ms: float  #: at most, as a rule
+    ttls: tuple[int, ...]  #: lease durations that clients choose from
+    agents: int  #: owners per client
+    hold_ms: float  #: usual maximum time for which a lock is held
     think_ms: float
-    grace_ms: int  #: for which the session of a client that is gone lives on
-    repeat_ms: int  #: until an operation without an answer is sent again
-    wild: bool  #: clocks may go beyond their bound
+    grace_ms: int  #: grace period of a disconnected client's session
+    repeat_ms: int  #: interval for resending an unanswered operation
+    wild: bool  #: whether clock drift may exceed its assumed bound
 
     def beside(self, lock: Lock) -> list[Lock]:
-        """The others of its domain, among which a circle of waits would be noticed."""
+        """Return the other locks in the same domain, within which deadlocks are detected."""
         return [other for other in self.locks if other.domain == lock.domain and other != lock]
 
 
 def draw_plan(seed: int) -> Plan:
-    """The plan of a seed."""
+    """Generate the lock workload for a seed."""
     random = Random(f"{seed}/locks/plan")
     count = random.choice([2, 4, 8])
     locks = []

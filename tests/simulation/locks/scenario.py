@@ -1,8 +1,8 @@
-"""A seed of the cluster with clients that take locks, and what they protect.
+"""Scenario that runs lock clients and a fenced register against a cluster under faults.
 
-as scenario.py -> peace: the clocks agree, nobody takes more -> all asks are over, all is released
-               -> all clients are gone without a word -> is anything left of their locks?
-               -> what the clients saw: can a correct lock have done that?
+It extends the base scenario. In the recovery phase, clocks are synchronized, all requests must
+complete and all locks are released. All clients then disconnect, after which no lock state may
+remain. Finally, the history that the clients observed is checked for linearizability.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from tests.simulation.violation import Violation
 CHAOS_MS = 20_000.0
 LOCKERS = ("l1", "l2", "l3", "l4", "l5")
 END_MS = 40_000.0
-"""From the death of all clients until nothing is left of them."""
+"""Time allowed for cleanup after all clients have stopped."""
 STEPS_MAX = 100_000
-"""Of the search for an order, for each lock."""
+"""Maximum number of steps in the linearizability search for each lock."""
 
 
 def run(
@@ -41,17 +41,17 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`."""
+    """Simulate one seed, raising `Violation` if an invariant fails."""
     return LocksScenario(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     return LocksScenario(seed, chaos_ms).faults
 
 
 class LocksChecker(Checker):
-    """With books that have ledgers of locks."""
+    """Checker whose shard models also check the lock invariants."""
 
     def __init__(self, scene: LocksScenario, *arguments: Any) -> None:
         self._scene = scene
@@ -69,7 +69,7 @@ class LocksChecker(Checker):
 
 
 class LocksScenario(TimedScenario):
-    """One seed."""
+    """Simulation of one seed at the `locks` level."""
 
     level = "locks"
     own_faults = LOCKS
@@ -78,11 +78,11 @@ class LocksScenario(TimedScenario):
         self.plan = draw_plan(seed)
         self.register = FencedRegister()
         self.recorders: list[Recorder] = []
-        self.broken: dict[str, int] = {}  #: locks, up to which token
+        self.broken: dict[str, int] = {}  #: forcibly released lock -> highest affected token
         self.lockers: dict[str, LockClient] = {}
-        self.cut_short = 0  #: leases, by such a clock
+        self.cut_short = 0  #: leases ended early by a clock that exceeded its drift bound
         self.verdict: Verdict | None = None
-        self._promised: dict[str, int] = {}  #: the session in which a client was given a wish
+        self._promised: dict[str, int] = {}  #: client -> session that received the final workload
         super().__init__(seed, *arguments, lease_ms=self.plan.ttls[0], wild=self.plan.wild)
 
     def _new_checker(self) -> Checker:
@@ -111,10 +111,10 @@ class LocksScenario(TimedScenario):
                 broken=self.broken,
             )
 
-    # --- what is known of leases ----------------------------------------------------------
+    # --- lease checks ---------------------------------------------------------------------
 
     def lease_ends(self, shard: int, term: int, session: int, lease: int) -> None:
-        """A node is the first to apply the end of a lease; its leader had proposed that."""
+        """Check that a lease expiry, just applied for the first time, is not premature."""
         for client, recorder in self._sessions():
             if recorder.session != session or lease not in recorder.until:
                 continue
@@ -132,7 +132,7 @@ class LocksScenario(TimedScenario):
     def _sessions(self) -> list[tuple[str, Recorder]]:
         return [(each.client.partition("/")[0], each) for each in self.recorders]
 
-    # --- peace ----------------------------------------------------------------------------
+    # --- recovery phase -------------------------------------------------------------------
 
     def owed(self) -> list[str]:
         owed = []
@@ -153,7 +153,7 @@ class LocksScenario(TimedScenario):
             if not client.idle or len(client.core.locks)
         ]
 
-    # --- the end --------------------------------------------------------------------------
+    # --- final checks ---------------------------------------------------------------------
 
     def _finish(self) -> None:
         for client in self.lockers.values():

@@ -1,6 +1,6 @@
-"""A slice of seeds with locks, and proof that the ledger, the recorders and the judge bite.
+"""Runs a few seeds of the lock simulation and verifies that its checkers detect known bugs.
 
-More seeds: `make sim LEVEL=locks SEEDS=1-1000`.
+To run more seeds, use `make sim LEVEL=locks SEEDS=1-1000`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ CHAOS_MS = 12_000
 
 
 @pytest.mark.timeout(300)
-def test_locks_are_kept_whatever_breaks() -> None:
+def test_lock_invariants_hold_under_faults() -> None:
     seen: dict[str, int] = {}
     for seed in SLICES["locks"]:
         for what, count in run(seed, CHAOS_MS).seen.items():
@@ -32,7 +32,7 @@ def test_locks_are_kept_whatever_breaks() -> None:
     assert not seen["locks whose search was given up"]
 
 
-def test_a_seed_repeats_itself_exactly() -> None:
+def test_seed_is_deterministic() -> None:
     first, second = LocksScenario(6, 3_000), LocksScenario(6, 3_000)
     assert first.run() == second.run()
     assert first.world.trace == second.world.trace
@@ -45,21 +45,21 @@ BITES = {
     "lock_given_to_nobody_after_a_release": "nobody waits for nothing",
     "lock_late_grant_is_believed": "no success after the deadline",
 }
-"""Some of the known bugs, and by what they show: `make mutants` has them all."""
+"""A sample of the mutants, with the invariant each violates. `make mutants` runs them all."""
 
 
 @pytest.mark.parametrize("name", BITES)
-def test_a_known_bug_is_caught(name: str) -> None:
+def test_simulation_detects_lock_mutant(name: str) -> None:
     assert hunt(MUTANTS[name], seeds=20, innocent_too=False).checker == BITES[name]
 
 
-# --- who is stuck -------------------------------------------------------------------------
+# --- deadlock detection -------------------------------------------------------------------
 
 
 def _lock(
     name: str, holders: list[int], waiters: list[tuple[int, Mode]], mode: Mode, limit: int = 0
 ) -> LockView:
-    """Owners are sessions with one agent each."""
+    """Build a lock view in which each owner is a session with one agent."""
     return LockView(
         vhost="/",
         domain="",
@@ -87,21 +87,21 @@ def _party(owner: int) -> Party:
 S, X, P = Mode
 
 
-def test_who_waits_for_one_who_goes_on_is_not_stuck() -> None:
+def test_wait_chain_without_cycle_is_not_stuck() -> None:
     assert not stuck([_lock("a", [1], [(2, X), (3, S)], X), _lock("b", [2], [(4, X)], X)])
 
 
-def test_those_who_wait_for_one_another_and_who_waits_for_them_are_stuck() -> None:
+def test_wait_cycle_and_its_waiters_are_stuck() -> None:
     views = [_lock("a", [1], [(2, X), (3, S)], X), _lock("b", [2], [(1, X)], X)]
     assert stuck(views) == {(1, 0), (2, 0), (3, 0)}
 
 
-def test_two_who_share_a_lock_and_want_it_alone_are_stuck() -> None:
+def test_two_shared_holders_upgrading_are_stuck() -> None:
     assert stuck([_lock("a", [1, 2], [(1, X), (2, X)], S)]) == {(1, 0), (2, 0)}
     assert not stuck([_lock("a", [1], [(1, X), (2, X)], S)])
 
 
-def test_a_permit_is_had_when_enough_of_the_holders_go_on() -> None:
+def test_permit_waiter_is_not_stuck_if_enough_holders_can_proceed() -> None:
     circle = _lock("a", [1], [(2, X)], X)
     assert not stuck([circle, _lock("p", [2, 3], [(1, P)], P, limit=2)])
     assert stuck([circle, _lock("p", [2], [(1, P)], P, limit=1)]) == {(1, 0), (2, 0)}

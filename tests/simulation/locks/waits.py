@@ -1,7 +1,7 @@
-"""Who can never go on, by the holders and queues of one shard: a second way to see a deadlock.
+"""Independent deadlock detector that works from the holders and waiters of one shard.
 
-An owner goes on when it waits for nothing, or when all in its way go on. What is left when no more
-owners can be found that do is stuck for ever.
+An owner can proceed if it is not waiting or if every owner that blocks it can proceed. The owners
+that remain once no more can proceed are stuck permanently.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import TypeAlias
 from broker.wire.locks import LockHolder, LockView, LockWaiter
 
 Owner: TypeAlias = tuple[int, int]
-"""(session, agent)."""
+"""Lock owner: (session, agent)."""
 
 
 def owner_of(each: LockHolder | LockWaiter) -> Owner:
-    """Who holds, or waits."""
+    """Return the owner behind a holder or waiter record."""
     return each.by.session, each.by.agent
 
 
 def stuck(views: Iterable[LockView]) -> set[Owner]:
-    """The owners that wait for one another."""
+    """Return the owners that are deadlocked or blocked by a deadlock."""
     views = list(views)
     waiting = {owner_of(wait) for view in views for wait in view.waiters}
     while True:
@@ -40,7 +40,7 @@ def _waits(view: LockView, owner: Owner) -> bool:
 
 
 def _goes_on(view: LockView, owner: Owner, waiting: set[Owner]) -> bool:
-    """Whether all in the way of this wait go on, if who is not waiting for ever does."""
+    """Return whether `owner` gets the lock, assuming that all owners not in `waiting` proceed."""
     holders = [owner_of(hold) for hold in view.holders if owner_of(hold) != owner]
     ahead: list[tuple[Owner, str]] = []
     mode = ""
@@ -50,7 +50,7 @@ def _goes_on(view: LockView, owner: Owner, waiting: set[Owner]) -> bool:
             break
         ahead.append((owner_of(wait), wait.mode))
     if mode == "permit":
-        # One before it that waits for ever elsewhere will have a permit all the same.
+        # An earlier waiter takes a permit even if it is stuck on another lock.
         return (
             sum(other in waiting for other in [*holders, *(each for each, _ in ahead)]) < view.limit
         )

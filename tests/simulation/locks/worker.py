@@ -1,12 +1,12 @@
-"""Who takes locks in the simulation: an owner of a client, as a thread of an application is one.
+"""Simulated lock owner, equivalent to an application thread.
 
-    think --acquire--> hold (write, take it again, convert, take another one) --release all--> think
-              ^                                                                          |
-              +----------- the same lock or another, before that is answered ------------+
+    think --acquire--> hold (write, reacquire, convert, take another lock) --release all--> think
+              ^                                                                    |
+              +------ the same or another lock, before the release completes ------+
 
-A life is a generator: it yields how long it sleeps, or an ask that it waits for. It writes to the
-register under its token without looking whether that still counts, as one that stands still
-between looking and writing would.
+An owner is a generator that yields either a sleep duration or a request to wait for. It writes to
+the register with its fencing token without checking that the token is still valid, like a process
+that is suspended between the check and the write.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ if TYPE_CHECKING:
 Life: TypeAlias = "Generator[float | LockCall, None, None]"
 DEPTH_MAX = 3
 WRITE_MS = 30.0
-"""Between reading and writing, at most."""
+"""Maximum delay between reading and writing the register."""
 
 
 class Worker:
-    """One owner, for one session of its client."""
+    """Simulated lock owner that lives for one session of its client."""
 
     def __init__(self, client: LockClient, agent: int, plan: Plan, chance: Random) -> None:
         self._client, self._agent, self._plan, self._chance = client, agent, plan, chance
         self._book = client.core.locks
         self._ttl_ms = chance.choice(plan.ttls)
         self._taken: list[tuple[Acquire, Hold]] = []
-        self._last: Lock | None = None  #: to be taken at once
-        self.wish: Lock | None = None  #: to be taken next, in peace too
+        self._last: Lock | None = None  #: lock to acquire next without sleeping
+        self.wish: Lock | None = None  #: lock to acquire next, even in the recovery phase
         self.fulfilled = 0
         self.idle = False
 
     def life(self) -> Life:
-        """Until the session ends; in peace it takes nothing by itself."""
+        """Run until the session ends. In the recovery phase, acquire only `wish`."""
         while True:
             self.idle = not self.wish
             if self._last is None or self._client.peace:
@@ -57,7 +57,7 @@ class Worker:
             yield from self._release_all()
 
     def _release_all(self) -> Life:
-        """Waiting for each, or for none."""
+        """Release all held locks, waiting either for every response or for none."""
         waits = not self._taken or self._chance.random() < 0.5
         if waits or self._last is None or self._chance.random() < 0.5:
             self._last = None
@@ -79,7 +79,7 @@ class Worker:
             self.fulfilled += 1
 
     def _take_some(self) -> Life:
-        """One lock, and others while that is held, in any order: circles come of it."""
+        """Acquire up to `DEPTH_MAX` nested locks in random order, which can cause deadlocks."""
         chance, plan = self._chance, self._plan
         lock = self._last = self._last or chance.choice(plan.locks)
         for _ in range(chance.choice([1, 1, 2, DEPTH_MAX])):
@@ -97,7 +97,7 @@ class Worker:
             lock = chance.choice(beside)
 
     def _acquire(self, lock: Lock, mode: Mode, within_ms: float | None) -> Acquire:
-        """within_ms: None: for ever; 0: it tries."""
+        """Build an acquire request. `within_ms` is None to wait forever and 0 not to wait."""
         wish = LockSpec(lock.domain, lock.name, mode, lock.limit, self._ttl_ms, lock.delay_ms)
         ends_ms = None if within_ms is None else self._book.now_ms() + int(within_ms)
         return Acquire(wish, self._agent, ends_ms, tries=within_ms == 0)
@@ -124,7 +124,7 @@ class Worker:
             yield from self._write(hold)
 
     def _write(self, hold: Hold) -> Life:
-        """One more than what was read."""
+        """Increment the register with a separate read and write."""
         token = hold.token
         number = self._client.read(hold.key, token)
         yield self._chance.uniform(0, WRITE_MS)

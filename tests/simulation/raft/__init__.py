@@ -1,1 +1,1 @@
-"""One Raft group alone: the real `RawNode` in virtual time that skips what is idle."""
+"""Simulation level for one Raft group: the real `RawNode` in virtual time that skips idle ticks."""

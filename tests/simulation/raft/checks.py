@@ -1,15 +1,15 @@
-"""What must hold of one group at every step; nothing may contradict later what was once true.
+"""Raft safety invariants, checked after every step of a simulated group.
 
-    one leader per term            a leader has everything that is committed
-    commits are by a quorum        on its disks, up to an entry of the leader's own term
-    logs match                     an entry of (index, term) is the same everywhere, and its past
-    one history of commits         and the machines are its fold, also out of a snapshot
-    nothing goes back              term, vote and commit on disk; commit and applied in a life
-    promises are durable           votes, acknowledgements and terms on the wire
-    pre-votes change nothing       who asks before it stands keeps its term
-    reads are linearizable         at or after all that was known to be done when they were asked
+- Each term has at most one leader, which has all committed entries.
+- A leader commits only up to an entry of its own term that a quorum has on disk.
+- Entries with the same index and term are identical, as are the logs before them.
+- There is one committed history, and every state machine matches it, even after a snapshot.
+- The stored term, vote and commit index never regress; nor do in-memory indexes before a restart.
+- Votes, acknowledgements and terms are durable before they are sent.
+- Requesting pre-votes does not change a node's term.
+- Reads are linearizable: they reflect everything committed before they were requested.
 
-Each look is at one node and at what has changed there since the last.
+Each check examines one node and only what has changed since its previous check.
 """
 
 from __future__ import annotations
@@ -37,27 +37,28 @@ NEVER = (0, 0, 0, 0, Role.FOLLOWER)
 
 
 class Checker:
-    """Looks at the hosts; remembers what may never change."""
+    """Checks the hosts after each step, and records the facts that must never change."""
 
     def __init__(self, hosts: dict[int, Host], founders: Membership) -> None:
         self.hosts = hosts
-        self.leaders: dict[int, int] = {}  #: term -> who led it
-        self.votes: dict[tuple[int, int], int] = {}  #: (term, voter) -> for whom
-        self.entries: dict[tuple[int, int], tuple[Entry, int]] = {}  #: with the term before
-        self.terms: list[int] = [0]  #: of what is committed, by index
-        self.history: list[Entry | None] = [None]  #: of what is applied, by index
-        self.folds: list[int] = [0]  #: of the history, by index
-        self.membership = founders  #: the newest that is applied anywhere
-        self.memberships: dict[int, Membership] = {0: founders}  #: from which index on
+        self.leaders: dict[int, int] = {}  #: term -> leader
+        self.votes: dict[tuple[int, int], int] = {}  #: (term, voter) -> candidate
+        #: with the previous entry's term
+        self.entries: dict[tuple[int, int], tuple[Entry, int]] = {}
+        self.terms: list[int] = [0]  #: terms of committed entries, by index
+        self.history: list[Entry | None] = [None]  #: applied entries, by index
+        self.folds: list[int] = [0]  #: checksums of the history, by index
+        self.membership = founders  #: newest membership applied on any host
+        self.memberships: dict[int, Membership] = {0: founders}  #: by starting index
         self._durable: dict[int, HardState] = {}
         self._seen: dict[int, tuple[int, int, int, int, Role]] = {}
-        """Of each host: its life, commit, applied, term and role when last looked at."""
+        """Host -> (start count, commit, applied, term, role) at its last check."""
         self._was: dict[int, Membership] = {}
 
-    # --- what hosts report ----------------------------------------------------------------
+    # --- events from hosts ----------------------------------------------------------------
 
     def started(self, host: Host) -> None:
-        """It has forgotten nothing that it wrote."""
+        """Check that a starting host has recovered everything it wrote."""
         node, durable = host.node, self._durable.get(host.id, HardState())
         assert node is not None
         hard, _ = host.disk.initial_state()
@@ -66,7 +67,7 @@ class Checker:
         self._is_fold(host)
 
     def sends(self, host: Host, message: Message) -> None:
-        """Every promise on the wire is in its sender's durable image."""
+        """Check that the state promised by a message is already on the sender's disk."""
         match message:
             case AppendReply():
                 hard, _ = host.disk.initial_state()
@@ -91,7 +92,7 @@ class Checker:
                 pass
 
     def wrote(self, host: Host, ready: Ready) -> None:
-        """Log matching, and nothing on disk goes back."""
+        """Check log matching after a write, and that the durable state has not regressed."""
         disk = host.disk
         before = disk.term(ready.entries[0].index - 1) if ready.entries else 0
         for entry in ready.entries:
@@ -109,7 +110,7 @@ class Checker:
         self._durable[host.id] = hard
 
     def applied(self, host: Host, ready: Ready) -> None:
-        """One history, and the machine is its fold."""
+        """Check applied entries and the host's state machine against the committed history."""
         history = self.history
         for entry in ready.committed:
             index = entry.index
@@ -128,7 +129,7 @@ class Checker:
             self._is_fold(host)
 
     def stepped(self, host: Host) -> None:
-        """One leader per term, who has everything; commit and applied never go back."""
+        """Check leader uniqueness and completeness, and that no term or index has decreased."""
         node = host.node
         if node is None:
             return
@@ -149,7 +150,7 @@ class Checker:
             raise Violation("pre-votes change nothing", text)
         self._was[host.id] = node.membership
 
-    # --- what that means ------------------------------------------------------------------
+    # --- individual checks ----------------------------------------------------------------
 
     def _vote(self, term: int, voter: int, candidate: int) -> None:
         if self.votes.setdefault((term, voter), candidate) != candidate:
@@ -157,7 +158,9 @@ class Checker:
             raise Violation("promises are durable", text)
 
     def _has_of_leader(self, host: Host, message: AppendReply) -> bool:
-        """Whether the acknowledged entry is the leader's own, as far as the leader knows it."""
+        """Return whether the acknowledged entry matches the leader's log, if that can be
+        checked.
+        """
         leader = self.hosts[message.target].node
         if leader is None or leader.term != message.term or leader.role is not Role.LEADER:
             return True
@@ -180,7 +183,7 @@ class Checker:
 
     def _leader_has(self, host: Host, node: RawNode, index: int, term: int) -> None:
         if node.term < term:
-            return  # committed after its time
+            return  # committed in a later term
         try:
             own = node._raft.log.term(index)
         except StorageError:
@@ -190,7 +193,7 @@ class Checker:
             raise Violation("leader completeness", text)
 
     def _committed(self, host: Host, node: RawNode, before: int, applied: int) -> None:
-        """What it says is committed is the same everywhere, and all newer leaders have it."""
+        """Check that newly committed entries agree on all hosts and exist on newer leaders."""
         terms, log, commit = self.terms, node._raft.log, node.commit
         if node.role is Role.LEADER and commit > before:
             self._is_by_quorum(host, node, commit, applied)
@@ -211,12 +214,12 @@ class Checker:
                 raise Violation("one history of commits", text)
 
     def _is_by_quorum(self, host: Host, node: RawNode, commit: int, applied: int) -> None:
-        """What a leader commits is of its own term, and on the disks of both majorities."""
+        """Check that a leader committed an entry of its own term that a quorum has on disk."""
         term = node._raft.log.term(commit)
         if term != node.term:
             text = f"{host.id} in term {node.term} commits {commit} of term {term} by counting"
             raise Violation("commits are by a quorum", text)
-        # Since the last look it may have applied changes, before it committed this or after.
+        # Since the last check, the leader may have applied changes before or after this commit.
         possible = [self._was.get(host.id, node.membership), node.membership]
         passed = range(applied + 1, node.applied + 1)
         possible += [self.memberships[index] for index in passed if index in self.memberships]
@@ -225,7 +228,9 @@ class Checker:
             raise Violation("commits are by a quorum", text)
 
     def _is_kept(self, membership: Membership, index: int, term: int) -> bool:
-        """Whether both majorities have it on disk."""
+        """Return whether a majority of both the current and outgoing voters has the entry on
+        disk.
+        """
         for voters in (membership.voters, membership.outgoing):
             have = [id for id in voters if _has(self.hosts[id], index, term)]
             if voters and 2 * len(have) <= len(voters):
@@ -238,14 +243,14 @@ class Checker:
             text = f"{host.id} at {machine.index} has {machine.sum}"
             raise Violation("the machine is the fold of the log", text)
 
-    # --- at any time ----------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------
 
     def done(self) -> int:
-        """The highest index that is known to be committed somewhere."""
+        """Return the highest index known to be committed on any host."""
         return len(self.terms) - 1
 
 
 def _has(host: Host, index: int, term: int) -> bool:
-    """Whether this is on its disk, or in what was compacted there."""
+    """Return whether the host has the entry on disk or has compacted it."""
     disk = host.disk
     return disk.first_index() > index or (disk.last_index() >= index and disk.term(index) == term)

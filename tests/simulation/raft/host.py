@@ -1,12 +1,12 @@
-"""One node of the group: its disk for ever, its Raft node and machine from start to crash.
+"""Simulated host of one Raft node. Its disk survives crashes; its node and machine do not.
 
-    message, timer, proposal -> step -> Ready -> messages leave
-                                          |  a write: on its way for a while; a crash meanwhile
-                                          |  loses it, or finds all of it on the disk
-                                          +-> promises leave -> apply -> advance
+    message, timer, proposal -> step -> Ready -> send messages
+                                          |  the write takes some time; a crash meanwhile
+                                          |  loses all of it or keeps all of it
+                                          +-> send promises -> apply -> advance
 
-Ticks that only count are not taken one by one: before anything else happens, the node passes
-those that are due at once, and a timer stands at the next tick that does something.
+Idle ticks are not simulated individually. The node skips all elapsed ticks before handling an
+event, and a timer is set for the next tick that has an effect.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ BATCH_DELAY_MS = 10.0
 
 
 class Observer(Protocol):
-    """Who looks at a host at every step; see `checks.py`."""
+    """Receives every event of a host; see `checks.py`."""
 
     def started(self, host: Host) -> None: ...
     def sends(self, host: Host, message: Message) -> None: ...
@@ -47,7 +47,7 @@ class Observer(Protocol):
 
 
 class Disk(MemoryGroup):
-    """The group's log, in memory; its snapshots carry the machine's state themselves."""
+    """In-memory log of the group, whose snapshots embed the state machine's state."""
 
     __slots__ = ()
 
@@ -58,13 +58,13 @@ class Disk(MemoryGroup):
         return Snapshot(found.index, found.term, found.membership, self.chunk(0))
 
     def commit(self, write: GroupWrite) -> None:
-        """One transaction."""
+        """Validate a write and apply it atomically."""
         self.check(write)
         self.write(write)
 
 
 class Host:
-    """`config` is that of every life; `tick_ms` is this node's own, for clocks differ."""
+    """Runs one Raft node. `config` is called at each start; `tick_ms` includes clock drift."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Host:
         self.lives = 0
         self.paused = False
         self.tick_ms = tick_ms
-        self.reads: list[ReadState] = []  #: granted, until the machine is there
+        self.reads: list[ReadState] = []  #: confirmed reads waiting for the machine to catch up
         self.on_read: Callable[[Host, ReadState], None] = lambda host, read: None
         self._world, self._config, self._observer, self._send = world, config, observer, send
         self._chance = world.chance(f"host {id}")
@@ -91,17 +91,17 @@ class Host:
         self._goes_on = False  #: see `_meanwhile`
         self._write_ms, self._slow_until, self._stalled_until = WRITE_MS, 0.0, 0.0
         self._apply_ms, self._lazy_until = 0.0, 0.0
-        self._waiting: list[Callable[[RawNode], None]] = []  #: while it is paused
+        self._waiting: list[Callable[[RawNode], None]] = []  #: events buffered during a pause
         self._ready: Ready | None = None
-        self._is_written = False  #: the write of `_ready` is on the disk
+        self._is_written = False  #: the write for `_ready` has completed
         self._ticked_ms = 0.0
         self._timer_ms = 0.0
-        self._flush_waits = False  #: `_flush` will be called soon
+        self._flush_waits = False  #: a call of `_flush` is scheduled
 
-    # --- life -----------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start from what the disk holds."""
+        """Start the node from the state on its disk."""
         if self.node is not None:
             return
         self.lives += 1
@@ -120,7 +120,7 @@ class Host:
         self._settle(self.node)
 
     def crash(self) -> None:
-        """The process dies; a write under way is on the disk as a whole, or not at all."""
+        """Kill the process. A write in progress is either kept entirely or lost."""
         if self.node is None:
             return
         ready, written = self._ready, False
@@ -137,12 +137,12 @@ class Host:
         self._world.note(f"{self.id} crashes{', its last write done' if written else ''}")
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Suspend the host as SIGSTOP does."""
         self._world.note(f"{self.id} is paused")
         self.paused = True
 
     def resume(self) -> None:
-        """SIGCONT: what came meanwhile is taken now, and of all ticks missed one is made."""
+        """Resume the host, processing its buffered events and a single missed tick."""
         if not self.paused:
             return
         self._world.note(f"{self.id} goes on")
@@ -156,19 +156,19 @@ class Host:
             self.take(act)
 
     def slow_disk(self, write_ms: float, for_ms: float) -> None:
-        """For a while each write takes from a tenth of this to all of it."""
+        """Make each write take between 10% and 100% of `write_ms` for `for_ms`."""
         self._write_ms, self._slow_until = (write_ms / 10, write_ms), self._world.now + for_ms
 
     def stall_disk(self, for_ms: float) -> None:
-        """A write that begins before then ends then."""
+        """Prevent new writes from completing until `for_ms` has passed."""
         self._stalled_until = self._world.now + for_ms
 
     def slow_machine(self, apply_ms: float, for_ms: float) -> None:
-        """For a while it takes up to so long to apply what a Ready brings."""
+        """Make applying each Ready take up to `apply_ms` for `for_ms`."""
         self._apply_ms, self._lazy_until = apply_ms, self._world.now + for_ms
 
     def mend(self) -> None:
-        """All is well with it."""
+        """Clear all faults, and resume or restart the host."""
         self._slow_until = self._stalled_until = self._lazy_until = 0.0
         self.resume()
         self.start()
@@ -176,7 +176,7 @@ class Host:
     # --- events ---------------------------------------------------------------------------
 
     def take(self, act: Callable[[RawNode], None]) -> None:
-        """Something happens to the node now, or when it is no longer paused."""
+        """Run an action on the node now, or after it resumes if it is paused."""
         node = self.node
         if node is None:
             return
@@ -188,13 +188,13 @@ class Host:
         self._settle(node)
 
     def receive(self, message: Message) -> None:
-        """A message; now and then it goes through the codec."""
+        """Deliver a message, occasionally passing it through the codec first."""
         if self._chance.random() < 0.05:
             message = decode_message(encode_message(message))
         self.take(lambda node: node.step(message))
 
     def attempt(self, act: Callable[[RawNode], object]) -> bool:
-        """Something that Raft may refuse; whether it did not."""
+        """Run an action that Raft may reject, and return whether it was accepted."""
         if self.node is None or self.paused:
             return False
         self._catch_up(self.node)
@@ -209,7 +209,9 @@ class Host:
         return True
 
     def checkpoint(self, compact: bool, careful: bool) -> bool:
-        """Write the machine down, and cut the log; `careful`: no follower is cut off."""
+        """Write a checkpoint and optionally compact. `careful` keeps entries that followers
+        need.
+        """
         node, disk = self.node, self.disk
         if node is None or self.paused or self._ready is not None:
             return False
@@ -256,10 +258,10 @@ class Host:
             self._catch_up(node)
             self._settle(node)
 
-    # --- turns ----------------------------------------------------------------------------
+    # --- loop iterations ------------------------------------------------------------------
 
     def _settle(self, node: RawNode) -> None:
-        """Turns until there is nothing to do or a write is on its way; then look."""
+        """Process each Ready until none is left or one is pending, then run the checks."""
         while self._ready is None and node.has_ready():
             ready = self._ready = node.ready()
             self._is_written = False
@@ -279,10 +281,10 @@ class Host:
         self._set_timer(node)
 
     def _meanwhile(self, node: RawNode) -> None:
-        """In some lives a node goes on with all that need not wait for its disk."""
+        """Do the work that does not depend on the pending write, if enabled at this start."""
         if not self._goes_on:
             return
-        self._observer.stepped(self)  # what it applies is known as committed
+        self._observer.stepped(self)  # record the commit index before entries are applied
         ready = node.ready_without_write()
         for message in ready.messages:
             self._leave(message)
@@ -295,7 +297,7 @@ class Host:
             self.take(RawNode.flush)
 
     def _later(self, delay_ms: float, act: Callable[[RawNode, Ready], None], ready: Ready) -> None:
-        """The next part of a turn, if this life lasts so long and is awake then."""
+        """Schedule the next step of a Ready. A pause delays it and a crash cancels it."""
         life = self.lives
 
         def go_on() -> None:
@@ -354,7 +356,7 @@ class Host:
             self.machine = Machine.load(ready.snapshot.data)
         for entry in ready.committed:
             if self._goes_on and entry.index <= self.machine.index:
-                continue  # during the write
+                continue  # already applied during the write
             self.machine.apply(entry)
             if entry.kind == EntryKind.CHANGE:
                 node.apply_conf_change(decode_change(entry.data))
@@ -371,5 +373,5 @@ class Host:
 
 
 def change_text(change: Change) -> str:
-    """A change in a few letters."""
+    """Format a membership change compactly."""
     return " ".join(f"{step.kind.name} {step.node}" for step in change.steps) or "leave joint"

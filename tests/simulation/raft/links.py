@@ -1,11 +1,11 @@
-"""Links between the nodes of one group, as bad as Raft must bear: in no order, twice, or never.
+"""Unreliable links within a Raft group, which may reorder, duplicate or drop messages.
 
-    lost, doubled        each message by chance
+    lost, duplicated     decided at random for each message
     late                 each message has its own delay, so one may overtake another
     blocked              dropped when sent or when it would arrive
-    clogged              waits until it is over
+    clogged              delayed until the stall ends
 
-Of two troubles of one kind the later end counts.
+If two faults of one kind overlap, the later end applies.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Link = tuple[int, int]
 
 
 class Links:
-    """Carries messages to `deliver`. `snapshot_ms`: how much longer a snapshot takes, at most."""
+    """Carries messages to `deliver`. `snapshot_ms` is the maximum extra delay of a snapshot."""
 
     def __init__(
         self, world: World, deliver: Callable[[Message], None], snapshot_ms: float = 50.0
@@ -31,14 +31,14 @@ class Links:
         self._world, self._deliver = world, deliver
         self._chance = world.chance("links")
         self._snapshot_ms = snapshot_ms
-        self._blocked: dict[Link, float] = {}  #: until when
+        self._blocked: dict[Link, float] = {}  #: link -> end time
         self._clogged: dict[Link, float] = {}
         self._loss, self._loss_until = 0.0, 0.0
         self._doubling, self._doubling_until = 0.0, 0.0
         self._late_ms, self._late_until = CALM_MS, 0.0
 
     def send(self, message: Message) -> None:
-        """Deliver it, perhaps."""
+        """Send a message, subject to the active faults."""
         now, link = self._world.now, (message.sender, message.target)
         if link in self._blocked and self._blocked[link] > now:
             self.lost += 1
@@ -69,33 +69,33 @@ class Links:
 
         self._world.at(arrival, arrive)
 
-    # --- troubles -------------------------------------------------------------------------
+    # --- faults ---------------------------------------------------------------------------
 
     def block(self, links: Iterable[Link], for_ms: float = FOR_EVER) -> None:
-        """These links, in this direction, drop everything."""
+        """Drop all messages on the given one-way links for `for_ms`."""
         until = self._world.now + for_ms
         for link in links:
             self._blocked[link] = max(until, self._blocked.get(link, 0.0))
 
     def clog(self, link: Link, for_ms: float) -> None:
-        """What is sent on this link waits until it is over."""
+        """Delay all messages sent on a link until `for_ms` has passed."""
         until = self._world.now + for_ms
         self._clogged[link] = max(until, self._clogged.get(link, 0.0))
 
     def lose(self, share: float, for_ms: float) -> None:
-        """Each message is lost with this probability."""
+        """Drop each message with probability `share` for `for_ms`."""
         self._loss, self._loss_until = share, self._world.now + for_ms
 
     def double(self, share: float, for_ms: float) -> None:
-        """Each message comes twice with this probability."""
+        """Duplicate each message with probability `share` for `for_ms`."""
         self._doubling, self._doubling_until = share, self._world.now + for_ms
 
     def delay(self, low_ms: float, high_ms: float, for_ms: float) -> None:
-        """Each message takes a time between these."""
+        """Use a latency between `low_ms` and `high_ms` for `for_ms`."""
         self._late_ms, self._late_until = (low_ms, high_ms), self._world.now + for_ms
 
     def heal(self) -> None:
-        """All links work again."""
+        """End all network faults."""
         self._blocked.clear()
         self._clogged.clear()
         self._loss_until = self._doubling_until = self._late_until = 0.0

@@ -1,4 +1,4 @@
-"""The simplest machine that gives a wrong fold away: a running sum over all entries."""
+"""Minimal state machine that exposes divergence: a running checksum of all entries."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from raftlog.messages import Entry
 
 @dataclass(slots=True)
 class Machine:
-    """`sum` depends on every entry up to `index`, and on their order."""
+    """State machine whose `sum` depends on the content and order of all entries up to `index`."""
 
     index: int = 0
     sum: int = 0
 
     def apply(self, entry: Entry) -> None:
-        """The next entry."""
+        """Apply the next entry."""
         assert entry.index == self.index + 1, f"entry {entry.index} after {self.index}"
         self.index = entry.index
         self.sum = fold(self.sum, entry)
 
     def dump(self) -> bytes:
-        """All of it, for a snapshot."""
+        """Serialize the state for a snapshot."""
         return msgspec.msgpack.encode((self.index, self.sum))
 
     @classmethod
     def load(cls, data: bytes) -> Machine:
-        """The machine of a snapshot."""
+        """Restore a machine from snapshot data."""
         index, total = msgspec.msgpack.decode(data, type=tuple[int, int])
         return cls(index, total)
 
 
 def fold(total: int, entry: Entry) -> int:
-    """The sum with one entry more."""
+    """Return the checksum updated with one more entry."""
     return crc32(entry.data, total ^ (entry.term << 1 | entry.kind))

@@ -1,9 +1,9 @@
-"""One group, its clients and the faults of one seed; then a majority is healed, and must go on.
+"""Scenario for one Raft group: client traffic under faults, followed by liveness checks.
 
-    traffic and faults -> progress: a random majority is well, all else broken for ever
-                       -> convergence: all is well, all members get everything
+    traffic and faults -> progress: a random majority is healthy and the rest stays broken
+                       -> convergence: all nodes are healthy and must apply every entry
 
-`run(seed)` is the way in for tests.
+Tests call `run(seed)`.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from tests.simulation.world import World
 CHAOS_MS = 60_000.0
 TICK_MS = 100.0
 PROGRESS_MS = 120_000.0
-"""What a healed majority gets: some dozens of election timeouts, or of snapshots that fail."""
+"""Time allowed for progress, enough for dozens of election timeouts or failed snapshots."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a run was like."""
+    """Statistics of a completed run."""
 
     seed: int
     simulated_ms: float
@@ -44,28 +44,28 @@ class Outcome:
     confirmed: int  #: proposals that were applied
     reads: int
     terms: int
-    faults: dict[str, int] = field(default_factory=dict)  #: by kind, those that did something
-    like: str = ""  #: sizes and speeds
+    faults: dict[str, int] = field(default_factory=dict)  #: faults that took effect, by kind
+    like: str = ""  #: description of the group size and load
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What the group of a seed is like."""
+    """Group configuration generated from a seed."""
 
     nodes: int
-    options: dict[str, Any]  #: of Raft's `Config`
-    think_ms: float  #: between two operations of the clients, on average
+    options: dict[str, Any]  #: arguments for Raft's `Config`
+    think_ms: float  #: mean interval between client operations
     snapshot_ms: float
-    drift: float  #: how much clocks differ, as a share
+    drift: float  #: maximum clock drift, as a fraction
 
     @property
     def robust(self) -> bool:
-        """Whether this group must go on whatever nodes outside of a majority do."""
+        """Whether the group must make progress regardless of how a minority behaves."""
         return bool(self.options["pre_vote"] and self.options["check_quorum"])
 
 
 def draw_setting(seed: int) -> Setting:
-    """The setting of a seed, one stream of chance a field."""
+    """Generate the group configuration for a seed, with a separate random stream per field."""
 
     def choose(name: str, *values: Any) -> Any:
         return Random(f"{seed}/setting/{name}").choice(values)
@@ -80,8 +80,8 @@ def draw_setting(seed: int) -> Setting:
             "eager_commit": choose("eager_commit", True, False),
             "low_priority_followers": choose("reserve", True, False),
             "step_down_on_removal": choose("step_down_on_removal", *yes_or_rarely_no),
-            # Each message that overtakes another is a reject, and each reject has the whole
-            # window sent again: many small messages would be all there is.
+            # Every reordered message causes a rejection, which resends the whole window. With many
+            # small messages, those resends would dominate the run.
             "max_inflight_messages": choose("inflight", 1, 3, 256) if message > 50 else 3,
             "max_entry_bytes_per_message": message,
             "max_committed_bytes_per_ready": choose("committed", 1, 50, 1 << 20, 1 << 20),
@@ -101,18 +101,18 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`, whatever it was that showed the bug."""
+    """Simulate one seed, raising `Violation` for any kind of failure."""
     return Scenario(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     nodes = list(range(1, draw_setting(seed).nodes + 1))
     return RAFT.draw(seed, Place(nodes, [], 1), 0.0, chaos_ms)
 
 
 class Scenario:
-    """One seed's group. `faults` in place of those that the seed draws."""
+    """Simulation of one Raft group for one seed. `faults` overrides the generated schedule."""
 
     def __init__(
         self,
@@ -127,19 +127,19 @@ class Scenario:
         self.hosts: dict[int, Host] = {}
         self.founders = Membership(voters=tuple(range(1, self.setting.nodes + 1)))
         self.checker = Checker(self.hosts, self.founders)
-        self.counts: Counter[str] = Counter()  #: faults that did something, by kind
+        self.counts: Counter[str] = Counter()  #: faults that took effect, by kind
         self.chaos_ms = chaos_ms
         self.peace = False
         self.faults = draw(seed, chaos_ms) if faults is None else faults
         self._clients = self.world.chance("clients")
         self._number = self._answered = 0
-        self._asked: dict[bytes, int] = {}  #: read -> what was done when it was asked
-        self._read = 0  #: the highest index that a read has shown
+        self._asked: dict[bytes, int] = {}  #: read -> minimum index that it must reflect
+        self._read = 0  #: highest index returned by any read
         for id in self.founders.voters:
             self.host(id, self.founders)
 
     def run(self) -> Outcome:
-        """Chaos, then what must be possible all the same. `Violation` when something is not."""
+        """Run the fault phase and the liveness checks. Raise `Violation` on failure."""
         try:
             self._live()
         except Violation:
@@ -171,10 +171,10 @@ class Scenario:
         self._demand_progress()
         self._demand_convergence()
 
-    # --- what faults use ------------------------------------------------------------------
+    # --- helpers for faults ---------------------------------------------------------------
 
     def host(self, id: int, membership: Membership | None = None) -> Host:
-        """The host of this id; one that was never there joins with an empty disk."""
+        """Return the host with this ID, creating it with an empty disk if necessary."""
         host = self.hosts.get(id)
         if host is not None:
             return host
@@ -194,7 +194,7 @@ class Scenario:
         return host
 
     def crash(self, id: int, down_ms: float, hint: bool) -> bool:
-        """Crash a host, and start it again after a while."""
+        """Crash a host and restart it after `down_ms`. Return False if it is already down."""
         host = self.hosts[id]
         if host.node is None:
             return False
@@ -210,11 +210,11 @@ class Scenario:
             host.start()
 
     def later(self, delay_ms: float, act: Callable[[], object]) -> None:
-        """A later part of a fault, unless there is peace by then."""
+        """Schedule a later step of a fault, which is skipped once the recovery phase starts."""
         self.world.after(delay_ms, lambda: None if self.peace else act() and None)
 
     def leaders(self) -> list[Host]:
-        """All who think that they lead and are awake."""
+        """Return the hosts that are in the leader role and not paused."""
         return [
             host
             for host in self.hosts.values()
@@ -222,13 +222,13 @@ class Scenario:
         ]
 
     def propose(self, data: bytes | None = None) -> bool:
-        """A client's command, to all who think that they lead."""
+        """Propose a command to every host in the leader role, and return whether any accepted."""
         self._number += 1
         data = data or b"%d" % self._number
         taken = [host.attempt(lambda node: node.propose(data)) for host in self.leaders()]
         return any(taken)
 
-    # --- the group's clients --------------------------------------------------------------
+    # --- clients --------------------------------------------------------------------------
 
     def _operate(self) -> None:
         if self.peace:
@@ -241,7 +241,7 @@ class Scenario:
         self.world.after(chance.expovariate(1 / self.setting.think_ms), self._operate)
 
     def ask(self, host: Host) -> None:
-        """A linearizable read at this host: later than all that anybody knows to be done."""
+        """Start a linearizable read on a host, which must reflect all commits known so far."""
         self._number += 1
         name = b"r%d" % self._number
         if host.attempt(lambda node: node.read_index(name)):
@@ -276,10 +276,10 @@ class Scenario:
         if RAFT.strike(self, fault):
             self.counts[fault.kind] += 1
 
-    # --- what must be possible ------------------------------------------------------------
+    # --- liveness checks ------------------------------------------------------------------
 
     def _demand_progress(self) -> None:
-        """A majority is well; the others are dead, or connected in some way or other."""
+        """Require progress from a healthy majority while the others are down or partitioned."""
         self._heal_all()
         chance = self.world.chance("majority")
         healed = self._majority(chance)
@@ -290,7 +290,7 @@ class Scenario:
         self._await("progress", wanted, need_all=False)
 
     def _demand_convergence(self) -> None:
-        """All is well: all members get everything."""
+        """Heal all hosts and require every member to apply every entry."""
         self._broken = {}
         self._heal_all()
         self._await("convergence", None, need_all=True)
@@ -303,7 +303,7 @@ class Scenario:
             host.mend()
 
     def _majority(self, chance: Random) -> set[int] | None:
-        """A random majority, or None when a change is under way that may need others."""
+        """Return a random majority, or None if a pending membership change may need other nodes."""
         membership = self.checker.membership
         if is_joint(membership) or not self._is_settled():
             return None
@@ -311,7 +311,7 @@ class Scenario:
         return set(chance.sample(voters, len(voters) // 2 + 1))
 
     def _is_settled(self) -> bool:
-        """Whether no change waits in any log, and all members know of the last one."""
+        """Return whether no membership change is pending and all members have applied the last."""
         for host in self.hosts.values():
             node = host.node
             if node is None:
@@ -330,7 +330,7 @@ class Scenario:
         return True
 
     def _break_for_ever(self, healed: set[int], chance: Random) -> None:
-        """Whoever is not healed is dead, or cut off, or heard or hearing in part."""
+        """Crash, isolate or partially disconnect every host that is not in `healed`."""
         self._broken = {}
         for id, host in self.hosts.items():
             if id in healed:

@@ -1,6 +1,6 @@
-"""A slice of seeds of one Raft group, and proof that its checkers bite.
+"""Runs a few seeds of the Raft simulation and verifies that its checkers detect known bugs.
 
-Longer runs: `python -m tests.simulation run 1-5000 --level raft`. One seed with its trace:
+For longer runs, use `python -m tests.simulation run 1-5000 --level raft`. To trace one seed, use
 `python -m tests.simulation replay 42 --level raft`.
 """
 
@@ -28,15 +28,15 @@ SLICE = range(1000, 1060)
 
 
 @pytest.mark.parametrize("first", range(SLICE.start, SLICE.stop, 20))
-def test_seeds_of_faults(first: int) -> None:
-    """Twenty seeds each, for most of one is over in an instant."""
+def test_raft_invariants_hold_under_faults(first: int) -> None:
+    """Each case runs 20 seeds, because a single seed finishes almost instantly."""
     outcomes = [run(seed) for seed in range(first, min(first + 20, SLICE.stop))]
     assert sum(outcome.confirmed for outcome in outcomes) > 20
     assert sum(outcome.reads for outcome in outcomes) > 20
     assert sum(outcome.terms for outcome in outcomes) > 20
 
 
-def test_a_seed_repeats_itself_exactly() -> None:
+def test_seed_is_deterministic() -> None:
     first: list[str] = []
     second: list[str] = []
     assert run(7, tell=first.append) == run(7) == run(7, tell=second.append)
@@ -44,7 +44,7 @@ def test_a_seed_repeats_itself_exactly() -> None:
 
 
 def _caught(seeds: range) -> Violation:
-    """The violation of the first seed that notices."""
+    """Return the violation raised by the first failing seed."""
     for seed in seeds:
         try:
             run(seed)
@@ -54,7 +54,7 @@ def _caught(seeds: range) -> Violation:
 
 
 def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Votes and acknowledgements leave before they are on disk."""
+    """Inject a bug that sends votes and acknowledgements before they are on disk."""
     ready = RawNode.ready
 
     def hasty(self: RawNode) -> Ready:
@@ -66,19 +66,20 @@ def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RawNode, "ready", hasty)
 
 
-def test_a_promise_before_the_write_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_promise_sent_before_write(monkeypatch: pytest.MonkeyPatch) -> None:
     _hasty(monkeypatch)
     assert _caught(range(5)).checker == "promises are durable"
 
 
-def test_what_comes_of_it_is_caught_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody looks at the wire."""
+def test_detects_early_promise_without_message_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     _hasty(monkeypatch)
     monkeypatch.setattr(Checker, "sends", lambda self, host, message: None)
     _caught(range(5))
 
 
-def test_a_commit_by_counting_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_commit_of_earlier_term_by_counting_replicas(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def commit(self: Leader) -> None:
         log, membership = self._raft.log, self._raft.membership
         acked = {member: progress.match for member, progress in self.progress.items()}
@@ -91,7 +92,7 @@ def test_a_commit_by_counting_is_caught(monkeypatch: pytest.MonkeyPatch) -> None
     assert _caught(range(10)).checker == "commits are by a quorum"
 
 
-def test_a_joint_phase_with_one_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_joint_consensus_with_single_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     def one_majority(voters: list[int], outgoing: list[int], acked: dict[int, int]) -> int:
         return joint_index(voters, (), acked)
 
@@ -99,7 +100,7 @@ def test_a_joint_phase_with_one_majority_is_caught(monkeypatch: pytest.MonkeyPat
     assert _caught(range(10)).checker == "commits are by a quorum"
 
 
-def test_a_read_without_a_round_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_read_without_quorum_confirmation(monkeypatch: pytest.MonkeyPatch) -> None:
     def trusting(self: ReadRounds, round: int) -> list[PendingRead]:
         return confirm(self, 1 << 60)
 
@@ -108,21 +109,22 @@ def test_a_read_without_a_round_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
     assert _caught(range(20, 200)).checker == "reads are linearizable"
 
 
-def test_a_leader_without_a_majority_that_stays_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_leader_that_stays_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Leader, "_check_quorum", lambda self: True)
     assert _caught(range(19, 80)).checker.startswith("liveness")
 
 
-def test_a_snapshot_that_is_forgotten_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower waits for ever."""
+def test_detects_missing_snapshot_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the timeout, a follower waits forever for a lost snapshot."""
     monkeypatch.setattr(Leader, "_time_snapshots", lambda self: None)
-    assert _caught(range(210, 600)).checker.startswith("liveness")  # one of 40 needs a snapshot
+    # about 1 seed in 40 needs a snapshot
+    assert _caught(range(210, 600)).checker.startswith("liveness")
 
 
-def test_a_failing_scenario_is_shortened_and_replayed_from_a_file(
+def test_failing_scenario_is_shrunk_and_replayed_from_file(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A snapshot that loses its membership needs a snapshot, and not much else."""
+    """The injected bug ignores a snapshot's membership, so few faults are needed to trigger it."""
     restore = Raft.snapshot_applied
 
     def forgetful(self: Raft, snapshot: Snapshot) -> None:

@@ -1,1 +1,1 @@
-"""The cluster's simulation with all that a queue and the result store have rules for."""
+"""Simulation level that exercises all queue features and the result store."""

@@ -1,5 +1,4 @@
-"""The book of a shard where all rules are in use: its messages are the ledger's business,
-and its results the shelf's."""
+"""Shard model for the `rules` level, which checks messages, task finalization and results."""
 
 from __future__ import annotations
 
@@ -45,6 +44,6 @@ class RulesBook(Book):
             self.count()
 
     def count(self) -> None:
-        """The machine's own invariants; what is present is looked at after each entry."""
+        """Check the machine's internal invariants. Queue contents are checked after every entry."""
         self._counted = self.index
         self.machine.check()

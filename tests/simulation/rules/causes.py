@@ -1,4 +1,4 @@
-"""What an entry asks for, sorted by what it may do to which message."""
+"""Classifies the commands of an entry by the effect they may have on each message."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ _RETURNS = (Outcome.REQUEUE, Outcome.RELEASE)
 
 @dataclass
 class Causes:
-    """Of one entry. What a session may do is not asked here: only what it has asked for."""
+    """Operations requested in one entry, whether or not the session was allowed to perform them."""
 
-    enqueued: dict[int, Enqueue] = field(default_factory=dict)  #: by message id
+    enqueued: dict[int, Enqueue] = field(default_factory=dict)  #: by message ID
     settled: dict[Place, list[tuple[int, int]]] = field(default_factory=dict)
     """(session, outcome) of each settlement."""
     begun: set[tuple[Place, int]] = field(default_factory=set)
-    """Messages whose work begins, each with its session, which has not ended before."""
+    """Messages whose task starts, each with its session, provided that the session is alive."""
     removed: set[Place] = field(default_factory=set)
     woken: set[Place] = field(default_factory=set)
     moved: set[Place] = field(default_factory=set)
-    revoked: dict[int, int] = field(default_factory=dict)  #: key -> id of the command
+    revoked: dict[int, int] = field(default_factory=dict)  #: task key -> command ID
     purged: set[int] = field(default_factory=set)
     dropped: set[int] = field(default_factory=set)
-    done: set[int] = field(default_factory=set)  #: transfers
+    done: set[int] = field(default_factory=set)  #: completed transfers
     unroutable: set[int] = field(default_factory=set)
-    ended: set[int] = field(default_factory=set)  #: sessions
+    ended: set[int] = field(default_factory=set)  #: sessions that ended
     configured: set[int] = field(default_factory=set)
 
     def acked_by(self, place: Place, session: int) -> bool:
@@ -54,7 +54,7 @@ class Causes:
         return (session, Outcome.DROP) in self.settled.get(place, ())
 
     def returned_by(self, place: Place, session: int) -> bool:
-        """Given back, or its holder is gone."""
+        """Return whether the session requeued or released the message, or has ended."""
         if session in self.ended:
             return True
         return any(
@@ -63,7 +63,7 @@ class Causes:
 
 
 def causes_of(index: int, commands: Sequence[AnyCommand]) -> Causes:
-    """All of an entry."""
+    """Classify all commands of an entry."""
     found = Causes()
     for offset, command in enumerate(commands):
         match command:

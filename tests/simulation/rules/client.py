@@ -1,4 +1,4 @@
-"""A client that makes use of all the rules that queues have, and an operator of messages."""
+"""Simulated client that uses every queue feature and can also manage messages as an operator."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from tests.simulation.rules.roles import FANOUT, UNCONSUMED, role_of
 
 LATEST_MS = 8000
 KEYS = 40
-"""Tasks share so many keys, so that a revoke mostly finds some."""
+"""Number of distinct task keys; small, so that most revocations match a task."""
 _WORKER = {ENDS_TASKS: True, ENDS_REMOVED: True}
 
 
 class RulesClient(SimClient):
-    """`roles` as drawn; `keeps`: it looks into queues, and decides on what it sees."""
+    """Client for the queues in `roles`. With `keeps`, it also browses and manages messages."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class RulesClient(SimClient):
         if keeps:
             self._world.after(1000.0, self._decide_later)
 
-    # --- what it needs --------------------------------------------------------------------
+    # --- declarations and consumers -------------------------------------------------------
 
     def _open_session(self) -> None:
         super()._open_session()
@@ -89,7 +89,7 @@ class RulesClient(SimClient):
             self._consume(queue, window)
 
     def _consume(self, queue: str, window: ChannelWindow) -> None:
-        # The priority of a consumer is nothing but another order.
+        # Consumer priority affects only the order in which consumers are served.
         priority = self._chance.choice([0, 0, 0, 5])
         number = len(self._consumers) + 1
         luck = 0.0 if self.peace else self._can_end.random()
@@ -101,7 +101,7 @@ class RulesClient(SimClient):
         self.core.consuming.consume(Call(), consumer)
 
     def make_peace(self) -> None:
-        """From now on each of its consumers is a worker that ends tasks."""
+        """Enter the recovery phase, replacing each consumer with one that finalizes tasks."""
         self.peace = True
         for consumer in list(self._consumers):
             if consumer.arguments != _WORKER and consumer.id in self.core.consuming.consumers:
@@ -109,8 +109,7 @@ class RulesClient(SimClient):
                 self._consume(consumer.queue, consumer.window)
 
     def _vary(self) -> None:
-        """Another way of getting at messages: one alone, or a consumer that goes and one that
-        comes."""
+        """Vary consumption by fetching a single message or replacing a consumer."""
         chance, core = self._chance, self.core
         if chance.random() < 0.5:
             call, queue = Call(), chance.choice([*self.roles, *self._queues])
@@ -123,7 +122,7 @@ class RulesClient(SimClient):
                 self._consume(consumer.queue, consumer.window)
 
     def fetched(self, core: ClientCore, delivery: Delivery) -> None:
-        """A message that was asked for has come."""
+        """Process a message returned by a fetch."""
         self._record(delivery)
         hold_ms = self._chance.uniform(1, self.hold_ms)
         self._world.after(hold_ms, lambda: self._work_off(core, delivery))
@@ -165,7 +164,7 @@ class RulesClient(SimClient):
         if self._tasks.random() < 0.6:
             payload = task_payload(name, is_awaited=self._tasks.random() < 0.8)
             options = {"key": task_key(name), **(options or {})}
-            if "dedup_id" in options:  # two calls with one key would be the same call
+            if "dedup_id" in options:  # two publishes with the same key would count as one task
                 options["key"] = task_key(name)
         self.history.published[payload] = queue
         call = Call()
@@ -217,12 +216,12 @@ class RulesClient(SimClient):
         self._world.after(430.0 if self.peace else 270.0, self._tell_later)
 
     def leave(self) -> None:
-        """The session ends, with a word if there is a link."""
+        """End the session, notifying the node if the client is connected."""
         self._transmit_operations([self.core.goodbye()])
         self.stopped = True
         self._world.after(50.0, self.unplug)
 
-    # --- deciding on messages -------------------------------------------------------------
+    # --- managing messages ----------------------------------------------------------------
 
     def _decide_later(self) -> None:
         if self.stopped:
@@ -238,7 +237,7 @@ class RulesClient(SimClient):
             for queue in [*self.roles, *self._queues]:
                 self._browse(queue, "parked")
                 if role_of(queue) in UNCONSUMED:
-                    self._browse(queue, "ready")  # what was woken does not expire
+                    self._browse(queue, "ready")  # woken messages do not expire
             self._request(lambda seq: DeletePolicy(seq, "p"))
             return
         luck = chance.random()
@@ -269,7 +268,7 @@ class RulesClient(SimClient):
         self.core.request(call, lambda seq: Browse(seq, queue, state, None, 5))
 
     def decide(self, queue: str, ids: tuple[int, ...]) -> None:
-        """These messages were seen there, and may not be there any more."""
+        """Remove, wake or move browsed messages, which may have left the queue since."""
         if not ids or self.stopped:
             return
         build: Any
@@ -292,7 +291,7 @@ class RulesClient(SimClient):
 
 
 class _Seen:
-    """A page has come."""
+    """Callback that passes a page of browsed messages to the client."""
 
     def __init__(self, client: RulesClient, queue: str, call: Call) -> None:
         self._client, self._queue, self._call = client, queue, call
@@ -304,7 +303,7 @@ class _Seen:
 
 
 class _Fetched:
-    """What a fetch has brought."""
+    """Callback that passes a fetched message to the client."""
 
     def __init__(self, client: RulesClient, core: ClientCore, call: Call) -> None:
         self._client, self._core, self._call = client, core, call

@@ -1,8 +1,9 @@
-"""Whether each task of a shard gets one end, and the history and the numbers count it once.
+"""Checks that each task of a shard reaches one final state and is counted once.
 
-each end is counted once     a row for each record that a holder sends, and for each removed task
-only workers end tasks       no other consumer gets a message that only needs an end
-every task comes to an end   when all is over, a worker has settled each that somebody may wait for
+- The task history has one row for each record that a consumer sends and for each removed task, and
+  the statistics agree with it.
+- Only workers receive messages that just need finalization.
+- By the end of the run, a worker has finalized every removed task whose result may be awaited.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _BODY = b'[[], {}, {"callbacks": null, "errbacks": null, "chain": null, "chord":
 _ONCE = "each end is counted once"
 
 Row = tuple[str, str, EndState]
-"""(queue, task id, state)."""
+"""Task history row: (queue, task ID, state)."""
 
 
 def task_payload(id: str, *, is_awaited: bool) -> bytes:
@@ -39,7 +40,7 @@ def task_payload(id: str, *, is_awaited: bool) -> bytes:
 
 
 def as_published(payload: bytes) -> bytes:
-    """A task's payload without its deaths. Other payloads never change."""
+    """Return a task's payload without dead-letter headers. Other payloads never change."""
     headers = headers_of(payload)
     if not headers:
         return payload
@@ -48,21 +49,21 @@ def as_published(payload: bytes) -> bytes:
 
 @dataclass
 class Ends:
-    """Of one shard."""
+    """Checker for task finalization on one shard."""
 
     machine: ShardMachine
     travels: Travels
     is_on: bool = False
-    names: dict[int, str] = field(default_factory=dict)  #: of queues
+    names: dict[int, str] = field(default_factory=dict)  #: queue ID -> name
     abilities: dict[tuple[int, int], Mapping[str, object]] = field(default_factory=dict)
-    tasks: dict[int, Mapping[str, object]] = field(default_factory=dict)  #: message -> headers
+    tasks: dict[int, Mapping[str, object]] = field(default_factory=dict)  #: message ID -> headers
     before: dict[Place, Now] = field(default_factory=dict)
     settled: set[tuple[int, int]] = field(default_factory=set)  #: (session, seq)
     first_is_task: dict[tuple[int, str], bool] = field(default_factory=dict)
-    owed: Counter[Row] = field(default_factory=Counter)  #: rows that must come
-    allowed: Counter[Row] = field(default_factory=Counter)  #: rows that may come
-    awaited: set[Place] = field(default_factory=set)  #: a worker must end these
-    out: dict[Place, int] = field(default_factory=dict)  #: removed message -> its worker
+    owed: Counter[Row] = field(default_factory=Counter)  #: rows that must appear
+    allowed: Counter[Row] = field(default_factory=Counter)  #: rows that may appear
+    awaited: set[Place] = field(default_factory=set)  #: messages that a worker must finalize
+    out: dict[Place, int] = field(default_factory=dict)  #: removed message -> its worker's session
     ended: set[Place] = field(default_factory=set)  #: removed messages that a worker has settled
     counted: Counter[EndState] = field(default_factory=Counter)
 
@@ -74,7 +75,7 @@ class Ends:
         fresh: Mapping[int, c.Enqueue],
         after: dict[Place, Now],
     ) -> None:
-        """An entry that the machine has applied. fresh: the messages that it has added."""
+        """Check an applied entry. `fresh` contains the messages that it enqueued."""
         for command in commands:
             if isinstance(command, c.QueueCreate):
                 self.names[command.queue] = command.name
@@ -94,7 +95,7 @@ class Ends:
         self.is_on |= any(isinstance(command, c.EndsBegin) for command in commands)
 
     def _told(self, commands: Sequence[c.AnyCommand]) -> Counter[Row]:
-        """Return the rows that the holders of messages ask for. Note what workers have ended."""
+        """Return the rows that consumers reported, and record the removed tasks they finalized."""
         held = {place: was.session for place, was in self.before.items() if was.state is State.OUT}
         told: Counter[Row] = Counter()
         for command in commands:
@@ -140,7 +141,7 @@ class Ends:
     def _changed(self, place: Place, was: Now, now: Now | None, causes: Causes) -> None:
         if now is not None:
             if now.transfer is not None and now.transfer.reason in (Reason.EXPIRED, Reason.MAXLEN):
-                self._expect(place, EndState.REVOKED, is_sure=False)  # it may run elsewhere
+                self._expect(place, EndState.REVOKED, is_sure=False)  # it may still run elsewhere
         elif was.state in (State.READY, State.SCHEDULED):
             is_sure = DEATHS not in self.tasks[place[1]] and not causes.ended
             self._expect(
@@ -192,7 +193,7 @@ class Ends:
         self.out[place] = effect.session
 
     def unrest(self) -> list[str]:
-        """What still has to happen."""
+        """Describe the finalizations that are still pending."""
         return [
             f"{len(each)} tasks of {name} need an end"
             for (_, name), each in self.machine[QueueMachine].unended.items()

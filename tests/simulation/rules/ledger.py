@@ -1,22 +1,22 @@
-"""What becomes of each message of a shard, entry by entry, and whether a rule allows it.
+"""Independent check of every state transition of every message in a shard.
 
-    enqueued --> waits, is held, is parked, leaves --> one of `ENDS`, once
+    enqueued --> waiting, in flight, parked or in transfer --> exactly one of `ENDS`
 
-A second reading of the rules: where a message is now comes from the machine, why it may be there
-from the commands of the entry and the time. A step that nothing in the entry explains is a
-violation, and so is one that had to be and was not.
+A message's state is read from the state machine, and each change must be explained by the entry's
+commands and time. An unexplained transition is a violation, and so is a required transition that
+did not happen. The invariants are:
 
-conservation             each message is in one state or ended by a cause
-a transfer arrives once (source shard, number) at a queue; over only when it arrived
-nothing before its time  scheduled until due, to the entry
-nothing after its time   expired messages are neither ready nor handed out
-revoked is gone          what waited at once, what was held when it came back
-begun work is not repeated   a consumer that gets its message only ends the task
-too often is too often   beyond the delivery limit a worker may end the task; the message is dead
-limits hold              ready messages of a queue that drops or refuses
-first come, first served by priority, and by age
-one active consumer      of a queue with a single one, until it is gone
-tokens grow              with every delivery of a message
+- Each message is in exactly one state or was removed for a valid reason.
+- A transfer (source shard, number) reaches each queue once, and completes only after it arrives.
+- A scheduled message becomes ready in exactly the entry in which it is due.
+- An expired message is neither ready nor delivered.
+- A revoked message is removed immediately or, if it is in flight, when it is requeued.
+- Started work is not repeated: the next consumer only finalizes the task.
+- Beyond the delivery limit, a worker may only finalize the task, and the message is dead-lettered.
+- A queue with a length limit drops or rejects the excess ready messages.
+- Messages are delivered by priority, then by age.
+- A single-active-consumer queue keeps its consumer until that consumer is gone.
+- A message's token increases with every delivery.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ WAITS = (State.READY, State.SCHEDULED, State.PARKED)
 
 @dataclass
 class Life:
-    """A message in one queue."""
+    """Tracked state of a message in one queue."""
 
     payload: bytes
     key: int | None
@@ -65,57 +65,61 @@ class Life:
     ttl_ms: int | None
     expires_ms: int | None
     now: Now
-    token: int = 0  #: of its last delivery
-    revoked: bool = False  #: it was held when it was
-    begun: bool = False  #: nobody is to work on it again, and it does not expire
-    undeliverable: bool = False  #: it came back too often: its task ends, and then it is dead
+    token: int = 0  #: token of the last delivery
+    revoked: bool = False  #: revoked while in flight
+    begun: bool = False  #: the task has started, so it must not run again or expire
+    undeliverable: bool = False  #: over the delivery limit: finalized, then dead-lettered
 
 
 @dataclass
 class Travels:
-    """What all shards know of one another's transfers."""
+    """Message and transfer records shared by the models of all shards."""
 
     left: dict[tuple[int, int], Transfer] = field(default_factory=dict)
     """(source shard, number) -> the transfer."""
     arrived: dict[tuple[int, int], set[tuple[int, int]]] = field(default_factory=dict)
     """(source shard, number) -> (shard, queue) of each arrival."""
-    ends: dict[bytes, list[str]] = field(default_factory=dict)  #: payload -> what ended it, each
-    first: dict[bytes, set[int]] = field(default_factory=dict)  #: payload -> shards it came to
+    #: payload -> reason for each removal
+    ends: dict[bytes, list[str]] = field(default_factory=dict)
+    #: payload -> shards it was published to
+    first: dict[bytes, set[int]] = field(default_factory=dict)
     handed: dict[tuple[int, int, int, int], tuple[int, int]] = field(default_factory=dict)
     """(shard, queue, id, token) -> (session, count) of a delivery."""
-    at_once: bool = True  #: whatever is due is done in one entry
-    whole: bool = False  #: every node knows all bindings, and none will ever change
-    left_whole: set[tuple[int, int]] = field(default_factory=set)  #: transfers since then
-    twins: set[bytes] = field(default_factory=set)  #: not stored: duplicates of others
+    at_once: bool = True  #: all due work is done in a single entry
+    whole: bool = False  #: every node has all bindings, which no longer change
+    left_whole: set[tuple[int, int]] = field(default_factory=set)  #: transfers started after that
+    twins: set[bytes] = field(default_factory=set)  #: dropped as duplicates
     refused: set[bytes] = field(default_factory=set)
-    steps: int = 0  #: of messages, that were explained
+    steps: int = 0  #: number of message transitions checked
 
 
 @dataclass
 class Ledger:
-    """Of one shard."""
+    """Invariant checker for the messages of one shard."""
 
     shard: int
     machine: ShardMachine
     travels: Travels
     lives: dict[Place, Life] = field(default_factory=dict)
     done: set[tuple[int, int]] = field(default_factory=set)
-    """(session, seq) of what was done; of transfers the same with their session."""
+    """(session, seq) of completed operations, including transfers."""
     ended: set[int] = field(default_factory=set)
-    expired: int = 0  #: queues
+    expired: int = 0  #: number of expired queues
     seen: dict[tuple[int, str], int] = field(default_factory=dict)
-    """(queue, deduplication id) -> until when it counts."""
-    used: dict[int, int] = field(default_factory=dict)  #: queue -> when it was used last
+    """(queue, deduplication ID) -> end of its deduplication window."""
+    used: dict[int, int] = field(default_factory=dict)  #: queue -> time of last use
     former: dict[int, QueueSettings] = field(default_factory=dict)
-    """Queue that was given other settings -> those after the last entry. An entry begins with what
-    time and limits demand by them."""
+    """Reconfigured queue -> its settings after the previous entry.
+
+    An entry first applies the expiry and limits that those settings require.
+    """
     ends_tasks: dict[int, int] = field(default_factory=dict)
-    """Queue -> the entry since which it has had a consumer that ends tasks."""
+    """Queue -> index of the entry since which it has had a consumer that finalizes tasks."""
     active: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Queue with a single active consumer -> (session, consumer) that was served last."""
+    """Single-active-consumer queue -> (session, consumer) that was served last."""
 
     def take(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> _Step:
-        """An entry that the machine has applied, and what that asked for."""
+        """Check an applied entry and its effects, and return the analysis."""
         self._use(index, commands, effects)
         step = _Step(self, index, commands, effects)
         step.check()
@@ -126,7 +130,7 @@ class Ledger:
         return step
 
     def _use(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
-        """When queues were used, and that they expire no sooner than they may."""
+        """Track when queues are used, and check that none expires early."""
         now_ms = self.machine.now_ms
         replied = {(each.session, each.seq) for each in effects if isinstance(each, Reply)}
         for effect in effects:
@@ -155,7 +159,7 @@ class Ledger:
 
 
 class _Step:
-    """One entry."""
+    """Analysis and checks of one applied entry."""
 
     def __init__(
         self,
@@ -185,7 +189,7 @@ class _Step:
                 case Misrouted():
                     misrouted.add((effect.session, effect.seq))
                 case Deliver(ending=ending) if ending >= REMOVED:
-                    pass  # it has left its queue: see ends.py
+                    pass  # no longer in its queue; see ends.py
                 case Deliver() | MessageFetched():
                     if isinstance(effect, MessageFetched):
                         self.replied.add((effect.session, effect.seq))
@@ -193,7 +197,7 @@ class _Step:
                 case _:
                     pass
         self.fresh: dict[int, Enqueue] = {}
-        """By message id, those that were done in this entry and not before."""
+        """Enqueue commands that first took effect in this entry, by message ID."""
         done = ledger.done
         for id, command in self.causes.enqueued.items():
             asked = (command.session, command.seq)
@@ -207,7 +211,7 @@ class _Step:
                 self.revoked[key] = id
         done.update(asked for command in commands if (asked := _asked(command)) in self.replied)
 
-    # --- all ------------------------------------------------------------------------------
+    # --- entry point ----------------------------------------------------------------------
 
     def check(self) -> None:
         lives, after = self.ledger.lives, self.after
@@ -241,7 +245,7 @@ class _Step:
         )
         raise Violation(rule, text[:1500])
 
-    # --- new ones -------------------------------------------------------------------------
+    # --- new messages ---------------------------------------------------------------------
 
     def _enqueued(self, id: int, command: Enqueue) -> None:
         travels, session, payload = self.travels, command.session, command.payload
@@ -283,7 +287,7 @@ class _Step:
         expires = None if ttl is None else due + ttl
         life = Life(command.payload, options.get("key"), due, ttl, expires, Now(State.READY))
         if now is None:
-            # Nothing comes back in the entry in which it came.
+            # A message cannot be requeued in the entry that enqueued it.
             full = settings.length_max is not None and settings.overflow == Overflow.DROP_HEAD
             if (expires is not None and expires <= self.now_ms) or full:
                 self._end(life, "expired" if not full else "maxlen")
@@ -303,7 +307,7 @@ class _Step:
             life.token = handed[-1].token
         self.ledger.lives[place] = life
 
-    # --- those that were there ------------------------------------------------------------
+    # --- existing messages ----------------------------------------------------------------
 
     def _deliveries(self, place: Place, handed: list[Deliver | MessageFetched]) -> None:
         life = self.ledger.lives.get(place)
@@ -345,7 +349,7 @@ class _Step:
             life.token = token
 
     def _turns(self) -> None:
-        """Nobody is served while one waits that comes before it."""
+        """Check that no message is delivered while one ahead of it is still ready."""
         first: dict[int, tuple[int, int]] = {}
         for place, now in self.after.items():
             life = self.ledger.lives.get(place)
@@ -386,7 +390,7 @@ class _Step:
         self.ledger.active[queue] = served
 
     def _moved(self, place: Place, life: Life, now: Now) -> None:
-        """It is in another state, or in the same once more."""
+        """Check a message's transition to another state, or to the same state again."""
         self.travels.steps += 1
         before, life.now = life.now, now
         if before.state is State.LEAVES:
@@ -411,7 +415,7 @@ class _Step:
         self._may_end(place, life, before, now)
 
     def _may_end(self, place: Place, life: Life, before: Now, now: Now) -> None:
-        """Whether it comes back once more, so that a worker ends its task."""
+        """Check that a message over its delivery limit is redelivered only for finalization."""
         if now.state not in (State.READY, State.OUT):
             is_over = now.transfer is None or now.transfer.reason is Reason.DELIVERY_LIMIT
             if life.undeliverable:
@@ -431,7 +435,7 @@ class _Step:
             self._wrong("too often is too often", place, life, now)
 
     def _woken(self, place: Place, life: Life, before: Now) -> None:
-        """Its time to live begins when somebody wakes it, if it has not begun."""
+        """Start the TTL of a message that is woken, unless it has already started."""
         if place not in self.causes.woken or before.state not in (State.SCHEDULED, State.PARKED):
             return
         if before.state is State.SCHEDULED and life.due_ms > self.now_ms:
@@ -466,14 +470,21 @@ class _Step:
                 return before.state is State.SCHEDULED
 
     def _has_had_its_end(self, place: Place, life: Life, before: Now) -> bool:
-        """Whether an undeliverable message may be dead: a worker has ended its task, or refuses to,
-        or there is no room for it."""
+        """Return whether an undeliverable message may be dead-lettered now.
+
+        That is allowed once a worker has finalized or rejected it, or if the queue has a length
+        limit.
+        """
         settings, session = self.ledger.settings(place[0]), before.session
         is_settled = self.causes.acked_by(place, session) or self.causes.dropped_by(place, session)
         return life.undeliverable and (is_settled or settings.length_max is not None)
 
     def _may_be_back(self, place: Place, before: Now) -> bool:
-        """Its holder gave it back; or one did to whom it went in this entry and who ended in it."""
+        """Return whether the message may have been requeued in this entry.
+
+        Either its consumer returned it, or it was delivered to a session that ended in the same
+        entry.
+        """
         if before.state is State.OUT:
             return self.causes.returned_by(place, before.session)
         return before.state is not State.LEAVES and bool(self.causes.ended)
@@ -481,7 +492,7 @@ class _Step:
     def _may_leave(self, place: Place, life: Life, before: Now, transfer: Transfer) -> bool:
         causes, settings = self.causes, self.ledger.settings(place[0])
         if life.begun:
-            return False  # elsewhere somebody would work on it
+            return False  # the task would run again in another queue
         match transfer.reason:
             case Reason.MOVED:
                 return place in causes.moved
@@ -499,7 +510,7 @@ class _Step:
                 former = self.ledger.former.get(place[0], settings)
                 return settings.length_max is not None or former.length_max is not None
 
-    # --- those that are not there any more ------------------------------------------------
+    # --- removed messages -----------------------------------------------------------------
 
     def _ended(self, place: Place, life: Life) -> None:
         causes, before, queue = self.causes, life.now, place[0]
@@ -539,7 +550,7 @@ class _Step:
         return self._wrong("conservation", place, life, None)
 
     def _arrived(self, place: Place, life: Life, transfer: Transfer) -> None:
-        """It has left: there must be an arrival."""
+        """Check that a message whose transfer has finished arrived at a destination."""
         key = (self.ledger.shard, transfer.number)
         if transfer.number in self.causes.unroutable:
             if (
@@ -560,7 +571,7 @@ class _Step:
     def _end(self, life: Life, how: str) -> None:
         self.travels.ends.setdefault(life.payload, []).append(how)
 
-    # --- how things stand -----------------------------------------------------------------
+    # --- state after the entry ------------------------------------------------------------
 
     def _stands(self, place: Place, life: Life, now: Now) -> None:
         life.now = now
@@ -581,7 +592,7 @@ class _Step:
                 raise Violation("a transfer arrives once", f"{known} became {now.transfer}")
         if self.revoked and life.key in self.revoked and place[1] < self.revoked[life.key]:
             if now.state is State.OUT:
-                life.revoked = not life.begun  # its caller waits for the end of begun work
+                life.revoked = not life.begun  # the caller of a started task waits for its result
             elif now.state in WAITS and not self.causes.unroutable and not now.ending:
                 self._wrong("revoked is gone", place, life, now)
 
@@ -595,7 +606,7 @@ class _Step:
             if settings.length_max is None or count <= settings.length_max:
                 continue
             if queue in self.causes.configured:
-                continue  # the next entry does it
+                continue  # the next entry enforces the new limit
             if settings.overflow == Overflow.DROP_HEAD:
                 if not self.travels.at_once:
                     continue
@@ -614,13 +625,13 @@ class _Step:
                     raise Violation("limits hold", text)
 
     def _only_fresh(self) -> bool:
-        """Whether nothing can have come back in this entry."""
+        """Return whether this entry cannot have returned any message to a queue."""
         causes = self.causes
         others = causes.settled or causes.woken or causes.ended or causes.unroutable
         return not others and all(command.session > 0 for command in self.fresh.values())
 
     def _over(self) -> None:
-        """Refusals must have a reason."""
+        """Check that every rejected publish is explained by a length limit."""
         for id, command in self.causes.enqueued.items():
             refusal = self.refused.get((command.session, command.seq))
             if refusal is None or (command.session, command.seq) in self.ledger.done:

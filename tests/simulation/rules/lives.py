@@ -1,4 +1,4 @@
-"""Where the messages of a shard are, read from a machine in one go."""
+"""Reads the state of every message from a shard's state machine."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from broker.shard.machine import ShardMachine
 from broker.wire.queues import Transfer
 
 Place: TypeAlias = tuple[int, int]
-"""(queue, message id)."""
+"""Location of a message: (queue, message ID)."""
 
 
 class State(Enum):
-    """What a message does in a queue."""
+    """State of a message in a queue."""
 
     READY = "ready"
     SCHEDULED = "scheduled"
@@ -27,20 +27,20 @@ class State(Enum):
 
 
 class Now(NamedTuple):
-    """A message after an entry."""
+    """State and attributes of a message after an entry."""
 
     state: State
     priority: int = 0
     count: int = 0
-    session: int = 0  #: of who holds it
+    session: int = 0  #: session that has the message in flight
     token: int = 0
     transfer: Transfer | None = None
-    ending: int = 0  #: why its task only needs an end
-    is_apart: bool = False  #: it is ready only for a worker that ends it
+    ending: int = 0  #: reason why the task only needs finalization
+    is_apart: bool = False  #: deliverable only to a worker that finalizes tasks
 
 
 def look(machine: ShardMachine) -> dict[Place, Now]:
-    """Every message of every queue, and those on their way out."""
+    """Return the state of every message in every queue, including outgoing transfers."""
     found: dict[Place, Now] = {}
     books = machine[QueueMachine]._state
     for uid, queue in books.queues.items():
@@ -52,7 +52,7 @@ def look(machine: ShardMachine) -> dict[Place, Now]:
         for id, (ending, priority, count, *_) in unended.marked.items():
             found[uid, id] = Now(State.READY, priority, count, ending=ending, is_apart=True)
         for id, holder in queue.checked_out.items():
-            if id in unended.out:  # it has left the queue: see ends.py
+            if id in unended.out:  # no longer in the queue; see ends.py
                 if (parked := unended.out[id].parked) is not None:
                     found[uid, id] = Now(State.PARKED, parked.priority, parked.deliveries)
                 continue

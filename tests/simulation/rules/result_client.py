@@ -1,7 +1,8 @@
-"""What an application does with results: it stores, reads, watches, and completes chords.
+"""Simulated result store client that writes, reads and watches results and completes chords.
 
-All that it is told is compared with the shelves: a read with what stood there between question
-and answer, a watched value with those that were stored, and their order.
+Every response is compared with the model in `shelf.py`. A read must return a value that was current
+between its request and response. A watcher must receive only stored values, in the order in which
+they were stored.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ Build = Callable[[int], AnyOperation]
 
 @dataclass
 class Choir:
-    """The chords that all applications work on."""
+    """Chords and result statistics shared by all simulated applications."""
 
     parts: dict[str, dict[str, bytes]] = field(default_factory=dict)  #: group -> part -> value
-    sizes: dict[str, int] = field(default_factory=dict)  #: as the parts say it
-    grown: set[str] = field(default_factory=set)  #: those that have all the parts they will have
+    sizes: dict[str, int] = field(default_factory=dict)  #: chord size that the parts declare
+    grown: set[str] = field(default_factory=set)  #: chords that will not grow further
     ended: set[str] = field(default_factory=set)
-    ending: set[str] = field(default_factory=set)  #: somebody has asked for it, and may be heard
-    reads: int = 0  #: that were compared
+    ending: set[str] = field(default_factory=set)  #: chords whose end has been requested
+    reads: int = 0  #: number of reads checked
     told: int = 0
 
     @property
@@ -59,7 +60,7 @@ class Choir:
 
 
 class ResultClient:
-    """Of one session of one client."""
+    """Result store workload for one session of a client."""
 
     def __init__(
         self,
@@ -73,20 +74,20 @@ class ResultClient:
         self.name, self.core, self.choir = name, core, choir
         self._chance, self._history, self._config = chance, history, config
         self._count = 0
-        self.last: dict[str, bytes] = {}  #: key -> what a watcher was told last
+        self.last: dict[str, bytes] = {}  #: key -> last value received by the watcher
         core.watches.add(self, WATCHED)
 
-    # --- what it does ---------------------------------------------------------------------
+    # --- workload -------------------------------------------------------------------------
 
     def act(self, *, peace: bool) -> None:
-        """One thing, or in peace what is left to do."""
+        """Perform a random operation or, in the recovery phase, complete the open chords."""
         chance, choir = self._chance, self.choir
         if peace:
             for group in choir.open:
                 self._part(group, chance.choice(sorted(choir.parts[group])))
             return
         if chance.random() < 0.5:
-            self._get(tuple(chance.sample(WATCHED, 5)))  # it costs nothing, and shows much
+            self._get(tuple(chance.sample(WATCHED, 5)))  # reads are cheap and expose many bugs
         luck = chance.random()
         self._count += 1
         value = f"{self.name}/{self.core.session}/{self._count}".encode()
@@ -110,7 +111,7 @@ class ResultClient:
         chance, choir = self._chance, self.choir
         if len(choir.open) < CHORDS_MAX and chance.random() < 0.3:
             group, size = f"chord/{self.name}/{len(choir.parts)}", chance.randrange(1, 5)
-            # Its first part has it grow by the last ones before it comes itself.
+            # The first part adds the extra parts to the chord before it completes.
             more = chance.choice([0, 0, 2])
             choir.parts[group] = {f"part{n}": b"%d" % n for n in range(size + more)}
             choir.sizes[group] = size
@@ -154,7 +155,7 @@ class ResultClient:
         self._request(lambda seq: GetResults(seq, keys), done)
 
     def told(self, key: str, value: bytes) -> None:
-        """A watcher hears of a value."""
+        """Check a value received by the watcher."""
         self.choir.told += 1
         place = result_shard("/", key, self._config)
         values = self._shelf(place).stored.get(key_digest("/", key), [])
@@ -162,7 +163,7 @@ class ResultClient:
         if value not in values:
             self._fault("watchers see what was stored", f"{key}: {value!r}, not one of {values}")
         elif (
-            key not in COUNTERS  # whose values carry nothing that tells their order
+            key not in COUNTERS  # counter values can repeat, so their order is ambiguous
             and before in values
             and values.index(before) > values.index(value)
         ):
@@ -170,11 +171,11 @@ class ResultClient:
         self.last[key] = value
 
     def refused(self, error: RaftMQError) -> None:
-        """The broker takes no more interests."""
+        """Record a violation, because the broker rejected a watch."""
         self._fault("watchers see what was stored", f"refused: {error}")
 
     def lacking(self) -> list[str]:
-        """What the watcher has not been told of."""
+        """Describe the current values that the watcher has not received."""
         found = []
         for key in WATCHED:
             place = result_shard("/", key, self._config)
@@ -213,14 +214,14 @@ class ResultClient:
         if part == "part0":
             grow(None)
         elif part not in more or group in self.choir.grown:
-            come(None)  # what a chord has grown by is not there before
+            come(None)  # extra parts exist only after the chord has grown
 
     def _complete(self, group: str) -> None:
         wanted = [value for _, value in sorted(self.choir.parts[group].items())]
 
         def done(call: Call) -> None:
             values = list(call.value[0])
-            # Another part of this session may have ended it by now, and not know yet.
+            # Another part in this session may already have ended the chord.
             if values != wanted and (values or group not in self.choir.ending):
                 self._fault("a chord has all its parts", f"{group}: {values}, not {wanted}")
             self.choir.ending.add(group)
@@ -231,7 +232,7 @@ class ResultClient:
 
         self._request(lambda seq: GetChordValues(seq, group), done)
 
-    # --- asking ---------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------
 
     def _request(self, build: Build, then: Callable[[Call], None]) -> None:
         call = Call()
@@ -239,7 +240,7 @@ class ResultClient:
         self.core.request(call, build)
 
     def failed(self, error: RaftMQError) -> None:
-        """An operation was refused."""
+        """Record a violation if an operation failed with an unexpected error."""
         if not isinstance(error, SessionExpired | PreconditionFailed):
             self._fault("results are taken", str(error))
 
@@ -255,7 +256,7 @@ class ResultClient:
 
 
 class _Then:
-    """Goes on when a call is done."""
+    """Callback that runs a continuation on success and reports the error on failure."""
 
     def __init__(
         self, result_client: ResultClient, call: Call, then: Callable[[Call], None]

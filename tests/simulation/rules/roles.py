@@ -1,11 +1,15 @@
-"""The queues that have rules, each for some of them, and how they hang together.
+"""Queues of the `rules` level, each of which exercises a few features.
 
-work --rejected, too often--> retry --expired--> work       round and round
+work --rejected, delivery limit--> retry --expired--> work
 short, full_dead --maxlen--> dying (fanout) --> dead, dead_too
-full     refuses                brief   expires, nothing becomes of it
-limited  parks                  astray  its dead letters have nowhere to go: they are parked
-eta      delays                 single  has one active consumer
-policed  is what policies say
+
+full      rejects publishes when full
+brief     discards expired messages
+limited   parks messages at the delivery limit
+astray    parks its dead letters, which are unroutable
+eta       receives scheduled messages
+single    has a single active consumer
+policed   is configured by policies
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ UNCONSUMED = ("retry", "astray", "fleeting")
 
 
 def draw_roles(seed: int) -> dict[str, dict[str, Any]]:
-    """Queue -> arguments. The names' numbers decide on which shards they are."""
+    """Return the arguments of each queue by name. A random suffix varies the queue's shard."""
     random = Random(f"{seed}/rules/roles")
     names = {
         role: f"{role}-{random.randrange(100)}"
@@ -69,5 +73,5 @@ def draw_roles(seed: int) -> dict[str, dict[str, Any]]:
 
 
 def role_of(queue: str) -> str:
-    """What a queue is there for; "plain" for one without rules."""
+    """Return the role of a queue, or "plain" if it has no special arguments."""
     return queue.partition("-")[0] if "-" in queue else "plain"

@@ -1,7 +1,8 @@
-"""A seed of the cluster with all rules in use: other queues, other clients, and a ledger.
+"""Scenario that exercises all queue features and the result store under faults.
 
-as scenario.py -> peace: the clocks agree, what is parked is woken, nothing is rejected
-               -> drained -> all sessions end -> is anything left of them?
+It extends the base scenario. In the recovery phase, clocks are synchronized, parked messages are
+woken and consumers stop rejecting. Once the queues are drained, all sessions end, after which no
+session state may remain.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ _BOUNDS = (
     (queue, "TRANSFERS_MAX"),
     (transfers, "WINDOW"),
 )
-"""Module and name of what bounds the work of one entry, and of transfers."""
+"""(module, name) of the constants that limit the work per entry and concurrent transfers."""
 END_MS = 30_000.0
-"""From the last goodbye until nothing is left of any session."""
+"""Time allowed for cleanup after the last session has closed."""
 
 
 def run(
@@ -50,17 +51,17 @@ def run(
     faults: list[Fault] | None = None,
     tell: Callable[[str], None] | None = None,
 ) -> Outcome:
-    """Run one seed. Raise `Violation`."""
+    """Simulate one seed, raising `Violation` if an invariant fails."""
     return RulesScenario(seed, chaos_ms, faults, tell).run()
 
 
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
-    """The faults of a seed."""
+    """Return the fault schedule for a seed."""
     return RulesScenario(seed, chaos_ms).faults
 
 
 class RulesChecker(Checker):
-    """With books that have ledgers."""
+    """Checker that uses `RulesBook` models and verifies transfers between shards."""
 
     def __init__(self, *arguments: Any) -> None:
         self.travels = Travels()
@@ -100,7 +101,7 @@ class RulesChecker(Checker):
 
 
 class RulesScenario(Scenario):
-    """One seed's cluster."""
+    """Simulation of one seed at the `rules` level."""
 
     def __init__(self, seed: int, *arguments: Any) -> None:
         self.roles = draw_roles(seed)
@@ -108,7 +109,9 @@ class RulesScenario(Scenario):
         super().__init__(seed, *arguments)
 
     def run(self) -> Outcome:
-        """With bounds that are much smaller, in some seeds: what exceeds them is done in steps."""
+        """Run the scenario. Some seeds lower the work limits, so that work spans several
+        entries.
+        """
         chance = self.world.chance("bounds")
         if chance.random() >= SMALL_SHARE:
             return super().run()
@@ -182,7 +185,7 @@ class RulesScenario(Scenario):
         found.seen["refused"] = len(travels.refused)
         return found
 
-    # --- peace ----------------------------------------------------------------------------
+    # --- recovery phase -------------------------------------------------------------------
 
     def heal(self) -> None:
         super().heal()
@@ -229,7 +232,7 @@ class RulesScenario(Scenario):
             unrest += client.result_client.lacking()
         return unrest
 
-    # --- the end --------------------------------------------------------------------------
+    # --- final checks ---------------------------------------------------------------------
 
     def _finish(self) -> None:
         for client in self.clients.values():
@@ -243,7 +246,7 @@ class RulesScenario(Scenario):
         super()._finish()
 
     def _left(self) -> list[str]:
-        """What there still is of sessions."""
+        """Describe the session state that remains on the nodes."""
         left = []
         for node in self.nodes.values():
             engine = node.engine

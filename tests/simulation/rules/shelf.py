@@ -1,11 +1,12 @@
-"""The results of one shard by a second reading of its log, and what clients may be told of them.
+"""Independent model of one shard's result store, derived from its log.
 
-registers         a key's values by entry; a read shows one that stood between question and answer
-final stays       until it is deleted
-chords            one claim at a time, of (session, part), free when the session ends; all parts
+- A read returns a value that was current between its request and response.
+- A final result is kept until it is deleted.
+- A chord is claimed only when all of its parts are present, and by one (session, part) at a time.
+  The claim is released when the session ends.
 
-Only keys without a time to live are read again here. What a key stands at is compared with the
-machine after each entry.
+Only keys without a TTL are modeled. Changed keys are compared with the state machine after each
+entry.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from tests.simulation.violation import Violation
 class _Chord:
     size: int = 0
     parts: dict[bytes, tuple[int, int, bytes]] = field(default_factory=dict)
-    """Digest of its name -> (index, command id, value)."""
+    """Digest of the part's name -> (index, command ID, value)."""
     grown: set[bytes] = field(default_factory=set)
     claim: tuple[int, bytes] | None = None
     ended: bool = False
@@ -52,19 +53,19 @@ class Shelf:
     shard: int
     machine: ShardMachine
     values: dict[bytes, tuple[bytes, bool, int]] = field(default_factory=dict)
-    """Digest of a key -> (value, whether it is final, the command's id; 0 for a counter)."""
+    """Key digest -> (value, whether it is final, command ID or 0 for a counter)."""
     versions: dict[bytes, list[tuple[int, bytes | None]]] = field(default_factory=dict)
-    """Digest -> (entry, value from it on), ascending."""
+    """Key digest -> (entry index, value from that entry on), in ascending order."""
     stored: dict[bytes, list[bytes]] = field(default_factory=dict)
-    """Digest -> every value that was ever stored, in order, those of one entry too."""
+    """Key digest -> every value ever stored, in order, even if overwritten within one entry."""
     chords: dict[bytes, _Chord] = field(default_factory=dict)
     replies: dict[tuple[int, int], object] = field(default_factory=dict)
-    """(session, seq) -> what the first and every later answer says."""
+    """(session, seq) -> the first response, which every retry must repeat."""
     claims: int = 0
     recalls: int = 0
 
     def take(self, index: int, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
-        """An entry that the machine has applied."""
+        """Update the model from an applied entry and check the machine's responses."""
         answers: dict[tuple[int, int], Any] = {}
         for effect in effects:
             if isinstance(effect, Reply):
@@ -83,7 +84,7 @@ class Shelf:
                 continue
             asked = (getattr(command, "session", 0), getattr(command, "seq", 0))
             if asked not in answers:
-                continue  # its session is over, or it is below the floor
+                continue  # the session has ended, or the operation is below its floor
             if asked in self.replies:
                 if self.replies[asked] != answers[asked]:
                     text = f"{asked}: {self.replies[asked]} first, then {answers[asked]}"
@@ -109,7 +110,7 @@ class Shelf:
             known.append((index, value[0] if value is not None else None))
 
     def _recalled(self, command: ResultRecall, id: int) -> None:
-        """The archive is invisible, except that a recalled value has a new id."""
+        """Check a value recalled from the archive, which may differ only in its ID."""
         found, value = self.machine[ResultMachine].find(command.key), self.values.get(command.key)
         self.recalls += 1
         if found is not None and found.id == id and value is not None:
@@ -120,7 +121,7 @@ class Shelf:
     def _do(
         self, command: ToResults, id: int, touched: dict[bytes, None], answer: object
     ) -> object:
-        """What the answer must be."""
+        """Apply a command to the model and return the expected response."""
         match command:
             case ResultPut(ttl_ms=0, key=key):
                 touched[key] = None
@@ -175,10 +176,10 @@ class Shelf:
         chord.grown.add(command.part)
         return (len(chord.parts), chord.total or None, False, False)
 
-    # --- what clients are told ------------------------------------------------------------
+    # --- client reads ---------------------------------------------------------------------
 
     def may_read(self, key: bytes, start: int, end: int) -> set[bytes | None]:
-        """What stood under a key at any entry of [start, end]."""
+        """Return the values that a key had at any entry from `start` to `end`, inclusive."""
         found: set[bytes | None] = set()
         standing: bytes | None = None
         for index, value in self.versions.get(key, ()):

@@ -1,7 +1,7 @@
-"""All rules of queues and results under faults: a slice of seeds.
+"""Runs a few seeds of the simulation of queue features and results.
 
-More seeds: `python -m tests.simulation run 1-500 --level rules`. What the checkers catch:
-`tests/mutants/rules.py`.
+To run more seeds, use `python -m tests.simulation run 1-500 --level rules`. The bugs that its
+checkers detect are in `tests/mutants/rules.py`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from tests.simulation.slices import SLICES
 CHAOS_MS = 12_000
 
 
-def test_no_rule_is_broken_under_faults() -> None:
+def test_queue_and_result_invariants_hold_under_faults() -> None:
     seen: Counter[str] = Counter()
     for seed in SLICES["rules"]:
         seen.update(run(seed, CHAOS_MS).seen)
-    # Not that many seeds have the rules and none of them does anything.
+    # Guard against a vacuous pass: the seeds must actually exercise these features.
     for end in ("acked", "dropped", "expired", "removed", "revoked", "transferred"):
         assert seen[f"ended: {end}"], end
     for what in ("duplicates left out", "refused", "transfers", "reads of results", "chords"):

@@ -1,1 +1,1 @@
-"""What the levels with leases share: clocks, right or wrong, and clients that stand still."""
+"""Shared support for the simulation levels with leases: clock drift and suspended clients."""

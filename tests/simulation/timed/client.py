@@ -1,7 +1,6 @@
-"""A client with a clock of its own, which its leases go by, and that may stand still.
+"""Simulated client that times its leases with its own clock and can be suspended.
 
-It may do so for longer than they last: then what comes waits, and what it was about to do it does
-afterwards.
+A pause may outlast the leases. Incoming frames and scheduled actions are deferred until it ends.
 """
 
 from __future__ import annotations
@@ -16,12 +15,12 @@ BEAT_MS = 20.0
 
 
 class TimedClient(SimClient):
-    """`name` is that of the process, and of those that take its place."""
+    """Simulated process with its own clock. Its replacements after a crash keep the same `name`."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         self.peace = False
         self.paused = False
-        self._waiting: list[Callable[[], None]] = []  #: for the end of a pause
+        self._waiting: list[Callable[[], None]] = []  #: actions deferred until the pause ends
         world = arguments[1]
         self.clock = SteadyClock(world)
         self.clock.go_at(1 + world.chance(f"{arguments[0]}/clock").uniform(-0.009, 0.009))
@@ -34,7 +33,7 @@ class TimedClient(SimClient):
         super().kill()
 
     def pause(self, for_ms: float) -> bool:
-        """SIGSTOP; it goes on by itself."""
+        """Suspend the client for `for_ms`. Return False if it is already suspended."""
         if self.paused:
             return False
         self._world.note(f"{self.name} is paused")
@@ -43,7 +42,7 @@ class TimedClient(SimClient):
         return True
 
     def resume(self) -> None:
-        """SIGCONT: what has come and what was due happens now, in that order."""
+        """Resume the client and run the deferred frames and actions in order."""
         if not self.paused:
             return
         self._world.note(f"{self.name} goes on")
@@ -53,7 +52,7 @@ class TimedClient(SimClient):
             self._awake(act)
 
     def _later(self, delay_ms: float, act: Callable[[], None]) -> None:
-        """Do it then, or when the pause of that time is over."""
+        """Schedule an action, deferring it if the client is suspended at that time."""
         self._world.after(delay_ms, lambda: self._awake(act))
 
     def _awake(self, act: Callable[[], None]) -> None:
@@ -63,7 +62,7 @@ class TimedClient(SimClient):
             act()
 
     def _beat(self) -> None:
-        """What goes by the clock is looked at when it wants to be, or not much later."""
+        """Poll the session core regularly, so that its timers fire with little delay."""
         if self.stopped:
             return
         if not self.paused:
@@ -84,7 +83,7 @@ class TimedClient(SimClient):
 
 
 class Then:
-    """Has something done when a call has ended."""
+    """Callback that runs a function when a call completes."""
 
     def __init__(self, act: Callable[[], None]) -> None:
         self.set = act

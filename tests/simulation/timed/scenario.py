@@ -1,7 +1,7 @@
-"""A seed of the cluster in which all have steady clocks of their own, a little fast or slow.
+"""Scenario in which nodes and clients have their own slightly drifting monotonic clocks.
 
-as scenario.py, with clients that stand still, and in some seeds clocks that break their bound
--> peace: the time of day is agreed upon, and all go on
+It adds client pauses to the base scenario and, in some seeds, clocks that exceed their drift bound.
+The recovery phase synchronizes the wall clocks and resumes all clients.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from tests.simulation.timed.faults import PAUSES, WILD
 
 
 class TimedScenario(Scenario):
-    """One seed."""
+    """Base class for the scenarios that involve leases."""
 
     level: ClassVar[str]
-    own_faults: ClassVar[Catalogue[Any]]  #: beside the cluster's, and pauses
+    own_faults: ClassVar[Catalogue[Any]]  #: in addition to cluster faults and pauses
 
     def __init__(
         self,
@@ -31,9 +31,9 @@ class TimedScenario(Scenario):
         wild: bool,
         setting: Setting | None = None,
     ) -> None:
-        """lease_ms: how long leases last, as a rule. wild: clocks may go beyond their bound."""
+        """`lease_ms` is the typical lease duration; `wild` lets clocks exceed their bound."""
         self.lease_ms, self.wild = lease_ms, wild
-        self.unsound: set[str] = set()  #: nodes and clients whose clocks broke their bound
+        self.unsound: set[str] = set()  #: nodes and clients whose clocks exceeded the bound
         setting = replace(setting or draw_setting(seed), earlier=True)
         super().__init__(seed, *arguments, setting=setting)
         chance = self.world.chance(f"{self.level}/clocks")
@@ -42,7 +42,7 @@ class TimedScenario(Scenario):
 
     @property
     def timed(self) -> Mapping[str, TimedClient]:
-        """The clients with clocks of their own."""
+        """Clients that have their own clocks, by name."""
         return {name: each for name, each in self.clients.items() if isinstance(each, TimedClient)}
 
     def _catalogues(self) -> list[Catalogue[Any]]:
