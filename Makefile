@@ -1,5 +1,5 @@
-# On a fresh machine with Python and make alone, every target first makes its own .venv.
-# VENV=/some/where uses another one (the CI does); PYTHON=python3.12 makes it with another Python.
+# On a fresh machine with only Python and make, every target first creates .venv.
+# VENV=PATH selects another environment (as CI does), and PYTHON=python3.12 another interpreter.
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -7,10 +7,10 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 PACKAGES := raftlog broker kombu_transport
 CODE := $(PACKAGES) $(wildcard tests examples deploy)
-# Ends a run that hangs in spite of the limit on every single test.
+# Stops a run that hangs despite the per-test timeout.
 TEST_LIMIT ?= 50m
 LIMITED := timeout --foreground --kill-after=30s $(TEST_LIMIT)
-# Files of tests run side by side: auto is two for each core, 0 one after the other.
+# Number of test files that run in parallel: auto is two per core, and 0 runs them serially.
 AT_ONCE ?= auto
 PYTEST := -m pytest -q -n $(AT_ONCE) --dist loadfile --no-loadscope-reorder
 # Tests that depend on wall-clock time run one at a time, after the others.
@@ -32,8 +32,8 @@ SEEDS ?= 1-500
 LEVEL ?= cluster
 KILLS ?= 50
 CHAOS_S ?= 600
-# make mutants MUTANTS="reads vote_before_fsync" shows some; JOBS=2 two at a time;
-# SLICE=yes looks whether the seeds of make test catch those that a simulation has to.
+# make mutants MUTANTS="reads vote_before_fsync" selects mutants, and JOBS=2 runs two at a time.
+# SLICE=yes checks whether the simulation seeds of `make test` are enough to catch them.
 MUTANTS ?=
 SLICE ?=
 JOBS ?= 1
@@ -61,7 +61,7 @@ help:
 help-all: help
 	@echo
 	@echo "Benchmarks: $(BENCHMARKS)"
-	@echo "docs/performance.md describes them. NAME=report compares with Redis and RabbitMQ."
+	@echo "docs/reference/benchmarks.md describes them. NAME=report compares with Redis and RabbitMQ."
 	@echo
 	@echo "make test-lowest      the fast tests on the lowest versions that setup.cfg allows"
 	@echo "make test-long        the tests that take minutes each"
@@ -69,7 +69,7 @@ help-all: help
 	@echo "make test-containers  a cluster in containers; needs a container engine"
 	@echo "make matrix CELLS=... the task lifecycle in every pool, backend and version of Celery"
 	@echo "make walks            every order of events of locks and the cache protocol"
-	@echo "make evidence         all kinds of faults, for HOURS= or MINUTES=8, into docs/evidence.md"
+	@echo "make evidence         all kinds of faults, for HOURS= or MINUTES=8, into docs/internals/fault-injection.md"
 	@echo "make peer-suites      the test suites of Kombu, Celery and Django, against a cluster"
 	@echo "make peer-slice       the same, with five minutes of Celery's suite"
 	@echo "make application-suites  the test suites of pretalx and Airflow"
@@ -80,15 +80,15 @@ help-all: help
 
 venv: $(STAMP)
 
-# HOME_PAGE=https://...: where people read the source, if `git remote` does not say.
+# HOME_PAGE=https://...: the repository's public URL, if `git remote` does not provide it.
 release:
 	$(PYTHON) deploy/release.py $(if $(HOME_PAGE),--home-page $(HOME_PAGE))
 
-# IMAGE=registry.example.com/raftmq:0.2.0 names it; PUSH=yes also sends it to the registry there.
+# IMAGE=registry.example.com/raftmq:0.2.0 sets the image name; PUSH=yes also pushes it.
 image:
 	deploy/build_image.sh $(if $(PUSH),--push) $(or $(IMAGE),raftmq:latest)
 
-# Made again when what is to be installed has changed.
+# Rebuilt whenever the dependencies change.
 $(STAMP): setup.cfg setup.py pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade pip
@@ -97,7 +97,7 @@ $(STAMP): setup.cfg setup.py pyproject.toml
 		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade \
 			--no-compile --target $(VENV)/celery-$$version "celery==$$version.*" "kombu==$$version.*" || exit; \
 	done
-	rm -rf raftmq.egg-info  # of another installation: Python would find its entry points first
+	rm -rf raftmq.egg-info  # stale entry points from another installation would take precedence
 	touch $@
 
 demo: $(STAMP)
@@ -115,7 +115,7 @@ types: $(STAMP)
 imports: $(STAMP)
 	$(BIN)/lint-imports --config setup.cfg
 
-# The pages under docs/reference, from the help texts in the code.
+# Generates docs/reference and the monitoring files from the source.
 docs: $(STAMP)
 	$(BIN)/python -m tests.reference
 
@@ -129,8 +129,8 @@ test: $(STAMP)
 	$(LIMITED) $(BIN)/python $(PYTEST_SERIAL) -m "$(REGULAR) and timing" --durations=10 $(TESTS) \
 		|| test $$? -eq 5
 
-# The product on the lowest versions of all that it needs, Python 3.10 among them where it is
-# installed. They have wheels for Python up to 3.12.
+# Tests the lowest supported versions of all dependencies, on Python 3.10 if it is installed.
+# Those versions have wheels for Python up to 3.12.
 test-lowest: $(STAMP)
 	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
 	$(BIN)/python tests/support/lowest_versions.py django dogpile > $(LOWEST)/versions.txt
@@ -169,7 +169,7 @@ chaos-cache: $(STAMP)
 chaos-tasks: $(STAMP)
 	$(BIN)/python -m tests.chaos tasks --seconds $(CHAOS_S)
 
-# HISTORIES=FOLDER keeps what callers of the cache saw, for other checkers.
+# HISTORIES=FOLDER saves the cache's operation histories for external checkers.
 evidence: $(STAMP)
 	$(BIN)/python -m tests.evidence $(if $(HOURS),--hours $(HOURS)) $(if $(MINUTES),--minutes $(MINUTES)) \
 		$(if $(SEED),--seed $(SEED)) $(if $(HISTORIES),--histories "$(HISTORIES)")
@@ -177,7 +177,7 @@ evidence: $(STAMP)
 mutants: $(STAMP)
 	$(BIN)/python -m tests.mutants $(MUTANTS) --jobs $(JOBS) $(if $(SLICE),--slice)
 
-# In an environment of their own, with what pip fetches; see docs/internals/testing.md.
+# These run in a separate environment; see docs/internals/testing.md.
 peer-suites: $(STAMP)
 	$(BIN)/python -m tests.third_party.libraries kombu celery django --work $(VENV)/peer-suites
 
@@ -193,8 +193,8 @@ bench: $(STAMP)
 	$(if $(filter-out $(BENCHMARKS),$(CHOSEN)),$(error NAME must be one of: $(BENCHMARKS)))
 	$(if $(CHOSEN),$(MAKE) bench-$(CHOSEN),$(BIN)/python -m tests.bench)
 
-# Redis needs redis-server and the package redis, RabbitMQ rabbitmq-server. BESIDE=NAME=URL adds one
-# that runs already. ONLY=PART,... and SKIP=PART,... choose among comparison, curves, slow-disk, crowd
+# Redis needs redis-server and the package redis, RabbitMQ rabbitmq-server. BESIDE=NAME=URL adds a
+# running broker. ONLY=PART,... and SKIP=PART,... choose among comparison, curves, slow-disk, crowd
 # and memory, which takes an hour.
 bench-report: $(STAMP)
 	$(BIN)/python -m tests.bench.comparison $(if $(BESIDE),--beside "$(BESIDE)") \
@@ -245,16 +245,16 @@ bench-catch-up: $(STAMP)
 bench-backup: $(STAMP)
 	$(BIN)/python -m tests.bench.backup
 
-# Needs Python alone, no environment of ours; uses ours where there is one.
+# Needs only Python, but uses the development environment if it exists.
 test-containers:
 	PATH="$(abspath $(BIN)):$$PATH" bash deploy/test_containers.sh
 
-# Chromium is Debian's package of this name; where it is not on the path, name it in CHROMIUM.
-# PICTURES=docs makes the picture of the manual anew.
+# Needs Chromium (Debian package `chromium`). If it is not on the path, set CHROMIUM.
+# PICTURES=docs regenerates the screenshot in the README.
 test-page: $(STAMP)
 	PICTURES="$(abspath $(PICTURES))" $(BIN)/python -m pytest -q -m browser tests/browser
 
-# They are in the repository: this is for who wants other versions, and changes SHA256SUMS too.
+# The libraries are checked in. Use this target to change their versions, and update SHA256SUMS.
 vendor:
 	@set -e; packed="$$(mktemp -d)"; trap 'rm -rf "$$packed"' EXIT; \
 	(cd "$$packed" && tar -xzf "$$(npm pack --silent htm@3.1.1)"); \

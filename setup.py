@@ -1,8 +1,8 @@
-"""What setup.cfg cannot say: the whole version, addresses, a manual inside the package, builds
-apart and with the same bytes each time.
+"""Build steps that setup.cfg cannot express: the version, project URLs and the bundled manual.
 
-SOURCE_DATE_EPOCH gives all files that time. HOME_PAGE is where the source can be read, as in
-https://example.org/raftmq: see docs/release.md.
+Builds are isolated and reproducible. SOURCE_DATE_EPOCH sets the timestamp of all files, and
+HOME_PAGE is the repository's public URL, such as https://example.org/raftmq. See
+docs/internals/releasing.md.
 """
 
 from __future__ import annotations
@@ -35,35 +35,35 @@ MANUAL = (
     "deploy/chart/templates/*",
     "deploy/monitoring/*",
 )
-"""What `raftmq manual` shows."""
-NO_ADDRESS = "The pages that are named here come with the package: `raftmq manual` lists them."
+"""Files that `raftmq manual` can display."""
+NO_ADDRESS = "The documentation is included in the package; run `raftmq manual` to list its pages."
 
 
 def full_version() -> str:
-    """That of the checkout, with the number of its commits, so that pip knows which is newer."""
+    """Return the version with the commit count, so that pip can order development builds."""
     known = runpy.run_path(str(ROOT / "broker" / "version.py"))
     version: str = known["__version__"]
     if known["BUILT"] or ".dev0" not in version or not (ROOT / ".git").exists():
         return version
-    # As root in somebody else's checkout git refuses, unless it is told that this one is fine.
+    # Git rejects a checkout that another user owns unless it is marked as safe.
     git = ("git", "-c", "safe.directory=*", "-C", str(ROOT))
     environment = {name: value for name, value in os.environ.items() if name[:4] != "GIT_"}
 
-    def told(*words: str) -> str:
+    def run_git(*words: str) -> str:
         return subprocess.check_output(
             [*git, *words], env=environment, stderr=subprocess.DEVNULL, text=True
         ).strip()
 
     try:
-        if told("rev-parse", "--is-shallow-repository") == "true":
+        if run_git("rev-parse", "--is-shallow-repository") == "true":
             return version
-        return version.replace(".dev0", f".dev{told('rev-list', '--count', 'HEAD')}")
+        return version.replace(".dev0", f".dev{run_git('rev-list', '--count', 'HEAD')}")
     except (OSError, subprocess.CalledProcessError):
         return version
 
 
 def home_page() -> str:
-    """Where the source is, "" if nobody said. A source archive has it in its own description."""
+    """Return the repository URL from HOME_PAGE or a source archive's metadata, or ""."""
     known = ROOT / "PKG-INFO"
     if "HOME_PAGE" in os.environ or not known.exists():
         return os.environ.get("HOME_PAGE", "").rstrip("/")
@@ -72,7 +72,7 @@ def home_page() -> str:
 
 
 def project_urls(home: str) -> dict[str, str]:
-    """What a package index shows beside the description."""
+    """Return the links that a package index shows beside the description."""
     if not home:
         return {}
     return {
@@ -84,7 +84,7 @@ def project_urls(home: str) -> dict[str, str]:
 
 
 def description(readme: str, home: str) -> str:
-    """The README for a package index, where a link to a file needs the address of this version."""
+    """Return the README for a package index, with absolute links to this version."""
     link = re.compile(r"(!?)\[([^\]]+)\]\((?!\w+:|#)([^)]+)\)")
     if home:
         return link.sub(
@@ -95,7 +95,7 @@ def description(readme: str, home: str) -> str:
 
 
 def write_version(tree: Path) -> None:
-    """Into a copy of the source, which may be a link to it."""
+    """Write the version into a copy of the source, whose files may be hard links."""
     file = tree / "broker" / "version.py"
     text = file.read_text().replace('BUILT = ""', f'BUILT = "{VERSION}"')
     file.unlink()
@@ -103,8 +103,7 @@ def write_version(tree: Path) -> None:
 
 
 class Build(build):
-    """In a folder of its own. In `build/` the next build would find files of this one, and
-    install them too."""
+    """Builds in a temporary directory, because stale files in `build/` would be installed."""
 
     def initialize_options(self) -> None:
         super().initialize_options()
@@ -112,12 +111,12 @@ class Build(build):
 
 
 class BuildPackages(build_py):
-    """With the version and the manual."""
+    """Adds the version and the manual to the built package."""
 
     def run(self) -> None:
         super().run()
         if getattr(self, "editable_mode", False):
-            return  # the package stays where it is
+            return  # an editable install uses the checkout
         built = Path(self.build_lib)
         write_version(built)
         for pattern in MANUAL:
@@ -128,13 +127,13 @@ class BuildPackages(build_py):
 
 
 class SourceArchive(sdist):
-    """With the version, which its own build cannot ask git for."""
+    """Records the version in the source archive, which has no git history."""
 
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
         super().make_release_tree(base_dir, files)
         write_version(Path(base_dir))
 
-    def make_archive(  # the names are setuptools' own
+    def make_archive(  # argument names are those of setuptools
         self,
         base_name: str,
         format: str,
@@ -143,7 +142,7 @@ class SourceArchive(sdist):
         owner: str | None = None,
         group: str | None = None,
     ) -> str:
-        """Without the times, owners and permissions of this machine."""
+        """Create the archive with normalized timestamps, owners and permissions."""
         epoch = os.environ.get("SOURCE_DATE_EPOCH")
         if format != "gztar" or not epoch or base_dir is None:
             return str(super().make_archive(base_name, format, root_dir, base_dir, owner, group))
@@ -166,9 +165,9 @@ class SourceArchive(sdist):
 
 
 if __name__ == "__main__":
-    os.umask(0o022)  # an archive has the permissions of what it is made from
+    os.umask(0o022)  # archives inherit the permissions of their files
     VERSION = full_version()
-    # A version between releases has no tag: its files are those of its commit.
+    # A development version has no tag, so link to its commit.
     TAG = VERSION.partition("+g")[2] or f"v{VERSION}"
     HOME = home_page()
     SCRATCH = tempfile.TemporaryDirectory(prefix="raftmq-build-")

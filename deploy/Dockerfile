@@ -6,7 +6,7 @@
 #
 # A node listens on all interfaces of its container. Either publish its ports on localhost only
 # (`-p 127.0.0.1:7650:7650`), or set RAFTMQ_REQUIRE_SECURITY=1 so that it refuses to start without TLS,
-# a cluster secret and users (docs/security.md). An unsecured node logs a warning.
+# a cluster secret and users (docs/operations/security.md). An unsecured node logs a warning.
 #
 # Any image with Python 3.10 or newer and the venv module can serve as the base:
 #     --build-arg BASE_IMAGE=...

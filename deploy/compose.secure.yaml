@@ -11,7 +11,7 @@
 # deploy/secrets/ca.crt. The password of the first user, admin, is in deploy/secrets/admin.password.
 #
 # Requires Docker Compose 1.29 or newer. Three containers on one machine survive a process crash but
-# not a machine failure. See docs/install.md for a three-machine setup.
+# not a machine failure. See docs/operations/cluster.md for a three-machine setup.
 
 x-node: &node
   image: ${RAFTMQ_IMAGE:-raftmq:latest}

@@ -12,7 +12,7 @@
 #     docker-compose -f deploy/compose.old.yaml up --build --detach
 #
 # Three containers on one machine survive a process crash but not a machine failure. See
-# docs/install.md for a three-machine setup.
+# docs/operations/cluster.md for a three-machine setup.
 
 x-node: &node
   image: ${RAFTMQ_IMAGE:-raftmq:latest}

@@ -15,7 +15,7 @@
 # Build the image from deploy/Dockerfile and set its name below. Each node needs a fast local disk.
 #
 # `kubectl scale` cannot add nodes, because a node that is not in RAFTMQ_CLUSTER_NODES refuses to
-# start. See docs/operate.md for how to add one.
+# start. See docs/operations/cluster.md for how to add one.
 #
 # Prometheus needs the CA and a user (`raftmq user add prometheus --role monitor --vhost '*'`):
 #

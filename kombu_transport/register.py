@@ -91,7 +91,8 @@ def _register_with_celery() -> None:
     """Register the result backend and commands with Celery when entry points are missing.
 
     The beat scheduler cannot be registered, because Celery has no alias table for schedulers.
-    Commands can be added only if Celery's command line is already loaded. See docs/celery.md.
+    Commands can be added only if Celery's command line is already loaded. See
+    docs/reference/celery.md.
     """
     try:
         from celery.app.backends import BACKEND_ALIASES

@@ -1,4 +1,4 @@
-# Publishes the image of a release, for amd64 and arm64, when its tag is pushed: see docs/release.md.
+# Publishes the image of a release, for amd64 and arm64, when its tag is pushed: see docs/internals/releasing.md.
 name: image
 on:
   push:

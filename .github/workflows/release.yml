@@ -1,4 +1,4 @@
-# Publishes a release when its tag is pushed: see docs/release.md.
+# Publishes a release when its tag is pushed: see docs/internals/releasing.md.
 name: release
 on:
   push:

@@ -19,7 +19,6 @@ MOVED: Final = {
     "history.md": "guides/debugging-failures.md",
     "http.md": "guides/http.md",
     "install.md": "operations/cluster.md",
-    "install.md#ports": "operations/cluster.md#ports",
     "install.md#sizes": "operations/capacity.md#cpu",
     "internals/mechanisms.md": "internals/architecture.md",
     "keys.md": "guides/fairness-and-rate-limits.md",
@@ -29,7 +28,6 @@ MOVED: Final = {
     "monitoring.md": "operations/monitoring.md",
     "one-server.md": "operations/single-server.md",
     "operate.md": "operations/cluster.md",
-    "operate.md#add-a-node": "operations/cluster.md#add-a-node",
     "operate.md#files-and-connections": "operations/capacity.md#connections",
     "operate.md#limits": "operations/capacity.md#cluster-limits",
     "operate.md#roll-back-an-upgrade": "operations/upgrades.md#roll-back-an-upgrade",
@@ -39,43 +37,25 @@ MOVED: Final = {
     "performance.md": "reference/benchmarks.md",
     "promises.md": "reference/compatibility.md",
     "queues.md": "guides/queues.md",
-    "queues.md#policies": "guides/queues.md#policies",
     "release.md": "internals/releasing.md",
     "results.md": "reference/celery.md",
     "runbook.md": "operations/runbook.md",
-    "runbook.md#a-clock-is-wrong": "operations/runbook.md#a-clock-is-wrong",
-    "runbook.md#a-disk-is-full": "operations/runbook.md#a-disk-is-full",
-    "runbook.md#a-lock-is-not-released": "operations/runbook.md#a-lock-is-not-released",
-    "runbook.md#a-node-does-not-catch-up": "operations/runbook.md#a-node-does-not-catch-up",
-    "runbook.md#a-node-is-down": "operations/runbook.md#a-node-is-down",
-    "runbook.md#a-node-is-not-ready": "operations/runbook.md#a-node-is-not-ready",
     "runbook.md#a-queue-grows": "operations/runbook.md#a-queue-is-growing",
-    "runbook.md#a-queue-is-paused": "operations/runbook.md#a-queue-is-paused",
     "runbook.md#a-record-is-damaged": "operations/runbook.md#a-record-is-corrupted",
-    "runbook.md#a-task-crashes-or-keeps-retrying": (
-        "operations/runbook.md#a-task-crashes-or-keeps-retrying"
-    ),
-    "runbook.md#a-task-ran-twice": "operations/runbook.md#a-task-ran-twice",
-    "runbook.md#memory-is-full": "operations/runbook.md#memory-is-full",
     "runbook.md#messages-are-dead": "operations/runbook.md#messages-are-parked",
-    "runbook.md#most-nodes-are-down": "operations/runbook.md#most-nodes-are-down",
-    "runbook.md#prometheus-gets-no-answer": (
-        "operations/runbook.md#prometheus-cannot-scrape-a-node"
-    ),
-    "runbook.md#publishing-is-slow": "operations/runbook.md#publishing-is-slow",
+    "runbook.md#prometheus-gets-no-answer": "operations/runbook.md#prometheus-cannot-scrape-a-node",
     "runbook.md#replicas-differ": "operations/runbook.md#replicas-have-diverged",
-    "runbook.md#tasks-are-slow": "operations/runbook.md#tasks-are-slow",
     "runbook.md#tasks-fail": "operations/runbook.md#tasks-are-failing",
     "runbook.md#workers-die": "operations/runbook.md#workers-are-lost",
     "runbook.md#writes-to-the-cache-are-slow": "operations/runbook.md#cache-writes-are-slow",
     "security.md": "operations/security.md",
     "security.md#nodes-that-are-open-to-everybody": "operations/security.md#unsecured-nodes",
-    "security.md#renew-a-certificate": "operations/security.md#renew-a-certificate",
     "task-ends.md": "reference/task-lifecycle.md",
     "tasks.md": "guides/reliable-tasks.md",
     "workflows.md": "guides/debugging-failures.md",
 }
-"""Maps old locations to new ones. Both are relative to `docs`."""
+"""Locations relative to `docs`. A section that moved with its page and kept its heading is
+omitted."""
 
 
 def current_location(name: str, anchor: str) -> tuple[str, str]:

@@ -11,7 +11,7 @@ _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])
 
 
 @rule(
-    "runbook.md#prometheus-gets-no-answer",
+    "operations/runbook.md#prometheus-cannot-scrape-a-node",
     "Check that the node is running and that it accepts Prometheus's requests.",
     "RaftMQNodeSilent",
     _SILENT,
@@ -19,7 +19,7 @@ _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])
     lasts="5m",
 )
 @rule(
-    "runbook.md#prometheus-gets-no-answer",
+    "operations/runbook.md#prometheus-cannot-scrape-a-node",
     "Start a majority of the nodes. If they are up, check that they accept Prometheus's requests.",
     "RaftMQClusterSilent",
     f"group by (job) ({_SILENT}) unless on (job) raftmq_ready or on () absent(raftmq_ready)",
@@ -32,7 +32,7 @@ def _seen_from_outside(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-node-is-not-ready",
+    "operations/runbook.md#a-node-is-not-ready",
     "Do not restart the node, because that will not help.",
     "RaftMQNodeNotReady",
     "raftmq_ready",
@@ -48,7 +48,7 @@ def _not_ready(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-disk-is-full",
+    "operations/runbook.md#a-disk-is-full",
     "Workers can still drain the backlog, and publishing resumes automatically.",
     "RaftMQNoRoom",
     "max_over_time(raftmq_no_room[2m])",  # at the limit, a node flaps between two pressure levels

@@ -15,7 +15,7 @@ from broker.findings.rules import (
 
 
 @rule(
-    "operate.md#upgrade",
+    "operations/upgrades.md#upgrades",
     "Upgrade all nodes to the same version.",
     "RaftMQVersionsDiffer",
     "count by (job) (count by (job, version) (raftmq_build_info))",
@@ -30,7 +30,10 @@ def _versions(seen: Evidence) -> Found:
         yield WARNING, f"Nodes are running different versions: {each}.", "/cluster/members"
 
 
-@rule("operate.md#roll-back-an-upgrade", "Run `raftmq cluster finalize` to keep this version.")
+@rule(
+    "operations/upgrades.md#roll-back-an-upgrade",
+    "Run `raftmq cluster finalize` to keep this version.",
+)
 def _not_finalized(seen: Evidence) -> Found:
     if any(signs.awaits_finalization for signs in seen.signs.values()):
         yield (
@@ -44,7 +47,7 @@ def _not_finalized(seen: Evidence) -> Found:
 
 
 @rule(
-    "install.md#ports",
+    "operations/cluster.md#ports",
     "Make sure its HTTP port is reachable from this machine, then check the node's disk and load.",
 )
 def _silent(seen: Evidence) -> Found:
@@ -53,7 +56,9 @@ def _silent(seen: Evidence) -> Found:
         yield WARNING, text, "/cluster/members"
 
 
-@rule("operate.md#add-a-node", "Add a node, or remove one if that leaves at least three.")
+@rule(
+    "operations/cluster.md#add-a-node", "Add a node, or remove one if that leaves at least three."
+)
 def _members(seen: Evidence) -> Found:
     count = len(seen.measured.members)
     if 1 < count < MEMBERS_LEAST:  # a single node is assumed to be intentional
@@ -65,7 +70,7 @@ def _members(seen: Evidence) -> Found:
 
 
 @rule(
-    "operate.md#files-and-connections",
+    "operations/capacity.md#connections",
     "Raise LimitNOFILE= in systemd or --ulimit nofile= for a container, or lower sessions_max.",
 )
 def _clients(seen: Evidence) -> Found:
@@ -80,7 +85,7 @@ def _clients(seen: Evidence) -> Found:
 
 
 @rule(
-    "queues.md#policies",
+    "guides/queues.md#policies",
     "Give the more specific policy the higher priority, and copy the other's settings into it.",
 )
 def _shadowed_policies(seen: Evidence) -> Found:
@@ -88,7 +93,7 @@ def _shadowed_policies(seen: Evidence) -> Found:
         yield WARNING, text, "/policies"
 
 
-@rule("runbook.md#a-clock-is-wrong", "Synchronize both clocks with NTP.")
+@rule("operations/runbook.md#a-clock-is-wrong", "Synchronize both clocks with NTP.")
 def _clocks(seen: Evidence) -> Found:
     for pair in seen.measured.pairs:
         if abs(pair.clocks_apart_ms) > APART_MS:
@@ -99,7 +104,10 @@ def _clocks(seen: Evidence) -> Found:
             yield WARNING, text, "/cluster/members"
 
 
-@rule("runbook.md#publishing-is-slow", "Move the nodes closer together, or give them more CPU.")
+@rule(
+    "operations/runbook.md#publishing-is-slow",
+    "Move the nodes closer together, or give them more CPU.",
+)
 def _distances(seen: Evidence) -> Found:
     for pair in seen.measured.pairs:
         if pair.round_trip_ms > ROUND_TRIP_MS:

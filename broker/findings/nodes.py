@@ -25,7 +25,7 @@ from broker.wire.status import age_text
 
 
 @rule(
-    "runbook.md#most-nodes-are-down",
+    "operations/runbook.md#most-nodes-are-down",
     "Make sure that a majority of the nodes are running.",
     "RaftMQShardWithoutLeader",
     HAS_LEADER,
@@ -41,7 +41,7 @@ def _leaderless(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-node-is-down",
+    "operations/runbook.md#a-node-is-down",
     "Restart the node, or replace it if its machine is lost.",
     "RaftMQPeerAway",
     "raftmq_peer_connected",
@@ -65,7 +65,7 @@ def _away(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#publishing-is-slow",
+    "operations/runbook.md#publishing-is-slow",
     "Move other workloads off this disk.",
     "RaftMQDiskSlow",
     "rate(raftmq_commit_seconds_total[5m]) / rate(raftmq_commits_total[5m])",
@@ -96,7 +96,7 @@ def _slow_disk(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-node-is-not-ready",
+    "operations/runbook.md#a-node-is-not-ready",
     "Check the disk and the kernel log.",
     "RaftMQDiskStalled",
     "raftmq_disk_stalled_seconds",
@@ -113,7 +113,7 @@ def _hanging_disk(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#publishing-is-slow",
+    "operations/runbook.md#publishing-is-slow",
     "Check for network problems and stalled machines.",
     "RaftMQLeadersChange",
     "sum by (job) (increase(raftmq_elections_total[5m]) - increase(raftmq_handovers_total[5m]))",
@@ -131,7 +131,7 @@ def _elections(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-record-is-damaged",
+    "operations/runbook.md#a-record-is-corrupted",
     "Stop this node and run `raftmq node repair`.",
     "RaftMQRecordsDamaged",
     "raftmq_damaged_records_total",
@@ -147,7 +147,7 @@ def _damaged(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#replicas-differ",
+    "operations/runbook.md#replicas-have-diverged",
     "Replace the node that stopped itself. If no node stopped, do not restart any.",
     "RaftMQReplicasDiffer",
     "raftmq_audits_different_total",
@@ -167,7 +167,7 @@ def _severity_of_room(free: float) -> Severity:
 
 
 @rule(
-    "runbook.md#a-disk-is-full",
+    "operations/runbook.md#a-disk-is-full",
     "Free some space, or shrink the data file with `raftmq node compact`. Check all nodes.",
     "RaftMQDiskFills",
     "raftmq_disk_free_ratio",
@@ -183,7 +183,7 @@ def _disks(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-disk-is-full",
+    "operations/runbook.md#a-disk-is-full",
     "Consume or delete messages, or do a rolling restart with a higher limit.",
     "RaftMQStoreFills",
     "raftmq_store_free_ratio",
@@ -200,7 +200,7 @@ def _stores(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-disk-is-full",
+    "operations/runbook.md#a-disk-is-full",
     "Run `raftmq doctor` to see what is using the space.",
     "RaftMQFullSoon",
     "raftmq_full_in_seconds",
@@ -220,7 +220,7 @@ def _full_soon(seen: Evidence) -> Found:
 
 
 @rule(
-    "install.md#sizes",
+    "operations/capacity.md#cpu",
     "Raise or remove the CPU limit of its container or systemd unit.",
     "RaftMQCpuThrottled",
     "rate(raftmq_cpu_throttled_seconds_total[5m])",
@@ -237,7 +237,7 @@ def _throttled(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#memory-is-full",
+    "operations/runbook.md#memory-is-full",
     "Give the node more memory, or run `raftmq doctor` to see what is using it.",
     "RaftMQMemoryLow",
     'raftmq_pressure_level{resource="memory"}',
@@ -254,7 +254,7 @@ def _memory(seen: Evidence) -> Found:
 
 
 @rule(
-    "operate.md#files-and-connections",
+    "operations/capacity.md#connections",
     "Raise LimitNOFILE= in systemd, or --ulimit nofile= for a container.",
     "RaftMQFilesRunOut",
     "raftmq_open_files / raftmq_open_files_max",

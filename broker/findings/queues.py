@@ -20,7 +20,7 @@ from broker.wire.status import age_text
 
 
 @rule(
-    "runbook.md#a-queue-grows",
+    "operations/runbook.md#a-queue-is-growing",
     "Start more workers, or check for hung tasks.",
     "RaftMQQueueWaits",
     f"{OF_QUEUE} (raftmq_queue_oldest_message_age_seconds)",
@@ -46,7 +46,7 @@ def _waiting(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-queue-grows",
+    "operations/runbook.md#a-queue-is-growing",
     "Start a worker that consumes from the queue.",
     "RaftMQQueueWithoutConsumers",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
@@ -75,7 +75,7 @@ def _unconsumed(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-queue-is-paused",
+    "operations/runbook.md#a-queue-is-paused",
     "Resume delivery with `raftmq queue resume`.",
     "RaftMQQueuePaused",
     f"{OF_QUEUE} (raftmq_queue_paused)",
@@ -99,7 +99,7 @@ def _paused(seen: Evidence) -> Found:
 
 
 @rule(
-    "keys.md#look",
+    "guides/fairness-and-rate-limits.md#inspect-keys",
     "Inspect it with `raftmq queue keys`. Other keys still get their fair share.",
     "RaftMQKeyFloods",
     'max by (job, vhost, queue, key) (raftmq_key_messages{state="ready", key!=""})',
@@ -119,7 +119,7 @@ def _floods(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#messages-are-dead",
+    "operations/runbook.md#messages-are-parked",
     "Find out why they were dead-lettered, then requeue or delete them.",
     "RaftMQMessagesParked",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="parked"}})',
@@ -134,7 +134,7 @@ def _dead(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#most-nodes-are-down",
+    "operations/runbook.md#most-nodes-are-down",
     "Make sure that a majority of the nodes are running.",
     "RaftMQMessagesCannotLeave",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="departing"}})',

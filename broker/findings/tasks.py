@@ -18,7 +18,7 @@ from broker.wire.status import excerpt
 
 
 @rule(
-    "runbook.md#tasks-fail",
+    "operations/runbook.md#tasks-are-failing",
     "Find the cause with `raftmq task failures`, fix it, then run `raftmq task retry`.",
     "RaftMQTasksFail",
     f"{OF_TASK} (raftmq_task_failing_ratio)",
@@ -32,7 +32,7 @@ def _tasks_fail(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-task-crashes-or-keeps-retrying",
+    "operations/runbook.md#a-task-crashes-or-keeps-retrying",
     "Find its arguments with `raftmq task list --state crashed`, and check the worker's memory.",
     "RaftMQTaskCrashLoop",
     f"{OF_TASK} (raftmq_task_recent_crashes)",
@@ -46,7 +46,7 @@ def _crash_loops(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-task-crashes-or-keeps-retrying",
+    "operations/runbook.md#a-task-crashes-or-keeps-retrying",
     "Find the cause with `raftmq task list --state retry`, and check the task's dependencies.",
     "RaftMQTaskRetryStorm",
     f"{OF_TASK} (raftmq_task_recent_retries)",
@@ -60,7 +60,7 @@ def _retry_storms(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#tasks-are-slow",
+    "operations/runbook.md#tasks-are-slow",
     "See when it started with `raftmq task stats`, and check the task's dependencies.",
     "RaftMQTasksSlower",
     f"{OF_TASK} (raftmq_task_slowdown_ratio)",
@@ -74,7 +74,7 @@ def _tasks_slower(seen: Evidence) -> Found:
 
 
 @rule(
-    "celery.md#lost-workers",
+    "guides/reliable-tasks.md#worker-crashes",
     "Check the machine's system log; running out of memory is a common cause.",
     "RaftMQTasksLost",
     "sum by (job) (increase(raftmq_lost_total[1h]))",
@@ -106,7 +106,7 @@ def _lost_with(count: int, workers: Sequence[str]) -> str:
 
 
 @rule(
-    "runbook.md#workers-die",
+    "operations/runbook.md#workers-are-lost",
     "Check the machine's system log. If a deploy killed the worker, allow more time for shutdown.",
     "RaftMQWorkerDied",
     "max by (job, vhost, worker) (raftmq_worker_gone)",

@@ -22,7 +22,7 @@ from broker.wire.status import NodeStatus, age_text
 
 
 @rule(
-    "runbook.md#a-task-ran-twice",
+    "operations/runbook.md#a-task-ran-twice",
     "Check the network between the clients and the nodes.",
     "RaftMQClientsLost",
     'sum by (job) (raftmq_sessions{state="lost"}) / sum by (job) (raftmq_sessions)',
@@ -39,7 +39,7 @@ def _lost(seen: Evidence) -> Found:
 
 
 @rule(
-    "security.md#renew-a-certificate",
+    "operations/security.md#renew-a-certificate",
     "Renew the certificate.",
     "RaftMQCertificateExpires",
     "raftmq_certificate_expires_seconds",
@@ -56,7 +56,7 @@ def _certificates(seen: Evidence) -> Found:
 
 
 @rule(
-    "security.md#nodes-that-are-open-to-everybody",
+    "operations/security.md#unsecured-nodes",
     "Turn security on, or bind the node to a loopback address.",
     "RaftMQOpenToEverybody",
     "raftmq_open_to_everybody",
@@ -70,7 +70,7 @@ def _open(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-node-does-not-catch-up",
+    "operations/runbook.md#a-node-does-not-catch-up",
     "Check the network between the nodes.",
     "RaftMQSnapshotsFail",
     "increase(raftmq_snapshots_failed_total[1h])",
@@ -114,7 +114,7 @@ def _used_limits() -> str:
 
 
 @rule(
-    "operate.md#limits",
+    "operations/capacity.md#cluster-limits",
     "Use shorter TTLs, or raise the limit with `raftmq cluster limits`.",
     "RaftMQLimitNear",
     f"({_used_limits()})",
@@ -135,7 +135,7 @@ def _limits(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#a-lock-is-not-released",
+    "operations/runbook.md#a-lock-is-not-released",
     "Find the lock holders with `raftmq lock list --waiting`.",
     "RaftMQLocksWait",
     "sum by (job) (raftmq_lock_waiters) - sum by (job) (raftmq_lock_waiters offset 5m)",
@@ -149,7 +149,7 @@ def _lock_waits(seen: Evidence) -> Found:
 
 
 @rule(
-    "runbook.md#writes-to-the-cache-are-slow",
+    "operations/runbook.md#cache-writes-are-slow",
     "Check for applications that hang or exit without closing their client.",
     "RaftMQCacheWritesWait",
     "sum by (job) (increase(raftmq_cache_lapses_total[5m]))",

@@ -1,6 +1,6 @@
 # Default values. They produce the same resources as deploy/kubernetes.yaml.
 
-# The initial number of nodes: 3 tolerate one failure, and 5 tolerate two. See docs/install.md
+# The initial number of nodes: 3 tolerate one failure, and 5 tolerate two. See docs/operations/kubernetes.md
 # for how to change it later.
 nodes: 3
 

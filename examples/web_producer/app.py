@@ -7,7 +7,7 @@ The tasks of a request are pipelined, and the response is sent once a majority o
 all on disk. Many tasks therefore share one commit without weakening durability.
 
 This example uses plain WSGI. For Django, Flask and FastAPI, a one-line middleware batches each
-request's publishes; see docs/celery.md.
+request's publishes; see docs/guides/fastapi-and-flask.md.
 """
 
 from __future__ import annotations

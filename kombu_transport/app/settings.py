@@ -1,6 +1,6 @@
 """Celery settings that prevent task loss when a worker crashes.
 
-docs/celery.md explains the purpose and cost of each setting.
+docs/reference/celery.md explains the purpose and cost of each setting.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
           +--held by a crashed run of the same task: always republished
 
 The lock is held while the task's function runs, and the task can pass its fencing token to services
-that check tokens (`docs/locks.md`). If the process dies, the lock is released when its lease
+that check tokens (`docs/guides/locks.md`). If the process dies, the lock is released when its lease
 expires.
 """
 

@@ -1,6 +1,7 @@
 """Task state lookup that distinguishes the cases that Celery reports as `PENDING`.
 
-`broker.client.tasks.status` determines the state, and docs/results.md lists the possible values.
+`broker.client.tasks.status` determines the state, and docs/reference/task-lifecycle.md lists the
+possible values.
 """
 
 from __future__ import annotations

@@ -71,7 +71,8 @@ class Firing(NamedTuple):
 class RaftMQScheduler(Scheduler):
     """A beat scheduler with leader election and failover.
 
-    See docs/tasks.md for usage, and `kombu_transport.beat.options` for the `raftmq_beat` setting.
+    See docs/guides/scheduling.md for usage, and `kombu_transport.beat.options` for the
+    `raftmq_beat` setting.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:

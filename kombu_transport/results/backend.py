@@ -110,7 +110,7 @@ class Begun(threading.local):
 
 
 class RaftMQBackend(Chords, BaseKeyValueStoreBackend, AsyncBackendMixin):
-    """A Celery result backend on RaftMQ. See docs/celery.md for its options and guarantees."""
+    """A Celery result backend on RaftMQ. See docs/reference/celery.md for its options."""
 
     ResultConsumer = ResultConsumer
 

@@ -1,6 +1,5 @@
-"""Every link between the pages leads to a file and to a heading that are there.
-
-So does every page that code, a rule of `deploy/` or an example names.
+"""Links in the manual, and references to it from the source, point to existing files and
+headings.
 """
 
 from __future__ import annotations
@@ -11,22 +10,18 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted(
-    page
-    for folder in (".", "docs", "docs/internals", "docs/reference", "examples")
-    for page in (ROOT / folder).glob("*.md")
-)
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*.md")])
 _LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]+))?\)")
 
 
 def _anchors(page: Path) -> set[str]:
-    """As the readers of Markdown make them of headings."""
+    """Return a page's anchors, as GitHub derives them from its headings."""
     headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_page_links_resolve(page: Path) -> None:
     for path, anchor in _LINK.findall(page.read_text()):
         target = (page.parent / path).resolve() if path else page
         assert target.exists(), path
@@ -34,14 +29,18 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 _CODE = re.compile(r"`([\w/-]+(?:\.py|/))(?:::[^`]*)?`")
-NOT_THERE = {"wire/counters.py", "counters/machine.py", "counters/service.py", "client/counters/"}
-"""The service that architecture.md adds as an example."""
+EXAMPLE_FILES = {
+    # The service that architecture.md adds as an example.
+    *("wire/counters.py", "counters/machine.py", "counters/service.py", "client/counters/"),
+    # The projects that the guides create.
+    *("web.py", "shop/settings.py", "shop/celery.py", "shop/__init__.py", "orders/tasks.py"),
+}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_code_that_a_page_names_is_there(page: Path) -> None:
-    """By its path from the top or from `broker/`, or by the name of the file alone."""
-    named = set(_CODE.findall(page.read_text())) - NOT_THERE
+def test_source_paths_in_page_exist(page: Path) -> None:
+    """A path is relative to the repository or to `broker/`, or is a bare file name."""
+    named = set(_CODE.findall(page.read_text())) - EXAMPLE_FILES
     assert [
         path
         for path in sorted(named)
@@ -56,8 +55,8 @@ def test_code_that_a_page_names_is_there(page: Path) -> None:
 _FILE = re.compile(r"(?<![\w/.])[a-z_][\w/]*\.py\b")
 
 
-def test_files_that_the_code_names_are_there() -> None:
-    """By the end of their path, as docstrings and comments name them."""
+def test_files_mentioned_in_source_exist() -> None:
+    """Docstrings and comments refer to a file by the end of its path."""
     files = [*ROOT.glob("*.py"), *ROOT.glob("[a-z]*/**/*.py")]
     paths = [f"/{path.relative_to(ROOT)}" for path in files]
     sources = [path for path in paths if not path.startswith(("/tests/", "/examples/"))]
@@ -70,19 +69,19 @@ _FUNCTION = re.compile(r"`([\w/]+\.py)::(\w+)`")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_functions_that_a_page_names_are_there(page: Path) -> None:
-    """As `path::name`, with the path from the top or from `broker/`."""
+def test_functions_mentioned_in_page_exist(page: Path) -> None:
+    """A reference has the form `path::name`, relative to the repository or to `broker/`."""
     for path, name in _FUNCTION.findall(page.read_text()):
         file = next(file for file in (ROOT / path, ROOT / "broker" / path) if file.exists())
         assert re.search(rf"^ *(?:async )?(?:def|class) {name}\b", file.read_text(), re.MULTILINE)
 
 
 _NAMED = re.compile(r"\bdocs/([\w/-]+\.md)(?:#([\w-]+))?")
-"""As in a docstring, or in the annotation of an alert."""
+"""A reference to a page in a docstring or an alert annotation."""
 
 
 @pytest.mark.parametrize("folder", ["raftlog", "broker", "kombu_transport", "examples", "deploy"])
-def test_pages_that_the_code_names_are_there(folder: str) -> None:
+def test_pages_mentioned_in_source_exist(folder: str) -> None:
     named = {
         found
         for file in (ROOT / folder).rglob("*")

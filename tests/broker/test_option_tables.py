@@ -1,7 +1,7 @@
-"""Pages that list options, arguments and settings have each of them, with its unit and default.
+"""The manual's tables list every option, argument and setting with its unit and default.
 
-A row of such a table begins `| `name` | unit or value | default |`. What is missing, stale or
-different fails, and the failure shows the row that the code asks for.
+Each row starts with `| `name` | unit or value | default |`. A missing or stale row fails the test,
+which shows the expected row.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ UNITS = {
     "publish_window": "messages",
     "publish_window_bytes": "bytes",
 }
-"""Of numbers; durations are in seconds, and what is no number has no unit."""
+"""Units of numeric options. Durations are in seconds."""
 KOMBU = ("message_ttl", "expires", "max_length", "max_length_bytes", "max_priority")
 NOT_IN_LINK = {"retry_policy": "see below", "global_keyprefix": "none"}
-"""What the result backend reads by itself, with its default as the page says it."""
+"""Options that the result backend reads directly, with their documented defaults."""
 
 
 def _rows(page: str, heading: str, columns: int) -> dict[str, tuple[str, ...]]:
-    """Name -> the columns after it, of the table under a heading. A row may have several names."""
+    """Map each name in the table under a heading to its other cells. A row may have several
+    names.
+    """
     section = (DOCS / page).read_text().split(f"{heading}\n", 1)[1]
     section = re.split(r"^#+ ", section, maxsplit=1, flags=re.MULTILINE)[0]
     rows = {}
@@ -67,18 +69,18 @@ def _plain(default: Any) -> str:
     return "empty" if default == "" else str(default)
 
 
-def test_the_page_has_every_option_of_the_transport() -> None:
-    assert _rows("celery.md", "## Options", 2) == _as_options(Options)
+def test_every_transport_option_is_documented() -> None:
+    assert _rows("reference/celery.md", "## Transport options", 2) == _as_options(Options)
 
 
-def test_the_page_has_every_option_of_the_result_backend() -> None:
-    rows = _rows("results.md", "## Result options", 2)
+def test_every_result_backend_option_is_documented() -> None:
+    rows = _rows("reference/celery.md", "### Result backend options", 2)
     assert {name: rows.pop(name)[1] for name in NOT_IN_LINK} == NOT_IN_LINK
     assert rows == _as_options(LinkOptions)
 
 
-def test_the_page_has_the_policy_of_repeating_results() -> None:
-    text = (DOCS / "results.md").read_text()
+def test_result_retry_policy_is_documented() -> None:
+    text = (DOCS / "reference/celery.md").read_text()
     policy = RaftMQBackend.retry_policy
     assert set(policy) == {"max_retries", "interval_start", "interval_step", "interval_max"}
     assert f"`max_retries` ({policy['max_retries']};" in text
@@ -95,16 +97,16 @@ def _default(field: str) -> str:
     return "none" if value is None else str(value)
 
 
-def test_the_page_has_every_argument_of_a_queue() -> None:
-    rows = _rows("queues.md", "## Arguments", 2)
+def test_every_queue_argument_is_documented() -> None:
+    rows = _rows("guides/queues.md", "## Arguments", 2)
     assert {name: default for name, (_, default) in rows.items()} == {
         f"x-{name}": _default(rule.field) for name, rule in RULES.items() if rule.in_arguments
     }
 
 
 @pytest.mark.parametrize("name", sorted(n for n, rule in RULES.items() if rule.in_arguments))
-def test_a_queue_takes_the_values_that_the_page_names(name: str) -> None:
-    said, _ = _rows("queues.md", "## Arguments", 2)[f"x-{name}"]
+def test_queue_argument_accepts_documented_values(name: str) -> None:
+    said, _ = _rows("guides/queues.md", "## Arguments", 2)[f"x-{name}"]
     good, bad = _values(said)
     others = {"x-dead-letter-exchange": ""} if name == "dead-letter-routing-key" else {}
     for value in good:
@@ -115,7 +117,7 @@ def test_a_queue_takes_the_values_that_the_page_names(name: str) -> None:
 
 
 def _values(said: str) -> tuple[list[object], list[object]]:
-    """Some that the words allow, and some that they do not."""
+    """Values inside the documented range are accepted, and values outside it are rejected."""
     if found := re.search(r"from (\d+)$", said):
         least = int(found[1])
         return [least, least + 1], [least - 1, str(least), True, 1.5]
@@ -131,32 +133,34 @@ def _values(said: str) -> tuple[list[object], list[object]]:
     return list(words), ["other", 1]
 
 
-def test_the_page_has_every_setting_of_a_policy() -> None:
-    beside = {True: "the smaller counts", False: "the argument counts"}
+def test_every_policy_setting_is_documented() -> None:
+    beside = {True: "the smaller value applies", False: "the argument applies"}
     wanted = {
         name: beside[rule.smaller] if rule.in_arguments else ""
         for name, rule in RULES.items()
         if rule.in_policies
     }
-    wanted[ALTERNATE] = "the argument counts"
-    rows = _rows("queues.md", "## Policies", 2)
+    wanted[ALTERNATE] = "the argument applies"
+    rows = _rows("guides/queues.md", "## Policies", 2)
     assert {name: argument for name, (_, argument) in rows.items()} == wanted
 
 
-def test_the_page_has_every_limit_of_the_cluster() -> None:
-    rows = _rows("operate.md", "## Limits", 1)
+def test_every_cluster_limit_is_documented() -> None:
+    rows = _rows("operations/capacity.md", "## Cluster limits", 1)
     assert {name: int(default.replace(",", "")) for name, (default,) in rows.items()} == values_of(
         founding_limits(Config())
     )
 
 
-def test_the_page_has_every_type_of_exchange() -> None:
-    row = re.search(r"^\| exchanges \| ([\w, ]+);", (DOCS / "celery.md").read_text(), re.M)
+def test_every_exchange_type_is_documented() -> None:
+    row = re.search(
+        r"^\| exchanges \| ([\w, ]+);", (DOCS / "reference/celery.md").read_text(), re.M
+    )
     assert row and sorted(row[1].split(", ")) == sorted(KINDS)
 
 
-def test_the_page_has_the_names_that_kombu_has_for_arguments() -> None:
-    text = (DOCS / "queues.md").read_text()
+def test_kombu_argument_names_are_documented() -> None:
+    text = (DOCS / "guides/queues.md").read_text()
     assert f"`Queue({', '.join(f'{name}=' for name in KOMBU)})`" in text
     arguments = {RABBITMQ_QUEUE_ARGUMENTS[name][0] for name in KOMBU}
     assert arguments <= {f"x-{name}" for name in RULES}

@@ -1,4 +1,4 @@
-"""The pages describe the product as it is today, and the README leads to each of them."""
+"""The manual describes only the current product, and the README links to every page."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [str(page.relative_to(ROOT)) for page in sorted((ROOT / "docs").rglob("*.md"))]
 _HISTORY = re.compile(r"since then|the version before|used to be|previously|in the past", re.I)
-"""What belongs into a commit's message, or into the changelog."""
+"""Phrases that belong in a commit message or the changelog."""
 
 
 @pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", *PAGES])
-def test_the_page_tells_no_history(page: str) -> None:
+def test_page_does_not_describe_history(page: str) -> None:
     assert _HISTORY.findall((ROOT / page).read_text()) == []
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_the_page_is_reached_from_the_readme(page: str) -> None:
+def test_readme_links_to_page(page: str) -> None:
     assert f"]({page}" in (ROOT / "README.md").read_text()

@@ -1,4 +1,4 @@
-"""The steps of docs/security.md, as they stand there, make a cluster safe from nothing."""
+"""The steps in docs/operations/security.md, run as written, secure a new cluster."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 pytestmark = pytest.mark.slow
 
 
-def test_the_steps_make_a_cluster_safe(tmp_path: Path) -> None:
-    """All nodes are on this machine, and the folder of n1 takes the place of /etc/raftmq."""
-    blocks = BLOCK.findall((ROOT / "docs" / "security.md").read_text())
+def test_documented_steps_secure_cluster(tmp_path: Path) -> None:
+    """All nodes run on this machine, and n1's directory stands in for /etc/raftmq."""
+    blocks = BLOCK.findall((ROOT / "docs" / "operations" / "security.md").read_text())
     shell = [block for kind, block in blocks if kind == "sh"]
     (settings,) = (block for kind, block in blocks if kind == "ini")
     program = next(block for kind, block in blocks if kind == "python")

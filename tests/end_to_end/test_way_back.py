@@ -1,7 +1,7 @@
-"""Tasks that wait in RaftMQ move to Redis or RabbitMQ, as docs/migrate.md says.
+"""The steps in docs/guides/migrating.md move waiting tasks from RaftMQ to Redis or RabbitMQ.
 
-The commands and the program come from the page, with the addresses of servers that this test has
-started. Then a worker of the other broker runs the tasks.
+The commands and the script are taken from the guide, with the addresses of servers that the test
+starts. A worker on the other broker then runs the tasks.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ READY = 40
 SCHEDULED = 5
 DUE_S = 20.0
 CLOCK_S = 0.02
-"""The times of files come from a clock of the kernel that may be so much behind."""
+"""Maximum lag of file timestamps, which come from a coarse kernel clock."""
 RUN_S = 60.0
 COMMAND_S = 60.0
 
@@ -53,13 +53,13 @@ def rabbitmq(tmp_path: Path) -> Iterator[str]:
 
 
 def passage() -> str:
-    """What the page says of the way back."""
-    text = (ROOT / "docs" / "migrate.md").read_text()
+    """Return the guide's section on migrating back."""
+    text = (ROOT / "docs" / "guides" / "migrating.md").read_text()
     return text.partition("### The way back\n")[2].partition("\n## ")[0]
 
 
 def local(text: str, old: str, new: str) -> str:
-    """With the addresses of this test: nothing may speak to those of the page."""
+    """Replace the guide's sample addresses with those of the test, so that none is contacted."""
     text = re.sub(r"raftmq://[^\s\"]+", old, text)
     text = re.sub(r"redis://[^\s\"]+", new, text)
     assert "example" not in text
@@ -67,7 +67,7 @@ def local(text: str, old: str, new: str) -> str:
 
 
 def run(*words: str, url: str) -> None:
-    """Run a Python program to its end, in the environment of the application."""
+    """Run a Python program to completion in the application's environment."""
     done = subprocess.run(
         [sys.executable, *words],
         cwd=ROOT,
@@ -81,7 +81,7 @@ def run(*words: str, url: str) -> None:
 
 
 def run_commands(old: str, new: str, folder: Path, *programs: str) -> None:
-    """Those commands of the page that begin with one of these programs."""
+    """Run the guide's commands that start with one of these programs."""
     text = passage().replace("\\\n", " ")
     lines = re.findall(r"^ {4}((?:raftmq|celery) .+)$", text, re.MULTILINE)
     assert [line.split()[0] for line in lines] == ["raftmq", "celery"]
@@ -99,7 +99,7 @@ def run_commands(old: str, new: str, folder: Path, *programs: str) -> None:
 
 
 def run_program(old: str, new: str) -> None:
-    """The program of the page, which also turns priorities round."""
+    """Run the guide's migration script, which also reverses priorities."""
     (block,) = re.findall(r"^( *)```python\n(.*?)^\1```", passage(), re.MULTILINE | re.DOTALL)
     run(
         "-c",
@@ -109,7 +109,7 @@ def run_program(old: str, new: str) -> None:
 
 
 class Shop:
-    """Sends numbered tasks, some of them for later, and knows when each may run."""
+    """Sends numbered tasks, some with an ETA, and records when each is due."""
 
     def __init__(self, url: str, folder: Path) -> None:
         self._url, self._folder = url, folder
@@ -117,7 +117,7 @@ class Shop:
         self.due: dict[Path, datetime] = {}
 
     def send(self) -> None:
-        """`READY` tasks with priorities in turn, and `SCHEDULED` ones with an ETA."""
+        """Send `READY` tasks with rotating priorities, and `SCHEDULED` tasks with an ETA."""
         eta = datetime.now(timezone.utc) + timedelta(seconds=DUE_S)
         with app.connection_for_write(self._url) as connection:
             for number in range(READY):
@@ -129,14 +129,14 @@ class Shop:
                 record.apply_async((str(file), number), eta=eta, connection=connection)
 
     def await_all(self) -> list[int]:
-        """Until a worker has run all tasks; the order of those that were ready."""
+        """Run a worker until all tasks are done, and return the order of the ready ones."""
         files = [self.ready, *self.due]
 
         def count() -> int:
             return sum(len(lines_of(file)) for file in files)
 
         eventually(lambda: count() >= READY + SCHEDULED, RUN_S, "all tasks to run")
-        time.sleep(1.0)  # what runs twice would run now
+        time.sleep(1.0)  # time for a duplicate to run
         assert count() == READY + SCHEDULED
         for file, due in self.due.items():
             assert len(lines_of(file)) == 1
@@ -152,7 +152,7 @@ def priority_of(number: int) -> int:
 
 
 def by_urgency(order: list[int]) -> bool:
-    """Whether tasks ran as RaftMQ would have run them: the highest number first."""
+    """Return whether the tasks ran in RaftMQ's order, highest priority first."""
     priorities = [priority_of(number) for number in order]
     return priorities == sorted(priorities, reverse=True)
 
@@ -165,24 +165,26 @@ def shop(calm_cluster: Cluster, tmp_path: Path) -> Shop:
 
 
 def left(cluster: Cluster) -> int:
-    """Tasks that are still in RaftMQ."""
+    """Count the tasks that are still in RaftMQ."""
     queue = cluster.queue("celery")
     return queue.ready + queue.checked_out + queue.scheduled
 
 
 def worked_off(url: str, shop: Shop, folder: Path) -> list[int]:
-    """The order in which one worker of the other broker runs them."""
+    """Return the order in which a single worker on the other broker runs the tasks."""
     with Worker(url, folder):
         return shop.await_all()
 
 
-def test_to_redis(calm_cluster: Cluster, redis: str, shop: Shop, tmp_path: Path) -> None:
+def test_tasks_migrate_to_redis(
+    calm_cluster: Cluster, redis: str, shop: Shop, tmp_path: Path
+) -> None:
     run_commands(calm_cluster.url, redis, tmp_path, "raftmq", "celery")
     assert left(calm_cluster) == 0
     worked_off(redis, shop, tmp_path)
 
 
-def test_to_redis_with_priorities(
+def test_tasks_migrate_to_redis_with_priorities(
     calm_cluster: Cluster, redis: str, shop: Shop, tmp_path: Path
 ) -> None:
     run_commands(calm_cluster.url, redis, tmp_path, "raftmq")
@@ -191,7 +193,9 @@ def test_to_redis_with_priorities(
     assert by_urgency(worked_off(redis, shop, tmp_path))
 
 
-def test_to_rabbitmq(calm_cluster: Cluster, rabbitmq: str, shop: Shop, tmp_path: Path) -> None:
+def test_tasks_migrate_to_rabbitmq(
+    calm_cluster: Cluster, rabbitmq: str, shop: Shop, tmp_path: Path
+) -> None:
     run_commands(calm_cluster.url, rabbitmq, tmp_path, "raftmq", "celery")
     assert left(calm_cluster) == 0
     assert by_urgency(worked_off(rabbitmq, shop, tmp_path))

@@ -1,8 +1,8 @@
-"""`make docs`: write the pages of `docs/reference` anew, and what says the alarms."""
+"""`make docs`: regenerate the reference pages, the alerting rules and the Grafana dashboard."""
 
 from __future__ import annotations
 
-from tests.reference.alarms import FILES
+from tests.reference.alerts import FILES
 from tests.reference.pages import FOLDER, PAGES
 
 FOLDER.mkdir(exist_ok=True)

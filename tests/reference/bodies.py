@@ -1,4 +1,4 @@
-"""The JSON that HTTP requests have, field by field: from the structs, and from their comments."""
+"""Describes the fields of HTTP request bodies, using their structs and field comments."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from broker.http.endpoints import Endpoint
 from broker.http.field_texts import texts_of
 
 _WORDS = {
-    "string": "text",
-    "integer": "number",
+    "string": "string",
+    "integer": "integer",
     "number": "number",
-    "boolean": "true or false",
-    "array": "list",
+    "boolean": "boolean",
+    "array": "array",
     "object": "object",
     "null": "null",
 }
@@ -31,39 +31,39 @@ _BOUNDS = {
 }
 
 SHARED = {
-    "apply_to": "to what it applies",
-    "args": "the task's arguments",
-    "body": "the message",
-    "content_type": "what the message is, as in `application/json`",
-    "domain": "of the lock",
-    "dry_run": "only tell what would be done",
-    "durable": "it survives the restart of its node",
-    "exchange": "where messages go",
-    "headers": "of the message",
-    "ids": "numbers of messages: only these",
-    "kwargs": "the task's arguments by name",
-    "level": "lines below it are not written",
-    "limit": "messages that one request changes",
-    "max": "messages to take",
-    "mode": "alone, or together with others who share it",
-    "node": "its name",
-    "password": "of the user",
-    "queue": "where the task goes",
-    "receipt": "from the answer to `take`",
-    "routing_key": "by which an exchange chooses queues",
-    "task": "only messages of the task with this name",
-    "task_id": "only the message of this task",
-    "task_ids": "tasks to revoke",
-    "token": "from the answer to `acquire`",
-    "user": "name of the user",
-    "value": "anything that JSON has",
-    "vhost": "the virtual host",
+    "apply_to": "The kind of object that the policy applies to",
+    "args": "Positional arguments of the task",
+    "body": "Message body",
+    "content_type": "MIME type of the body, such as `application/json`",
+    "domain": "Lock domain",
+    "dry_run": "Report what would be done, without changing anything",
+    "durable": "Whether the object survives a restart",
+    "exchange": "Destination exchange",
+    "headers": "Message headers",
+    "ids": "Select only the messages with these IDs",
+    "kwargs": "Keyword arguments of the task",
+    "level": "Minimum level of the lines to log",
+    "limit": "Maximum number of messages that one request changes",
+    "max": "Maximum number of messages to take",
+    "mode": "Exclusive or shared",
+    "node": "Node name",
+    "password": "The user's password",
+    "queue": "Destination queue",
+    "receipt": "The receipt that `take` returned",
+    "routing_key": "Routing key",
+    "task": "Select only tasks with this name",
+    "task_id": "Select only the task with this ID",
+    "task_ids": "IDs of the tasks to revoke",
+    "token": "The token that `acquire` returned",
+    "user": "User name",
+    "value": "Any JSON value",
+    "vhost": "Virtual host",
 }
-"""What fields without a comment mean."""
+"""Descriptions of the fields that have no comment of their own."""
 
 
 def bodies(table: Iterable[Endpoint]) -> Iterator[tuple[str, str, list[tuple[str, str, str, str]]]]:
-    """Of each body its paths, what it is, and (field, type, default, meaning) of its fields."""
+    """Yield the routes, the description and the field table of each request body."""
     paths: dict[type, list[str]] = {}
     filters: dict[type, tuple[str, ...]] = {}
     for route in table:
@@ -95,7 +95,7 @@ def _json(value: Any) -> str:
 
 
 def _type(schema: dict[str, Any]) -> str:
-    """In words: `number from 0 up to 9`."""
+    """Describe a JSON schema in words, such as `integer from 0 up to 9`."""
     if "anyOf" in schema:
         return " or ".join(dict.fromkeys(map(_type, schema["anyOf"])))
     if "enum" in schema:

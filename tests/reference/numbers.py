@@ -1,7 +1,7 @@
-"""`docs/reference/protocol-numbers.md`: what is sent and stored, made of the structs.
+"""Generates `docs/reference/protocol-numbers.md` from the wire and log structs.
 
-A row says what the first sentence of a docstring says. An operation also names its answer, with a
-sentence of its docstring that begins with "Reply:", "Answer:" or "Confirmed".
+Each row has the first sentence of a struct's docstring. An operation's response is taken from the
+sentence that starts with "Reply:", "Answer:" or "Confirmed".
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from broker.wire import cache, commands, effects, locks, metadata, peers, queues
 from raftlog import messages
 
 CODES = {
-    Code.CONTENT_TOO_LARGE: "The body or the headers of a message are too large. The text says "
-    "which limit applies.",
-    Code.NO_ROUTE: "No queue takes a mandatory message.",
-    Code.SESSION_EXPIRED: "The session has ended, or its token is another one.",
+    Code.CONTENT_TOO_LARGE: "The message body or headers exceed a size limit.",
+    Code.NO_ROUTE: "A mandatory message was not routed to any queue.",
+    Code.SESSION_EXPIRED: "The session has expired, or its token does not match.",
     Code.ACCESS_REFUSED: "The exchange or the name is reserved, or the queue has an exclusive "
     "consumer.",
-    Code.NOT_FOUND: "There is no such queue, exchange, policy or lease.",
+    Code.NOT_FOUND: "The queue, exchange, policy or lease does not exist.",
     Code.RESOURCE_LOCKED: "The queue belongs to another session.",
-    Code.PRECONDITION_FAILED: "What is there is different from what the operation expects: other "
-    "arguments, not unused, not empty, or not held.",
-    Code.MALFORMED_FRAME: "The frame is not one of this protocol, or it lists too much.",
-    Code.INVALID_ARGUMENT: "A value is wrong or beyond its limit. The text names it.",
-    Code.COMMAND_INVALID: "There was no `Hello` on this link, or no such kind of exchange.",
-    Code.RESOURCE_EXHAUSTED: "A limit of the cluster is reached. Later it may work.",
-    Code.NOT_ALLOWED: "The protocol's version is another one, or a number was used twice.",
-    Code.NOT_IMPLEMENTED: "Only Kombu's transport uses it.",
-    Code.INTERNAL_ERROR: "No node sends it.",
+    Code.PRECONDITION_FAILED: "The object is not in the expected state: it has different "
+    "arguments, is in use, is not empty, or is not held.",
+    Code.MALFORMED_FRAME: "The frame cannot be decoded, or has too many elements.",
+    Code.INVALID_ARGUMENT: "A value is invalid or out of range.",
+    Code.COMMAND_INVALID: "The connection did not start with `Hello`, or the exchange type is "
+    "unknown.",
+    Code.RESOURCE_EXHAUSTED: "A cluster limit was reached. A later attempt may succeed.",
+    Code.NOT_ALLOWED: "The protocol version is not supported, or a number was reused.",
+    Code.NOT_IMPLEMENTED: "Used only by the Kombu transport.",
+    Code.INTERNAL_ERROR: "Never sent by a node.",
 }
 ENUMS = (
     queues.Outcome,
@@ -64,65 +64,65 @@ _SENTENCE = re.compile(r"(?<=[.!?])\s+(?=[A-Z`])|\n\n")
 
 
 def sections() -> Iterator[tuple[str, str, str, list[tuple[str, ...]]]]:
-    """Of each table its heading, a text, the names of its columns, and its rows."""
+    """Yield the heading, introduction, column names and rows of each table."""
     operations = get_args(protocol.AnyOperation)
     replies = [part for one in operations for part in _named(one)]
     yield (
         "Operations",
-        "From a client to its node. Without a `seq` an operation has no answer.",
-        "number | operation | fields | answer | meaning",
+        "From a client to its node. Without a `seq` an operation has no response.",
+        "number | operation | fields | response | meaning",
         [(*row[:3], answer(one), row[3]) for one in _by_tag(operations) for row in [_row(one)]],
     )
     yield (
-        "Answers",
+        "Responses",
         "From a node to its client.",
-        "number | answer | fields | meaning",
+        "number | response | fields | meaning",
         [_row(one) for one in _by_tag(get_args(protocol.AnyAnswer))],
     )
     yield (
         "Error codes",
-        "Of `RefusedAnswer` and `Denied`. `broker.errors` has an exception for each.",
+        "Used in `RefusedAnswer` and `Denied`. `broker.errors` has an exception for each.",
         "number | code | meaning",
         [(str(code.value), f"`{code.name}`", CODES[code]) for code in Code],
     )
     logged = get_args(commands.AnyCommand)
     ranges = next(part for part in (commands.__doc__ or "").split("\n\n") if "10-29" in part)
     yield (
-        "Commands of the log",
+        "Log commands",
         f"From a node to the leader of a shard, and in the shard's log:\n\n{ranges}",
         "number | command | fields | meaning",
         [_row(one) for one in _by_tag(logged)],
     )
     yield (
         "Effects",
-        "What a machine asks of its node after a command. It is neither sent nor stored.",
+        "Actions that a state machine requests from its node. They are neither sent nor stored.",
         "effect | fields | meaning",
         [_row(one)[1:] for one in get_args(effects.Effect)],
     )
     records = get_args(peers.AnyRecord)
     yield (
-        "Records between nodes",
+        "Peer records",
         "In a `PeerFrame`.",
         "number | record | fields | meaning",
         [_row(one) for one in _by_tag(records)],
     )
     raft = get_args(messages.Message)
     yield (
-        "Messages of Raft",
+        "Raft messages",
         "In a `RaftRecord`.",
         "number | message | fields | meaning",
         [_row(one) for one in _by_tag(raft)],
     )
     every = (peers.PeerFrame, *operations, *logged, *records, *raft, *replies)
     yield (
-        "Parts",
-        "Frames, and what is in fields and replies: arrays, or maps where the name says so.",
-        "part | fields | meaning",
+        "Nested structs",
+        "Frames, and structs in fields and replies. They are arrays unless marked as maps.",
+        "struct | fields | meaning",
         [_row(one)[1:] for one in _parts(every) if not _tag(one)],
     )
     yield (
-        "Values",
-        "What the numbers in some fields mean.",
+        "Enumerations",
+        "Numeric values of enumerated fields.",
         "name | values | meaning",
         [
             (f"`{one.__name__}`", ", ".join(f"{v.value} `{v.name}`" for v in one), sentence(one))
@@ -132,12 +132,12 @@ def sections() -> Iterator[tuple[str, str, str, list[tuple[str, ...]]]]:
 
 
 def sentence(one: type) -> str:
-    """The first one of the docstring."""
+    """Return the first sentence of a class's docstring."""
     return _sentences(one)[0]
 
 
 def answer(operation: type[msgspec.Struct]) -> str:
-    """How an operation is answered."""
+    """Return the description of an operation's response."""
     if "seq" not in operation.__struct_fields__:
         return "none"
     for said in _sentences(operation):
@@ -147,7 +147,7 @@ def answer(operation: type[msgspec.Struct]) -> str:
 
 
 def _sentences(one: type) -> list[str]:
-    """Of its own docstring, not of that of a base class."""
+    """Split a class's own docstring, ignoring an inherited one, into sentences."""
     said = _SENTENCE.split(cleandoc(vars(one).get("__doc__") or ""))
     return [re.sub(r"\s+", " ", sentence) for sentence in said]
 
@@ -172,10 +172,10 @@ def _row(one: Any) -> tuple[str, str, str, str]:
 
 
 def _type(info: Any) -> str:
-    """As one writes it in MessagePack: `?` may be nil, `[]` is an array, `{}` a map."""
+    """Format a MessagePack type: `?` may be nil, `[]` is an array, `{}` a map."""
     match info:
         case inspect.UnionType(types=[inspect.StructType(cls=cls, tag=int()), *_]):
-            return str(cls.__base__.__name__)  # any record, say
+            return str(cls.__base__.__name__)  # a tagged union, such as any record
         case inspect.UnionType(types=types):
             some = "/".join(_type(one) for one in types if not isinstance(one, inspect.NoneType))
             return some + "?" * info.includes_none
@@ -207,14 +207,14 @@ def _default(field: inspect.Field) -> str:
 
 
 def _named(operation: type[msgspec.Struct]) -> list[type]:
-    """The structs that the answer of an operation names."""
+    """Return the structs that an operation's response refers to."""
     module = vars(sys.modules[operation.__module__])
     named = [module.get(name) for name in re.findall(r"`(\w+)`", answer(operation))]
     return [one for one in named if isinstance(one, type)]
 
 
 def _parts(types: Iterable[type]) -> Iterator[type]:
-    """Those, and all that stand in their fields, each once."""
+    """Yield the given structs and all structs nested in their fields, each once."""
     seen: set[type] = set()
     waiting: list[Any] = [inspect.type_info(one) for one in types]
     while waiting:

@@ -1,6 +1,6 @@
-"""Prometheus reads what is made for it: the alarms, the dashboard's expressions, and `/metrics`.
+"""Prometheus accepts the alerting rules, the dashboard's expressions and `/metrics`.
 
-Its programs are Debian's package `prometheus`. Without them these tests are left out.
+The tests are skipped unless Prometheus is installed (Debian package `prometheus`).
 """
 
 from __future__ import annotations
@@ -36,24 +36,24 @@ pytestmark = pytest.mark.skipif(
 
 
 def promtool(*words: object, given: bytes | None = None) -> str:
-    """Run it, and return what it says; it must be content."""
+    """Run `promtool`, assert that it succeeds, and return its output."""
     done = subprocess.run(["promtool", *map(str, words)], input=given, capture_output=True)
     said = (done.stdout + done.stderr).decode()
     assert done.returncode == 0, said
     return said
 
 
-def test_alarms_sound_when_they_have_to() -> None:
+def test_alerts_fire_on_sample_series() -> None:
     promtool("test", "rules", TESTS)
 
 
 def beside_the_rules(folder: Path) -> Path:
-    """Return the configuration, in a folder as that of the container."""
+    """Copy the configuration and the rules into one folder, as in the container."""
     shutil.copy(DEPLOY / "alerts.yml", folder)
     return Path(shutil.copy(DEPLOY / "monitoring" / "prometheus.yml", folder))
 
 
-def test_the_configuration_is_one(tmp_path: Path) -> None:
+def test_sample_configuration_is_valid(tmp_path: Path) -> None:
     said = promtool("check", "config", beside_the_rules(tmp_path))
     assert re.search(r"SUCCESS: \d\d rules found", said)
 
@@ -66,14 +66,14 @@ def node_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_a_node_says_its_metrics_well(node_url: str) -> None:
+def test_node_metrics_pass_promtool_lint(node_url: str) -> None:
     with urllib.request.urlopen(f"{node_url}/metrics") as answer:
         promtool("check", "metrics", given=answer.read())
 
 
 @pytest.fixture
 def prometheus(node_url: str, tmp_path: Path) -> Iterator[str]:
-    """The URL of a Prometheus that watches the node by our configuration, only more often."""
+    """Start Prometheus with the sample configuration and short intervals, and yield its API URL."""
     path = beside_the_rules(tmp_path)
     settings = yaml.safe_load(path.read_text())
     settings["global"] |= {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
@@ -95,7 +95,7 @@ def prometheus(node_url: str, tmp_path: Path) -> Iterator[str]:
 
 
 def asked(url: str, path: str, **query: str) -> Any:
-    """Return the data of an answer, or None if there is none yet."""
+    """Query the Prometheus API, and return `None` if it is not up yet."""
     try:
         with urllib.request.urlopen(f"{url}/{path}?{urllib.parse.urlencode(query)}") as answer:
             return json.load(answer)["data"]
@@ -104,7 +104,7 @@ def asked(url: str, path: str, **query: str) -> Any:
 
 
 @pytest.mark.slow
-def test_prometheus_reads_a_node_and_works_out_all_alarms_and_panels(prometheus: str) -> None:
+def test_prometheus_evaluates_all_alerts_and_panels(prometheus: str) -> None:
     ready = 'raftmq_ready{job="raftmq"} == 1'
     eventually(lambda: (asked(prometheus, "query", query=ready) or {}).get("result"), 30, ready)
 
@@ -114,7 +114,7 @@ def test_prometheus_reads_a_node_and_works_out_all_alarms_and_panels(prometheus:
 
     seen = eventually(rules, 30, "all rules were worked out")
     assert [rule["name"] for rule in seen if rule["health"] != "ok"] == []
-    # A new node on its own machine is well.
+    # No alert fires for a new, idle node.
     assert [rule["name"] for rule in seen if rule["state"] == "firing"] == []
     for expression in EXPRESSIONS:
         assert asked(prometheus, "query", query=expression) is not None, expression

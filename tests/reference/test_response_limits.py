@@ -1,4 +1,4 @@
-"""Every response and metric that can grow has a documented limit, which is that of the code."""
+"""Every response and metric that can grow has a documented limit that matches the code."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def names_in(cell: str) -> list[str]:
 
 DOCUMENTED = {
     name: row[1]
-    for row in table_rows("monitoring.md", "## Response limits")
+    for row in table_rows("operations/monitoring.md", "## Response limits")
     for name in names_in(row[0])
 }
 

@@ -1,7 +1,8 @@
-"""`raftmq manual`: shows the pages and the files for operators that belong to this version.
+"""`raftmq manual`: displays the documentation and deployment files of the installed version.
 
-An installed package has them in `broker/manual`, where setup.py copies them. A checkout has them in
-`docs` and `deploy`. Findings refer to their sections: `raftmq manual operate.md#add-a-node`.
+An installed package has them in `broker/manual`, where setup.py copies them, and a checkout has
+them in `docs` and `deploy`. Health checks refer to their sections, for example
+`raftmq manual operations/cluster.md#add-a-node`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 import click
 from click.shell_completion import CompletionItem
 
+from broker.cli.moved_pages import current_location
 from broker.tables import table
 
 _PACKAGE: Final = Path(__file__).resolve().parents[2]
@@ -29,7 +31,7 @@ def _root() -> Path:
 
 
 def files() -> dict[str, Path]:
-    """Return all pages and files by their names, for example `docs/operate.md`."""
+    """Return all pages and files by their names, for example `docs/faq.md`."""
     root = _root()
     found = [root / "CHANGELOG.md"]
     for folder in _FOLDERS:
@@ -46,23 +48,26 @@ def _is_text(path: Path) -> bool:
     return path.suffix not in (".png", ".svg")
 
 
-def _complete(_: click.Context, __: click.Parameter, begin: str) -> list[CompletionItem]:
-    return [CompletionItem(name) for name in files() if begin in name]
+def _complete(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
+    return [CompletionItem(name) for name in files() if prefix in name]
 
 
 @click.command("manual")
 @click.argument("page", required=False, shell_complete=_complete)
 def manual(page: str | None) -> None:
-    """Show a page of the manual, or a file for operators.
+    """Show a page of the manual, or a deployment file.
 
-    Without PAGE, list all pages and files. PAGE can be a full name or its last part: `raftmq manual
-    runbook`. Add a heading to show only that section: `docs/operate.md#add-a-node`. You can also
-    save a file: `raftmq manual raftmq.service >/etc/systemd/system/raftmq.service`.
+    Without PAGE, list all pages and files. PAGE is a full name or the end of one, as in `raftmq
+    manual runbook`. Append an anchor to show a single section: `cluster#add-a-node`. Redirect the
+    output to save a file: `raftmq manual raftmq.service >/etc/systemd/system/raftmq.service`.
     """
     if page is None:
-        click.echo(table(("PAGE", ""), [(name, _title(path)) for name, path in files().items()]))
+        click.echo(
+            table(("PAGE", "TITLE"), [(name, _title(path)) for name, path in files().items()])
+        )
         return
     name, _, anchor = page.partition("#")
+    name, anchor = current_location(name, anchor)
     text = _find(name).read_text("utf-8")
     if anchor:
         text = "".join(section(text, anchor))
@@ -78,10 +83,12 @@ def _find(name: str) -> Path:
     known = files()
     if name in known:
         return known[name]
-    matches = [each for each in known if name in (Path(each).name, Path(each).stem)]
+    matches = [each for each in known if f"/{each}".endswith((f"/{name}", f"/{name}.md"))]
+    matches = matches or [each for each in known if Path(each).stem == name]
     if not matches:
-        raise click.ClickException(f"there is no page {name!r}: `raftmq manual` lists them")
-    return known[min(matches, key=len)]  # prefer docs/http.md to docs/reference/http.md
+        raise click.ClickException(f"no page {name!r}; run `raftmq manual` to list the pages")
+    # Where names are ambiguous, the shortest path is the guide or the top-level file.
+    return known[min(matches, key=len)]
 
 
 def _title(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""The manual that comes with the package."""
+"""Tests for `raftmq manual`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from broker.cli.commands.manual import files, manual
+from broker.cli.moved_pages import MOVED
 from broker.findings import ALARMS
 
 
@@ -18,16 +19,16 @@ def shown(*words: str) -> str:
     return done.output
 
 
-def test_every_page_is_listed_and_shown() -> None:
+def test_manual_lists_and_shows_pages() -> None:
     listed = shown()
-    assert "docs/runbook.md" in listed
+    assert "docs/operations/runbook.md" in listed
     assert "deploy/raftmq.service" in listed
-    assert shown("runbook") == shown("runbook.md") == shown("docs/runbook.md")
-    assert shown("raftmq.service").startswith("# One node under systemd")
+    assert shown("runbook") == shown("runbook.md") == shown("docs/operations/runbook.md")
+    assert shown("raftmq.service").startswith("# Runs one node under systemd")
 
 
 @pytest.mark.parametrize("folder", [".env", "secrets", "wheels"])
-def test_the_package_may_lie_anywhere_but_private_files_are_left_out(
+def test_manual_hides_private_files_at_any_install_path(
     folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root = tmp_path / folder
@@ -38,17 +39,28 @@ def test_the_package_may_lie_anywhere_but_private_files_are_left_out(
     assert list(files()) == ["CHANGELOG.md", "docs/http.md"]
 
 
-def test_a_part_ends_at_the_next_heading_of_its_level() -> None:
-    part = shown("docs/operate.md#add-a-node")
+def test_section_ends_at_next_heading_of_same_level() -> None:
+    part = shown("cluster#add-a-node")
     assert part.startswith("## Add a node\n")
     assert part.count("\n## ") == 0
 
 
-def test_it_has_what_alarms_and_findings_name() -> None:
+@pytest.mark.parametrize(("old", "new"), MOVED.items())
+def test_old_location_shows_new_one(old: str, new: str) -> None:
+    short = old.rpartition("/")[2].replace(".md", "")
+    assert shown(old) == shown(f"docs/{old}") == shown(short) == shown(f"docs/{new}")
+
+
+def test_old_page_name_keeps_unchanged_anchor() -> None:
+    assert shown("runbook.md#a-disk-is-full").startswith("## A disk is full\n")
+    assert shown("reference/http").startswith("# HTTP API\n")
+
+
+def test_every_health_check_links_to_existing_section() -> None:
     assert all(shown(f"docs/{alarm.help}") for alarm in ALARMS)
 
 
-def test_what_is_missing_is_named() -> None:
+def test_missing_page_or_heading_is_reported() -> None:
     for words, text in ((("nothing",), "no page 'nothing'"), (("http#x",), "no heading #x")):
         done = CliRunner().invoke(manual, words)
         assert done.exit_code == 1
