@@ -1,7 +1,7 @@
-"""Known bugs of real systems, switched on one at a time, and who catches each of them.
+"""Mutation tests: known bugs of real systems, injected one at a time to test the test suite.
 
-edit       changes a function of the product by its text, for as long as a patch lasts
-mutant     the register: a small function per bug, whose docstring names the accident
-judges     what a mutant is shown to: simulations, seed after seed, until one objects
-<others>   the bugs, by the part of the product that they are in
+edit       temporarily patches the source of a product function
+mutant     the registry, with one function per bug whose docstring describes it
+judges     the simulations and tests that must detect the mutants
+<others>   the mutants, grouped by the part of the product that they affect
 """

@@ -1,7 +1,7 @@
-"""Show each mutant to its judge: `python -m tests.mutants [NAME or PART ...] [--jobs 2]`.
+"""Run the mutation tests: `python -m tests.mutants [NAME or PART ...] [--jobs 2]`.
 
-Prints a row for each, who caught it, after how many seeds; the exit code is 1 when one survived.
-`--list` only shows what there is: each name, its judge, and the accident that it stands for.
+Prints one row per mutant with the check that detected it and the number of seeds needed. The exit
+code is 1 if a mutant survives. `--list` only prints each mutant's name, judge and description.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ HEAD = "| mutant | judge | caught by | seeds | seconds |\n|---|---|---|---|---|"
 
 
 def main() -> int:
-    """Hunt them; return the exit code."""
+    """Run the selected mutants and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", help="mutants or parts; all when there are none")
     parser.add_argument("--jobs", type=int, default=1, help="how many at the same time")

@@ -1,4 +1,4 @@
-"""All mutants: importing the parts fills the register."""
+"""Imports every mutant module, which populates the registry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of membership changes."""
+"""Mutants of Raft membership changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.mutants.mutant import mutant
 
 @mutant(GROUP)
 def joint_commit_by_the_new_voters_alone(patch: pytest.MonkeyPatch) -> None:
-    """In a joint phase the old majority is not asked to commit (thesis 4.3)."""
+    """In joint consensus, commits do not require a majority of the old voters (thesis 4.3)."""
     edit_everywhere(
         patch,
         "joint_index",
@@ -28,7 +28,7 @@ def joint_commit_by_the_new_voters_alone(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def joint_votes_of_the_new_voters_alone(patch: pytest.MonkeyPatch) -> None:
-    """In a joint phase the old majority is not asked for votes (thesis 4.3)."""
+    """In joint consensus, elections do not require a majority of the old voters (thesis 4.3)."""
     edit_everywhere(
         patch,
         "joint_vote",
@@ -43,7 +43,7 @@ def joint_votes_of_the_new_voters_alone(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def learner_counted_in_the_quorum(patch: pytest.MonkeyPatch) -> None:
-    """A learner's acknowledgement helps to commit."""
+    """A learner's acknowledgement counts toward the commit quorum."""
     edit(
         patch,
         Leader,
@@ -55,7 +55,7 @@ def learner_counted_in_the_quorum(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def several_voters_changed_at_once(patch: pytest.MonkeyPatch) -> None:
-    """Two voters change without a joint phase: majorities that do not meet (thesis 4.1)."""
+    """Two voters change without joint consensus, so quorums may not overlap (thesis 4.1)."""
     edit(
         patch,
         membership,
@@ -76,19 +76,19 @@ def several_voters_changed_at_once(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def change_while_another_is_not_applied(patch: pytest.MonkeyPatch) -> None:
-    """A change is proposed while one is on its way: two steps, majorities that do not meet."""
+    """A change is proposed while another is pending, so quorums may not overlap."""
     edit(patch, Leader, "propose_change", "self.pending_change > self._raft.log.applied", "False")
 
 
 @mutant(GROUP)
 def new_leader_forgets_a_pending_change(patch: pytest.MonkeyPatch) -> None:
-    """A new leader takes a change at once, though it inherits one that is not applied."""
+    """A new leader accepts a change although it has inherited one that is not applied yet."""
     edit(patch, Leader, "__init__", "self.pending_change = log.last", "self.pending_change = 0")
 
 
 @mutant(GROUP)
 def change_in_force_when_appended(patch: pytest.MonkeyPatch) -> None:
-    """A leader counts by a new membership from its proposal on, the others when it is applied."""
+    """The leader uses a new membership once it is proposed, but followers once it is applied."""
     append = "self.pending_change = self.append(EntryKind.CHANGE, encode_change(change))"
     after = "next_membership(self._raft.membership, change)"
     now = f"{append}; self._raft.membership = {after}; self.reconfigure()"
@@ -100,7 +100,7 @@ def change_in_force_when_appended(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def learner_to_be_forgotten(patch: pytest.MonkeyPatch) -> None:
-    """A learner to be is forgotten when the joint phase ends."""
+    """A voter that is being demoted to learner is dropped when joint consensus ends."""
     edit(
         patch,
         membership,

@@ -1,7 +1,7 @@
-"""Change a function of the product by its text, so that a mutant says just what it breaks.
+"""Patches a product function by editing its source, so that a mutant states only what it breaks.
 
-The function is compiled anew in its module, with one piece of its source replaced. The piece
-must be there exactly once: when the product changes, the mutant fails until it follows.
+The function is recompiled in its module with one source fragment replaced. The fragment must occur
+exactly once, so a mutant fails until it is updated to match a product change.
 """
 
 from __future__ import annotations
@@ -17,20 +17,23 @@ from typing import Any
 import pytest
 
 Break = Callable[[pytest.MonkeyPatch], None]
-"""What a mutant is: it edits the product, as long as the patch lasts."""
+"""Function that injects a bug into the product until the patch is undone."""
 
 _FLAGS = __future__.annotations.compiler_flag
 
 
 class EditFailed(AssertionError):
-    """The text to be replaced is not there, or more than once."""
+    """The fragment to replace does not occur exactly once."""
 
 
 def edit(
     patch: pytest.MonkeyPatch, owner: type | ModuleType, name: str, old: str, new: str
 ) -> None:
-    """Replace `old` in the source of `owner.name` by `new`. Line breaks and indents in `old` and
-    in the source may differ; `new` is one expression or statement, or several with `;`."""
+    """Replace `old` with `new` in the source of `owner.name`.
+
+    Line breaks and indentation in `old` need not match the source. `new` is one expression or
+    statement, or several statements separated by `;`.
+    """
     found = inspect.getattr_static(owner, name)
     function = _function(found)
     source = getattr(function, "edited", None) or _flat(inspect.getsource(function))
@@ -41,7 +44,7 @@ def edit(
     code = compile(source, inspect.getfile(function), "exec", _FLAGS, True)
     names: dict[str, Any] = {}
     exec(code, function.__globals__, names)
-    changed = names[function.__name__]  # decorated as in the source
+    changed = names[function.__name__]  # with its original decorators
     _function(changed).edited = source  # type: ignore[attr-defined]  for a second edit
     patch.setattr(owner, name, changed)
 
@@ -49,7 +52,7 @@ def edit(
 def edit_everywhere(
     patch: pytest.MonkeyPatch, name: str, old: str, new: str, *modules: ModuleType
 ) -> None:
-    """The same for a module's function, and for those that import it by name."""
+    """Edit a function of the first module, and patch the other modules that import it by name."""
     edit(patch, modules[0], name, old, new)
     for module in modules[1:]:
         patch.setattr(module, name, getattr(modules[0], name))
@@ -65,7 +68,7 @@ def _function(found: object) -> FunctionType:
 
 
 def _flat(source: str) -> str:
-    """The source as the compiler sees it: one line a statement, no comments."""
+    """Normalize source code to one line per statement, without comments."""
     return ast.unparse(ast.parse(textwrap.dedent(source))) if _parses(source) else source
 
 

@@ -1,4 +1,4 @@
-"""Bugs of elections: pre-votes, votes, leases, and leaders without a majority."""
+"""Election mutants: pre-votes, votes, leader leases and leaders without a quorum."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.mutants.mutant import mutant
 
 @mutant(GROUP)
 def vote_before_fsync(patch: pytest.MonkeyPatch) -> None:
-    """A vote leaves before it is on disk (sofa-jraft#1241: two leaders after a crash)."""
+    """A vote is sent before it is on disk (sofa-jraft#1241: two leaders after a crash)."""
     edit(
         patch,
         Raft,
@@ -27,13 +27,13 @@ def vote_before_fsync(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def candidacy_before_fsync(patch: pytest.MonkeyPatch) -> None:
-    """A candidate asks for votes before its own term and vote are on disk (sofa-jraft#1241)."""
+    """A candidate requests votes before its own term and vote are on disk (sofa-jraft#1241)."""
     edit(patch, Raft, "_stand", "self.messages_after.append", "self.messages.append")
 
 
 @mutant(GROUP)
 def vote_not_persisted(patch: pytest.MonkeyPatch) -> None:
-    """The vote is not part of what is written: after a restart a node votes twice in a term."""
+    """The vote is not persisted, so a restarted node can vote twice in one term."""
     edit(
         patch,
         RawNode,
@@ -45,7 +45,7 @@ def vote_not_persisted(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def votes_for_shorter_logs(patch: pytest.MonkeyPatch) -> None:
-    """A voter does not compare logs: a leader without committed entries (thesis 3.6.1)."""
+    """A voter does not compare logs, so a leader may lack committed entries (thesis 3.6.1)."""
     edit(
         patch,
         Log,
@@ -57,7 +57,7 @@ def votes_for_shorter_logs(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def votes_by_length_alone(patch: pytest.MonkeyPatch) -> None:
-    """A voter compares the lengths of logs and not the terms of their ends."""
+    """A voter compares only the lengths of the logs, ignoring their last terms."""
     edit(
         patch,
         Log,
@@ -69,9 +69,9 @@ def votes_by_length_alone(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(STEPS)
 def removed_node_votes_for_shorter_logs(patch: pytest.MonkeyPatch) -> None:
-    """Who is removed votes for logs that reach its own applied index, for it counts no more.
+    """A removed node votes for any log that reaches its applied index.
 
-    With a leader that does not know of the removal it still does; this one was our own.
+    Its vote still counts for a candidate that is unaware of the removal. RaftMQ once had this bug.
     """
     complete = "self.log.is_up_to_date(request.last_index, request.last_term)"
     applied = "(self.log.term(self.log.applied), self.log.applied)"
@@ -86,7 +86,7 @@ def removed_node_votes_for_shorter_logs(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def pre_vote_bumps_the_term(patch: pytest.MonkeyPatch) -> None:
-    """A question for pre-votes makes others take over its term (ra PR#608)."""
+    """A pre-vote request makes its recipients adopt its term (ra PR#608)."""
     edit(
         patch,
         Raft,
@@ -98,7 +98,7 @@ def pre_vote_bumps_the_term(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def pre_vote_resets_the_timer(patch: pytest.MonkeyPatch) -> None:
-    """Answering a pre-vote restarts the election timer: who cannot win keeps others from it."""
+    """Answering a pre-vote resets the election timer, so a losing candidate blocks elections."""
     edit(
         patch,
         Raft,
@@ -110,7 +110,7 @@ def pre_vote_resets_the_timer(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def pre_candidate_keeps_its_leader(patch: pytest.MonkeyPatch) -> None:
-    """Who asks for pre-votes still believes in its old leader, and refuses others (etcd#8334)."""
+    """A pre-candidate still follows its old leader and rejects other candidates (etcd#8334)."""
     edit(
         patch,
         Raft,
@@ -122,22 +122,22 @@ def pre_candidate_keeps_its_leader(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def no_leader_stickiness(patch: pytest.MonkeyPatch) -> None:
-    """Who hears a leader votes all the same: one broken link moves leadership to and fro."""
+    """A node with a live leader still votes, so one broken link makes leadership flap."""
     patch.setattr(Raft, "_sticks_to_leader", lambda self: False)
 
 
 @mutant(GROUP)
 def check_quorum_skipped(patch: pytest.MonkeyPatch) -> None:
-    """A leader that hears no majority goes on leading for ever (thesis 6.2)."""
+    """A leader that cannot reach a quorum never steps down (thesis 6.2)."""
     edit(patch, Leader, "_check_quorum", "return False", "return True")
     edit(patch, Leader, "_check_quorum", "raft.become_follower(raft.term, NOBODY)", "pass")
 
 
 @mutant(GROUP)
 def check_quorum_stops_only_heartbeats(patch: pytest.MonkeyPatch) -> None:
-    """A leader without a majority stops its heartbeats but appends on (openraft#2080).
+    """A leader without a quorum stops its heartbeats but keeps appending (openraft#2080).
 
-    A voter between it and the others sticks to it, and the others cannot do without that one.
+    A voter that it still reaches stays loyal to it, and the others need that voter for a quorum.
     """
     edit(
         patch,
@@ -150,13 +150,13 @@ def check_quorum_stops_only_heartbeats(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def campaign_with_an_unapplied_change(patch: pytest.MonkeyPatch) -> None:
-    """A committed change is not applied, and its node stands by the old one (etcd#7280)."""
+    """A node campaigns with the old membership despite a committed change (etcd#7280)."""
     edit(patch, Raft, "_may_stand", "not self._has_change(self.log.committed)", "True")
 
 
 @mutant(GROUP)
 def takes_over_a_commit_by_its_index_alone(patch: pytest.MonkeyPatch) -> None:
-    """A commit that a refused vote tells of is believed for another entry of that index."""
+    """The commit index in a vote rejection is adopted without checking the entry's term."""
     edit(
         patch,
         Raft,
@@ -168,7 +168,7 @@ def takes_over_a_commit_by_its_index_alone(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(STEPS)
 def dropped_log_forgotten(patch: pytest.MonkeyPatch) -> None:
-    """A replica made anew under an old number votes as if it had never helped to commit."""
+    """A replica recreated under its old ID votes as if it had never acknowledged entries."""
     edit(
         patch,
         Log,
@@ -180,7 +180,7 @@ def dropped_log_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(STEPS)
 def stands_with_less_than_was_acknowledged(patch: pytest.MonkeyPatch) -> None:
-    """A replica made anew stands by an old membership, with a log that it would not vote for."""
+    """A recreated replica campaigns with an old membership and a log it would not vote for."""
     edit(
         patch,
         Raft,

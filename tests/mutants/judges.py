@@ -1,4 +1,4 @@
-"""What mutants are shown to, from the cheapest to the dearest."""
+"""Judges: the tests and simulations that must detect mutants, from cheapest to most expensive."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.simulation.rules import scenario as rules
 from tests.simulation.violation import Violation
 
 CALLS = 4000
-"""Steps of a group, each of one node, before it is healed."""
+"""Number of single-node steps that a Raft group runs before it is healed."""
 
 CHAOS_MS = 12_000.0
 
@@ -28,7 +28,7 @@ STEP_TESTS = ("scripts", "steps", "floor", "during_writes")
 
 
 class _First:
-    """A plugin that remembers which test failed first."""
+    """Pytest plugin that records the first failing test."""
 
     def __init__(self) -> None:
         self.failed = ""
@@ -53,11 +53,10 @@ STEPS = Judge(
     lambda seed: _run_tests(*(f"tests/raftlog/test_{name}.py" for name in STEP_TESTS)),
     seeds=1,
 )
-"""The golden scripts and the single steps, for what a group of such nodes cannot show, or shows
-to one seed of many thousands."""
+"""Raft golden scripts and step tests, for bugs that a simulated group rarely or never exposes."""
 
 MACHINES = Judge("machines", lambda seed: _run_tests("tests/broker/shard/test_scripts.py"), seeds=1)
-"""The machines' golden scripts and properties, for what the broker around them never lets in."""
+"""State machine scripts and property tests, for inputs that the broker never produces."""
 
 TRANSFERS = Judge(
     "transfers",
@@ -66,7 +65,7 @@ TRANSFERS = Judge(
     ),
     seeds=1,
 )
-"""Three engines whose leaders die between the steps of a transfer, and whose clock runs."""
+"""Three-engine tests of time-based entries and of leader failures during a transfer."""
 
 QUESTIONS = Judge(
     "questions",
@@ -75,23 +74,23 @@ QUESTIONS = Judge(
     ),
     seeds=1,
 )
-"""Three engines that are asked what is in queues, while leaders die and frames are lost."""
+"""Three-engine tests that query queues while leaders fail and frames are lost."""
 
 GRACES = Judge("graces", lambda seed: _run_tests("tests/broker/sessions/test_crowds.py"), seeds=1)
-"""Three engines whose clients come in crowds, or just when their grace ends."""
+"""Three-engine tests of reconnect storms and of clients that return as the grace period ends."""
 
 TASK_ENDS = Judge(
     "task ends",
     lambda seed: _run_tests("tests/kombu_transport/lifecycle/test_embedded_worker.py"),
     seeds=1,
 )
-"""A worker of Celery in this process, at a real node."""
+"""Tests that run an in-process Celery worker against a real node."""
 
 UNENDED = Judge("unended", lambda seed: _run_tests("tests/broker/queues/test_unended.py"), seeds=1)
-"""Three engines whose tasks are purged, merged and so on."""
+"""Three-engine tests of the finalization of purged, merged and other removed tasks."""
 
 COUNTS = Judge("counts", lambda seed: _run_tests("tests/broker/tasks/test_machine.py"), seeds=1)
-"""The history and the numbers of one shard, with its checkpoints."""
+"""Tests of one shard's task history and statistics, including checkpoints."""
 
 LEASE_TESTS = ("test_leases", "test_news", "test_lease_storm")
 
@@ -100,10 +99,10 @@ LEASES = Judge(
     lambda seed: _run_tests(*(f"tests/broker/locks/{name}.py" for name in LEASE_TESTS)),
     seeds=1,
 )
-"""Three engines on clocks that run wrong, whose leaders change while clients renew leases."""
+"""Three-engine tests of lease renewal under clock drift and leader changes."""
 
 LOCK_WALKS = Judge("lock walks", lambda seed: LockWalk(seed).run(300), seeds=100)
-"""One shard's locks, where all want what others have, beside a second implementation."""
+"""Random walks over one shard's contended locks, compared with a reference implementation."""
 
 COPIES = Judge(
     "copies",
@@ -112,14 +111,17 @@ COPIES = Judge(
     ),
     seeds=1,
 )
-"""The state of a client whose node is a test, and nodes whose clients are: for what needs a leader
-that is deposed for longer than a lease and does not hear of it, which chance seldom has."""
+"""Cache tests with a scripted node or scripted clients.
+
+They cover a leader that is unaware of being deposed for longer than a lease, which random faults
+rarely produce.
+"""
 
 STORE = Judge("store", lambda seed: _run_tests("tests/raftlog/store/test_store.py"), seeds=1)
-"""The store's own tests, in which what is on disk gets damaged."""
+"""Store tests that corrupt the data on disk."""
 
 TWINS = Judge("twins", lambda seed: _run_tests("tests/raftlog/store/test_model.py"), seeds=1)
-"""The store on disk beside the one in memory."""
+"""Tests that compare the on-disk store with the in-memory one."""
 
 JOURNAL = Judge(
     "journal",
@@ -128,35 +130,35 @@ JOURNAL = Judge(
     ),
     seeds=1,
 )
-"""The store's tests in which power fails, and in which the journal is damaged."""
+"""Store tests that simulate power loss and journal corruption."""
 
 GROUP = Judge("group", lambda seed: network.run(seed, CALLS), seeds=2000)
-"""One Raft group in a bad network, some 100 ms a seed."""
+"""One Raft group on an unreliable network; about 100 ms per seed."""
 
 RAFT = Judge("raft", lambda seed: LEVELS["raft"].run(seed), seeds=300)
-"""One Raft group in virtual time, in place of GROUP when asked for: who is caught there too?"""
+"""One Raft group in virtual time. `--raft` uses it instead of `GROUP` to compare their coverage."""
 
 CLUSTER = Judge("cluster", lambda seed: scenario.run(seed, CHAOS_MS), seeds=100)
-"""The whole cluster with its clients, some seconds a seed."""
+"""Simulation of the whole cluster with its clients; a few seconds per seed."""
 
 FANOUT = Judge("fanout", lambda seed: fanout.run(seed, CHAOS_MS), seeds=100)
-"""The same with messages for queues on all shards, from clients that change their nodes."""
+"""Cluster simulation with fanout to all shards from clients that switch nodes."""
 
 RULES = Judge("rules", lambda seed: rules.run(seed, CHAOS_MS), seeds=40)
-"""The same with all rules of queues and results in use."""
+"""Cluster simulation that uses all queue features and the result store."""
 
 KEY_TESTS = Judge(
     "key tests",
     lambda seed: _run_tests("tests/broker/queues/keys", "--hypothesis-seed", str(seed)),
     seeds=3,
 )
-"""One queue with keys beside a naive model of it, and beside its other rules."""
+"""Tests of a queue with fairness keys, against a naive model and with other queue features."""
 
 KEYS = Judge("keys", lambda seed: keys.run(seed, CHAOS_MS), seeds=40)
-"""The whole cluster with keys and limits, whose runs are counted as an API would count them."""
+"""Cluster simulation with fairness keys, which checks limits as an external API would see them."""
 
 LOCKS = Judge("locks", lambda seed: locks.run(seed, CHAOS_MS), seeds=40)
-"""The same with clients that take locks, a ledger of these, and a judge of what clients saw."""
+"""Cluster simulation with locks, which checks both the log and the clients' observations."""
 
 CACHE = Judge("cache", lambda seed: cache.run(seed, CHAOS_MS), seeds=40)
-"""The same with clients that use caches, beside what really stands there at each moment."""
+"""Cluster simulation with caches, which checks every read against the true value."""

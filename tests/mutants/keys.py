@@ -1,4 +1,4 @@
-"""Bugs of keys: whose turn it is, and limits that must hold where the tasks run."""
+"""Mutants of fair scheduling, concurrency limits and rate limits."""
 
 from __future__ import annotations
 
@@ -20,27 +20,26 @@ from tests.mutants.mutant import mutant
 
 @mutant(KEYS)
 def rate_counts_deliveries(patch: pytest.MonkeyPatch) -> None:
-    """A start counts from its delivery. A task that is late on its way shares a window with the
-    next ones."""
+    """A start is counted at delivery, so a delayed task shares a window with later ones."""
     edit(patch, Turns, "run", "self.place(key, now)", "self.start(id, now); self.place(key, now)")
 
 
 @mutant(KEYS)
 def rate_begins_anew_with_each_window(patch: pytest.MonkeyPatch) -> None:
-    """Windows begin at fixed times, so that twice the rate passes at the turn."""
+    """Rate windows are fixed instead of sliding, allowing twice the rate at a boundary."""
     end = "self.times[-left] + rate.window_ms"
     edit(patch, Starts, "free_at", end, f"({end}) // rate.window_ms * rate.window_ms")
 
 
 @mutant(KEYS)
 def rate_forgets_what_is_on_its_way(patch: pytest.MonkeyPatch) -> None:
-    """Tasks that workers have fetched ahead take no place of a rate."""
+    """Prefetched tasks do not count against the rate limit."""
     edit(patch, Starts, "free_at", "rate.starts - self.open", "rate.starts")
 
 
 @mutant(KEYS)
 def starts_are_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """A node that restarts knows no starts, and as a leader allows a whole rate again."""
+    """A restarted node forgets recent starts and, as leader, allows a full window again."""
     edit_everywhere(
         patch, "turns_from", "numbers_from(times)", "numbers_from(b'')", checkpoint, state
     )
@@ -48,85 +47,85 @@ def starts_are_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(KEYS)
 def begun_task_does_not_count_as_running(patch: pytest.MonkeyPatch) -> None:
-    """Early acknowledgement frees the place of a task that goes on running."""
+    """Early acknowledgement frees the concurrency slot of a task that is still running."""
     edit(patch, KeyedQueue, "start", "self.turns.start(", "self.turns.end(")
     patch.setattr(KeyedQueue, "check", lambda self: None)
 
 
 @mutant(KEYS)
 def one_more_runs_than_allowed(patch: pytest.MonkeyPatch) -> None:
-    """A key is at its limit only when it is beyond it."""
+    """A key's concurrency limit is off by one."""
     edit(patch, Turns, "_key_free_at", "key.running >= most", "key.running > most")
 
 
 @mutant(KEYS)
 def lost_worker_keeps_its_places(patch: pytest.MonkeyPatch) -> None:
-    """The tasks of a killed worker count as running for ever."""
+    """The tasks of a killed worker count as running forever."""
     patch.setattr(KeyedQueue, "take_back", Queue.take_back)
 
 
 @mutant(KEYS)
 def oldest_key_is_always_next(patch: pytest.MonkeyPatch) -> None:
-    """Among keys with equally many running tasks the first one wins each time."""
+    """Among keys with equal numbers of running tasks, the oldest key always wins."""
     edit(patch, turns, "_rank", "key.turn", "key.number")
 
 
 @mutant(KEYS)
 def hold_holds_nothing(patch: pytest.MonkeyPatch) -> None:
-    """The task of a key that is to wait is delivered again at once."""
+    """The task of a key that is put on hold is redelivered immediately."""
     edit(patch, KeyCommands, "_hold", "command.hold_ms", "0")
 
 
 @mutant(KEYS)
 def nobody_wakes_a_queue_at_its_rate(patch: pytest.MonkeyPatch) -> None:
-    """Time passes in a shard only with its entries, and none comes when a window is over."""
+    """No entry is proposed when a rate window ends, so the shard's time never advances."""
     patch.setattr(KeyedQueue, "next_due", Queue.next_due)
 
 
 @mutant(KEYS)
 def hold_of_a_begun_task_is_not_told(patch: pytest.MonkeyPatch) -> None:
-    """A task that was acknowledged early holds its key, and stays with its worker for ever."""
+    """An early-acknowledged task that puts its key on hold stays with its worker forever."""
     edit(patch, Consuming, "hold", "not has_begun", "True")
 
 
 @mutant(KEY_TESTS)
 def weight_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    """All keys get the same share of the workers."""
+    """All keys get an equal share of the workers regardless of their weights."""
     edit(patch, turns, "_rank", "key.settings.weight", "1")
 
 
 @mutant(KEY_TESTS)
 def flood_is_next_again_after_its_task(patch: pytest.MonkeyPatch) -> None:
-    """A key that came while a task ran waits for one more task of the same key."""
+    """A key that arrives while a task is running waits for another task of the busy key."""
     edit(patch, Turns, "end", "running.key.turn = self._next_turn()", "pass")
 
 
 @mutant(KEY_TESTS)
 def released_message_loses_its_turn(patch: pytest.MonkeyPatch) -> None:
-    """A worker of two queues returns each second delivery, and always that of the same key."""
+    """A released message loses its place, which can starve a key on a two-queue worker."""
     edit(patch, Turns, "undo", "min(key.turn, running.turn)", "key.turn")
 
 
 @mutant(KEY_TESTS)
 def ending_waits_for_the_limits(patch: pytest.MonkeyPatch) -> None:
-    """The chord of a revoked task stays open while the task's key is held."""
+    """The chord of a revoked task stays open while the task's key is on hold."""
     edit(patch, KeyedQueue, "_key", "self.ending_of(id)", "False")
     patch.setattr(KeyedQueue, "check", lambda self: None)
 
 
 @mutant(KEY_TESTS)
 def late_start_counts_for_the_next_delivery(patch: pytest.MonkeyPatch) -> None:
-    """A repeated report of a start begins the window of a task that still waits in its worker."""
+    """A duplicate start report opens the rate window for a redelivery that has not started."""
     edit(patch, KeyCommands, "_queue_of", "== command.token", "> 0")
 
 
 @mutant(KEY_TESTS)
 def flood_pushes_out_the_others(patch: pytest.MonkeyPatch) -> None:
-    """A full queue drops the one old message of a quiet key."""
+    """A full queue drops a quiet key's only message instead of one from the busiest key."""
     patch.setattr(KeyedQueue, "_first_to_drop", Queue._first_to_drop)
 
 
 @mutant(KEY_TESTS)
 def key_is_logged_beside_an_old_node(patch: pytest.MonkeyPatch) -> None:
-    """New replicas let keys take turns, and old ones deliver in order."""
+    """New replicas use fair scheduling while replicas of an older release deliver in order."""
     edit(patch, KeyPlans, "logged_options", "self._too_early()", "False")

@@ -1,4 +1,4 @@
-"""Bugs of leases in time: ended too early, by whom it does not behove, or never."""
+"""Lease timing mutants: leases expire too early, on the wrong node, or never."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.mutants.mutant import mutant
 
 @mutant(LEASES)
 def lease_counted_from_the_tick_before(patch: pytest.MonkeyPatch) -> None:
-    """A renewal counts from the time at hand: that of the last tick, before it was sent."""
+    """A lease renewal is timed from the last tick, which may precede the request."""
     lease = "shard.machine[LockMachine].lease(*key)"
     now = f"led.fresh[key] = True; self._begin(led, key, {lease}); del led.fresh[key]"
     edit(patch, LeaseRenewals, "_renewed", "led.fresh[key] = True", now)
@@ -22,26 +22,26 @@ def lease_counted_from_the_tick_before(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(LEASES)
 def lease_expires_by_an_older_renewal(patch: pytest.MonkeyPatch) -> None:
-    """A lease ends where it stood first in the order of time, though it was renewed since."""
+    """A lease expires at its original deadline although it has been renewed."""
     edit(patch, LeaseRenewals, "_expire", "known.expires_ms > self._clock.awake_ms", "False")
 
 
 @mutant(LEASES)
 def lease_renewed_without_a_round(patch: pytest.MonkeyPatch) -> None:
-    """A leader renews at once, and may be one whose successor it has not heard of."""
+    """A leader renews a lease without a quorum check, although it may have been deposed."""
     once = "questions.register(routes.RENEW, routes.LeasesQuestion, self._renew"
     edit(patch, LeaseRenewals, "register", f"{once})", f"{once}, newest=False)")
 
 
 @mutant(LEASES)
 def lease_renewed_after_its_end_was_proposed(patch: pytest.MonkeyPatch) -> None:
-    """A leader that has proposed the end of a lease answers that it lives."""
+    """A leader renews a lease whose expiry it has already proposed."""
     edit(patch, LeaseRenewals, "_renewed", "known is not None and known.expiring", "False")
 
 
 @mutant(LEASES)
 def lease_of_an_earlier_leader_expires_at_once(patch: pytest.MonkeyPatch) -> None:
-    """Whoever leads from now on has seen no renewal, so all that it finds has run out."""
+    """A new leader expires all inherited leases because it has not seen them renewed."""
     take = "key = led.waiting.pop()"
     inherit = "_LeaseTimes(locks.lease(*key).renewals, self._clock.awake_ms, self._clock.awake_ms)"
     due = "heappush(led.due, (self._clock.awake_ms, *key))"
@@ -50,39 +50,39 @@ def lease_of_an_earlier_leader_expires_at_once(patch: pytest.MonkeyPatch) -> Non
 
 @mutant(LEASES)
 def lease_of_an_earlier_leader_never_expires(patch: pytest.MonkeyPatch) -> None:
-    """A new leader counts only what is opened or renewed under it."""
+    """A new leader tracks only the leases that are opened or renewed in its term."""
     edit(patch, LeaseRenewals, "_take_in", "min(TAKEN_IN_PER_TICK, len(led.waiting))", "0")
 
 
 @mutant(LEASES)
 def lease_without_its_hundredth(patch: pytest.MonkeyPatch) -> None:
-    """Server and client count the same ttl: the faster clock decides who is right."""
+    """The server adds no drift margin to the TTL, so a fast clock expires leases early."""
     counted = "self._clock.awake_ms + lease.ttl_ms"
     edit(patch, LeaseRenewals, "_begin", f"{counted} + -(-lease.ttl_ms // 100) + 1", counted)
 
 
 @mutant(LEASES)
 def lease_expires_while_its_leader_stands_still(patch: pytest.MonkeyPatch) -> None:
-    """A node that was stopped ends everything before it hears who renewed meanwhile."""
+    """A node that was suspended expires leases before it reads the pending renewals."""
     counted = "gap if gap <= PAUSE_MS else min(gap, cluster.config.tick_ms)"
     edit(patch, AwakeClock, "tick", counted, "gap")
 
 
 @mutant(LEASES)
 def lease_not_renewed_by_an_acquire(patch: pytest.MonkeyPatch) -> None:
-    """What an entry renewed is passed over, though the client counts it."""
+    """The server ignores a renewal made by a log entry, although the client relies on it."""
     edit(patch, LeaseRenewals, "_counts", "or known.renewals != lease.renewals", "")
 
 
 @mutant(LEASES)
 def lease_as_in_an_earlier_term(patch: pytest.MonkeyPatch) -> None:
-    """Who is deposed and leads again goes on with what it knew, and had proposed, before."""
+    """A re-elected leader reuses the lease state of its earlier term."""
     edit(patch, LeaseRenewals, "_of", "or led.term != shard.raft.term", "")
 
 
 @mutant(LEASES)
 def lease_judged_by_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
-    """Who made sure that it led, and was deposed before it answered, says yes."""
+    """A leader that is deposed between its quorum check and its response confirms a renewal."""
     silent = "[None] * len(question.leases)"
     alive = "view.machine[LockMachine].lease(question.session, each) is not None"
     edit(patch, LeaseRenewals, "_renew", silent, f"[{alive} for each in question.leases]")
@@ -90,11 +90,11 @@ def lease_judged_by_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(LEASES)
 def lease_closed_leaves_its_place(patch: pytest.MonkeyPatch) -> None:
-    """Leases that come and go fill the leader's memory for as long as their ttl is."""
+    """Closed leases occupy the leader's memory until their TTL has passed."""
     edit(patch, LeaseRenewals, "_list", "len(led.due) > 2 * len(led.known) + SPARE", "False")
 
 
 @mutant(LEASES)
 def lock_news_to_nobody(patch: pytest.MonkeyPatch) -> None:
-    """Who waits hears of a grant when he asks again."""
+    """A waiter is not notified of a grant until it asks again."""
     edit(patch, LockService, "carry_out", "self._relay.tell(effect.session, news)", "pass")

@@ -1,4 +1,4 @@
-"""Bugs of the machines: replicas that differ, and what a checkpoint forgets."""
+"""State machine mutants: diverging replicas and incomplete checkpoints."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.mutants.mutant import mutant
 
 @mutant(CLUSTER)
 def nothing_remembered(patch: pytest.MonkeyPatch) -> None:
-    """A repeated operation is done again: what was published twice is there twice."""
+    """A retried operation is applied again, which duplicates a published message."""
     patch.setattr(DoneOperations, "remember", lambda self, seq, answer: None)
 
 
 @mutant(CLUSTER)
 def remembered_operations_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """After a restart or snapshot a node does again what was done before it."""
+    """After a restart or snapshot, a node no longer deduplicates earlier operations."""
     edit(patch, sessions, "session_from", "session.remember(seq, None)", "pass")
     edit(
         patch,
@@ -42,7 +42,7 @@ def remembered_operations_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> No
 
 @mutant(CLUSTER)
 def checkouts_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """After a restart or snapshot nobody holds what was delivered."""
+    """After a restart or snapshot, in-flight messages belong to no consumer."""
     forgetful = checkpoint.queue_from
 
     def queue_from(
@@ -59,14 +59,14 @@ def checkouts_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def set_order_in_apply(patch: pytest.MonkeyPatch) -> None:
-    """Who is served next is taken from a set, whose order differs from node to node."""
+    """The next consumer is taken from a set, whose order differs between nodes."""
     taken = "next(iter({*rotation.first})); rotation.first.remove(consumer)"
     edit(patch, Queue, "_check_out", "rotation.first.popleft()", taken)
 
 
 @mutant(CLUSTER)
 def local_clock_in_apply(patch: pytest.MonkeyPatch) -> None:
-    """A machine looks at its own clock instead of the entry's time."""
+    """The state machine reads the local clock instead of the entry's time."""
     edit(
         patch,
         ShardMachine,
@@ -78,14 +78,14 @@ def local_clock_in_apply(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def chance_in_apply(patch: pytest.MonkeyPatch) -> None:
-    """Something that is not in the log decides in `apply`."""
+    """`apply` depends on randomness that is not in the log."""
     moody = "consumer is None or consumer.session != session"
     edit(patch, Queue, "settle", moody, f"{moody} or __import__('random').random() < 0.01")
 
 
 @mutant(GRACES)
 def expiry_of_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
-    """A stalled node ends sessions that have been resumed elsewhere since (etcd#15247)."""
+    """A stalled node expires sessions that have since resumed elsewhere (etcd#15247)."""
     edit(
         patch,
         Registry,
@@ -97,13 +97,13 @@ def expiry_of_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def requeued_message_lost(patch: pytest.MonkeyPatch) -> None:
-    """A message given back by its consumer is gone."""
+    """A message requeued by its consumer is lost."""
     edit(patch, Queue, "settle", "outcome != _ACK", "outcome > 1")
 
 
 @mutant(CLUSTER)
 def messages_of_an_ended_session_lost(patch: pytest.MonkeyPatch) -> None:
-    """What a dead consumer held does not return to its queue."""
+    """A dead consumer's in-flight messages are lost instead of requeued."""
     edit(
         patch,
         Queue,
@@ -115,14 +115,14 @@ def messages_of_an_ended_session_lost(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def ended_session_keeps_what_it_held(patch: pytest.MonkeyPatch) -> None:
-    """What a dead consumer held stays checked out to nobody."""
+    """A dead consumer's messages stay in flight forever."""
     returned = "self._state.queues[holder.queue].take_back(holder)"
     edit(patch, QueueMachine, "end_session", returned, "pass")
 
 
 @mutant(MACHINES)
 def settled_by_anybody(patch: pytest.MonkeyPatch) -> None:
-    """A settlement counts for a message that another session holds by now."""
+    """A session can settle a message that is now in flight for another session."""
     edit(
         patch,
         Queue,
@@ -134,7 +134,7 @@ def settled_by_anybody(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def newest_message_first(patch: pytest.MonkeyPatch) -> None:
-    """What waits in a queue is served from its end: not first in, first out."""
+    """A queue delivers its newest message first."""
     patch.setattr(ReadyIds, "take", _take_last)
 
 
@@ -146,13 +146,13 @@ def _take_last(self: ReadyIds) -> int:
 
 @mutant(CLUSTER)
 def held_messages_not_sent_again(patch: pytest.MonkeyPatch) -> None:
-    """A client that comes back does not get what was delivered while it was away."""
+    """A reconnecting client does not receive the deliveries it missed."""
     edit(patch, QueueMachine, "_attach", "count in missing", "count in ()")
 
 
 @mutant(MACHINES)
 def expiries_of_checked_out_messages_not_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """After a restart a message that comes back too late is delivered for ever."""
+    """After a restart, an in-flight message no longer expires when it is requeued."""
     patch.setattr(checkpoint, "attributes_from", _without_expiries)
 
 
@@ -167,17 +167,17 @@ def _without_expiries(
 
 @mutant(MACHINES)
 def dead_letter_gone_before_it_arrived(patch: pytest.MonkeyPatch) -> None:
-    """A message on its way to another queue is not alive any more: its body is swept away."""
+    """A message in transfer to another queue is not considered live, so its body is swept."""
     patch.setattr(PendingTransfers, "ids", lambda self, queue: iter(()))
 
 
 @mutant(MACHINES)
 def scheduled_message_at_the_end(patch: pytest.MonkeyPatch) -> None:
-    """A message that is due comes after those that were published while it waited."""
+    """A message that becomes due is queued behind those published while it was scheduled."""
     edit(patch, ReadyIds, "take", "returned.first < ids[head]", "False")
 
 
 @mutant(MACHINES)
 def duplicate_of_itself(patch: pytest.MonkeyPatch) -> None:
-    """A dead letter that comes back within its window is taken for a duplicate, and lost."""
+    """A dead letter that returns within its deduplication window is dropped as a duplicate."""
     edit(patch, QueueMachine, "_enqueue_specially", "if command.session >= 0:\n", "if True:\n")

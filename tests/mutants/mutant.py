@@ -1,9 +1,7 @@
-"""The register of mutants, and how one is shown to its judge.
+"""Mutant registry, and the procedure for running a mutant against its judge.
 
-    for seed in seeds: run the judge with the bug     it objects: caught, by what, after how many
-    run the judge with that seed without the bug      it must not object
-
-A run that does not end counts as one that makes no progress.
+The judge runs with the bug, one seed after another, until it reports a violation. The same seed
+must then pass without the bug. A run that times out counts as a liveness violation.
 """
 
 from __future__ import annotations
@@ -23,32 +21,32 @@ from tests.mutants.edit import Break
 from tests.simulation.violation import Violation, noticed
 
 RUN_S = 300
-"""How long one run may take; the slowest take a few seconds, and some tests a minute."""
+"""Timeout of one run. Simulations take a few seconds at most, and some tests take a minute."""
 
 
 class Judge(NamedTuple):
-    """A simulation: `run(seed)` raises `Violation` for what must not be."""
+    """Simulation or test suite whose `run(seed)` raises `Violation` when it detects a bug."""
 
     name: str
     run: Callable[[int], object]
-    seeds: int  #: after how many a mutant has survived, if it does not say otherwise
+    seeds: int  #: default number of seeds to try before a mutant counts as surviving
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """A known bug. `apply` puts it into the product, until the patch is undone."""
+    """Known bug. `apply` injects it into the product until the patch is undone."""
 
     name: str
-    text: str  #: the accident, and whose it was
+    text: str  #: description of the bug and where it occurred
     part: str
     apply: Break
     judge: Judge
-    first: int  #: the first seed
+    first: int  #: first seed to try
     seeds: int
 
 
 class Sentence(NamedTuple):
-    """What became of a mutant. `checker` is empty when it survived."""
+    """Result of testing a mutant. `checker` is empty if the mutant survived."""
 
     name: str
     checker: str
@@ -62,7 +60,7 @@ MUTANTS: dict[str, Mutant] = {}
 
 
 def mutant(judge: Judge, *, seeds: int = 0, first: int = 1) -> Callable[[Break], Break]:
-    """Decorates a function that breaks the product."""
+    """Return a decorator that registers a function as a mutant to be detected by `judge`."""
 
     def register(apply: Break) -> Break:
         name = apply.__name__
@@ -81,10 +79,10 @@ def mutant(judge: Judge, *, seeds: int = 0, first: int = 1) -> Callable[[Break],
 def hunt(
     mutant: Mutant, *, seeds: int = 0, innocent_too: bool = True, likely: Sequence[int] = ()
 ) -> Sentence:
-    """Run seed after seed until the mutant is caught, or all are used.
+    """Run seeds until the mutant is detected or the seeds are exhausted.
 
-    innocent_too: a seed counts only if it objects to nothing without the mutant.
-    likely: seeds that are tried before the others.
+    With `innocent_too`, a failing seed counts only if it passes without the mutant. The seeds in
+    `likely` are tried first.
     """
     start, seeds = time.perf_counter(), min(seeds or mutant.seeds, mutant.seeds)
     others = [seed for seed in range(mutant.first, mutant.first + seeds) if seed not in likely]
@@ -95,7 +93,7 @@ def hunt(
         seconds = time.perf_counter() - start
         harmless = dataclasses.replace(mutant, apply=lambda patch: None)
         innocent = _objection(harmless, seed) if innocent_too else None
-        if innocent is not None:  # this seed has found a bug of the product itself
+        if innocent is not None:  # this seed found a real bug in the product
             print(f"{mutant.judge.name} {seed} objects to no mutant at all: {innocent}"[:500])
             continue
         return Sentence(mutant.name, found.checker, found.text, seed, tried, seconds)

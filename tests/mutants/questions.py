@@ -1,4 +1,4 @@
-"""Bugs of questions: answers that are old, lost, or somebody else's."""
+"""Query mutants: stale, lost or unauthorized responses."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from tests.mutants.mutant import mutant
 
 @mutant(QUESTIONS)
 def question_served_without_a_round(patch: pytest.MonkeyPatch) -> None:
-    """A leader answers from what it has applied, without asking whether it still leads."""
+    """A leader answers a query without confirming that it is still the leader."""
     waiting = "self._waiting.setdefault(question.shard, []).append(question)"
     edit(patch, Questions, "_take", waiting, "self._due.append(question)")
 
 
 @mutant(QUESTIONS)
 def question_served_before_it_is_applied(patch: pytest.MonkeyPatch) -> None:
-    """A read is granted, and its answer does not wait for the index that it names."""
+    """A confirmed read is answered before its read index has been applied."""
     edit(patch, Questions, "_release", "index > shard.applied", "False")
 
 
 @mutant(QUESTIONS)
 def question_asked_once(patch: pytest.MonkeyPatch) -> None:
-    """Nobody asks again when a question or its answer was lost, unless the leader changes."""
+    """A lost query or response is not retried unless the leader changes."""
     edit(patch, Questions, "_look_after", "silent or", "")
 
 
 @mutant(QUESTIONS)
 def question_left_with_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
-    """A new leader is asked after the silence alone."""
+    """A query is sent to a new leader only after a timeout."""
     edit(patch, Questions, "_look_after", "or self._node_of(asked.query) != asked.asked_of", "")
 
 
 @mutant(QUESTIONS)
 def page_goes_on_behind_what_was_not_looked_at(patch: pytest.MonkeyPatch) -> None:
-    """A page that ends early goes on behind the batch that the machine had given."""
+    """After a page that ends early, the cursor skips the rest of the fetched batch."""
     edit(patch, QueueViews, "browse", "cursor if more else None", "following if more else None")
 
 
 @mutant(QUESTIONS)
 def page_reads_without_a_bound(patch: pytest.MonkeyPatch) -> None:
-    """However large messages are, as many as a page may have are read."""
+    """A page reads its maximum number of messages regardless of their size."""
     edit(
         patch,
         _PageBuilder,
@@ -57,5 +57,5 @@ def page_reads_without_a_bound(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(QUESTIONS)
 def task_found_across_virtual_hosts(patch: pytest.MonkeyPatch) -> None:
-    """Where a task is, is told to whoever knows its id."""
+    """Any client that knows a task's ID can find the task in another virtual host."""
     edit(patch, MessagePlans, "find", "and record.vhost == caller.vhost", "")

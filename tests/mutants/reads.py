@@ -1,4 +1,4 @@
-"""Bugs of linearizable reads: each answers with what was true once."""
+"""Mutants of linearizable reads, most of which return stale data."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from tests.mutants.mutant import mutant
 
 @mutant(GROUP)
 def read_context_reused(patch: pytest.MonkeyPatch) -> None:
-    """A follower's reads share one name: an old answer is taken for a new one (etcd#20418)."""
+    """A follower's reads share one context, so an old response matches them (etcd#20418)."""
     edit(patch, Raft, "read_index", "self._read_context += 1", "pass")
 
 
 @mutant(GROUP)
 def read_context_repeats_after_a_restart(patch: pytest.MonkeyPatch) -> None:
-    """A follower numbers its reads from the same number in each of its lives (etcd#20418)."""
+    """A follower reuses its read contexts after a restart (etcd#20418)."""
     edit(patch, Raft, "__init__", "self._chance.randrange(1 << 48) << 14", "0")
 
 
 @mutant(GROUP)
 def read_without_round(patch: pytest.MonkeyPatch) -> None:
-    """A leader answers from its commit index without asking whether it still leads."""
+    """A leader reads at its commit index without confirming that it is still the leader."""
     edit(
         patch,
         Leader,
@@ -38,25 +38,25 @@ def read_without_round(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def read_confirmed_by_an_earlier_round(patch: pytest.MonkeyPatch) -> None:
-    """A read is confirmed by answers to heartbeats that left before it was asked."""
+    """A read is confirmed by responses to heartbeats that were sent before it started."""
     edit(patch, ReadRounds, "add", "self.round + 1", "self.round")
 
 
 @mutant(GROUP)
 def read_before_the_first_commit_of_the_term(patch: pytest.MonkeyPatch) -> None:
-    """A new leader reads at a commit index of before its time (etcd#7331, tikv#6340)."""
+    """A new leader reads at the commit index of an earlier term (etcd#7331, tikv#6340)."""
     edit(patch, Leader, "read", "self.committed_in_term", "True")
 
 
 @mutant(GROUP)
 def postponed_reads_dropped(patch: pytest.MonkeyPatch) -> None:
-    """Reads of before the first commit of a term are never answered (etcd#12762)."""
+    """Reads issued before the first commit of a term are never answered (etcd#12762)."""
     edit(patch, ReadRounds, "resume", "self.add(requester, context, index)", "pass")
 
 
 @mutant(GROUP)
 def read_rounds_answered_by_learners(patch: pytest.MonkeyPatch) -> None:
-    """A learner's answer counts for the majority that confirms a read."""
+    """A learner's response counts toward the quorum that confirms a read."""
     edit(
         patch,
         Leader,

@@ -1,4 +1,4 @@
-"""Bugs of replication: what is committed, acknowledged, truncated, sent again and held back."""
+"""Replication mutants: commits, acknowledgements, truncation, retransmission and flow control."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.mutants.mutant import mutant
 
 @mutant(GROUP)
 def commit_by_counting_alone(patch: pytest.MonkeyPatch) -> None:
-    """Entries of older terms are committed when a majority has them (thesis, figure 3.8)."""
+    """Entries of older terms are committed once a majority has them (thesis, figure 3.8)."""
     edit(
         patch,
         Leader,
@@ -29,8 +29,10 @@ def commit_by_counting_alone(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def no_entry_at_the_start_of_a_term(patch: pytest.MonkeyPatch) -> None:
-    """A new leader appends no no-op: what it inherits waits for somebody's proposal, and so do
-    its reads (etcd#7331, tikv#6340, redpanda#10921)."""
+    """A new leader appends no no-op entry.
+
+    Inherited entries and reads then wait for a proposal (etcd#7331, tikv#6340, redpanda#10921).
+    """
     edit(patch, Raft, "_become_leader", "self.leading.append(EntryKind.NORMAL, b'')", "pass")
 
 
@@ -42,7 +44,7 @@ def append_reply_before_fsync(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(STEPS)
 def promises_leave_during_a_write(patch: pytest.MonkeyPatch) -> None:
-    """While the disk is busy, votes and acknowledgements leave with the other messages."""
+    """During a disk write, votes and acknowledgements are sent with the other messages."""
     old = "committed, raft.messages, [], raft.read_states, None, False)"
     new = old.replace("raft.messages", "raft.messages + raft.messages_after")
     edit(patch, RawNode, "ready_without_write", old, new)
@@ -50,13 +52,13 @@ def promises_leave_during_a_write(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(STEPS)
 def applied_before_it_is_written(patch: pytest.MonkeyPatch) -> None:
-    """While the disk is busy, entries are applied that cannot be read from it yet."""
+    """During a disk write, entries are applied before they can be read from disk."""
     edit(patch, RawNode, "ready_without_write", "min(log.committed, log.stable)", "log.committed")
 
 
 @mutant(GROUP)
 def own_acknowledgement_before_fsync(patch: pytest.MonkeyPatch) -> None:
-    """A leader counts its own log as durable at once: its crash loses what it committed."""
+    """A leader counts its own entries before they are durable, so a crash loses commits."""
     edit(
         patch,
         Leader,
@@ -68,34 +70,34 @@ def own_acknowledgement_before_fsync(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def majority_counted_one_too_small(patch: pytest.MonkeyPatch) -> None:
-    """The majority is counted one too small: half of an even group decides, and two of five."""
+    """The quorum is one too small, so half of an even-sized group can commit."""
     edit(patch, quorum, "majority_index", "count - 1 >> 1", "count >> 1")
 
 
 @mutant(GROUP)
 def old_append_truncates(patch: pytest.MonkeyPatch) -> None:
-    """An append that comes late cuts off the entries behind it that were acknowledged since."""
+    """A delayed append truncates later entries that have already been acknowledged."""
     edit(patch, Log, "_news", "return ()", "return entries")
 
 
 @mutant(GROUP)
 def append_without_log_check(patch: pytest.MonkeyPatch) -> None:
-    """A follower takes entries although its log differs before them."""
+    """A follower accepts entries although its preceding log differs from the leader's."""
     edit(patch, Log, "follow", "not self.has(prev_index, prev_term)", "prev_index > self.last")
 
 
 @mutant(STEPS)
 def follower_commits_without_log_check(patch: pytest.MonkeyPatch) -> None:
-    """A follower commits up to the leader's index in entries that the leader has not checked.
+    """A follower commits up to the leader's index, including entries not yet verified.
 
-    Our leaders find the exact place where logs part, and so never give it an occasion.
+    RaftMQ's leaders find the exact point where logs diverge, so they never trigger this bug.
     """
     edit(patch, Raft, "_follow", "min(request.commit, last)", "min(request.commit, log.last)")
 
 
 @mutant(GROUP)
 def heartbeat_commits_beyond_match(patch: pytest.MonkeyPatch) -> None:
-    """A heartbeat carries the leader's commit index to a follower with another log."""
+    """A heartbeat carries the leader's commit index to a follower with a divergent log."""
     edit(patch, Leader, "_send_heartbeats", "min(progress.match, committed)", "committed")
     edit(
         patch, Log, "commit_to", "self.committed = index", "self.committed = min(index, self.last)"
@@ -111,25 +113,25 @@ def heartbeat_commits_beyond_match(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def window_leaks(patch: pytest.MonkeyPatch) -> None:
-    """The last message of a window is never freed by its own acknowledgement."""
+    """An acknowledgement does not free its own slot in the in-flight window."""
     edit(patch, Inflights, "free_to", "sent[0][0] <= index", "sent[0][0] < index")
 
 
 @mutant(GROUP)
 def nothing_leaves_when_the_window_is_full(patch: pytest.MonkeyPatch) -> None:
-    """With all appends of a full window lost, nothing finds that out (etcd#14633)."""
+    """If every append in a full window is lost, the leader never detects it (etcd#14633)."""
     edit(patch, Leader, "_send_append", "replicating or not paused", "not paused")
 
 
 @mutant(GROUP)
 def uncommitted_bytes_leak(patch: pytest.MonkeyPatch) -> None:
-    """What is committed stays on the account that holds publishers back (cockroach#31618)."""
+    """Committed bytes still count toward the backpressure limit (cockroach#31618)."""
     patch.setattr(Uncommitted, "release", lambda self, index: None)
 
 
 @mutant(GROUP)
 def refusals_are_not_heeded_while_replicating(patch: pytest.MonkeyPatch) -> None:
-    """A lost append is refused again and again, and never sent again."""
+    """The leader ignores rejections while replicating and never resends a lost append."""
     edit(
         patch,
         Progress,
@@ -141,11 +143,11 @@ def refusals_are_not_heeded_while_replicating(patch: pytest.MonkeyPatch) -> None
 
 @mutant(GROUP)
 def transfer_takes_proposals(patch: pytest.MonkeyPatch) -> None:
-    """Proposals are taken while leadership is handed over, and get lost (hashicorp#581)."""
+    """Proposals are accepted during a leadership transfer and then lost (hashicorp#581)."""
     edit(patch, Leader, "propose", "raise ProposalDropped(DropReason.TRANSFERRING)", "pass")
 
 
 @mutant(GROUP)
 def transfer_never_given_up(patch: pytest.MonkeyPatch) -> None:
-    """The target has died, and the leader refuses proposals for ever."""
+    """A leadership transfer to a dead node never times out, so all proposals are rejected."""
     edit(patch, Leader, "tick", "self.transferee = NOBODY", "pass")

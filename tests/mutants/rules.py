@@ -1,4 +1,4 @@
-"""Bugs in the rules of queues and results: time, limits, dead letters, chords and watches."""
+"""Mutants of queue and result features: timing, limits, dead letters, chords and watches."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from tests.mutants.mutant import mutant
 
 @mutant(RULES)
 def transfer_sent_again_under_a_new_number(patch: pytest.MonkeyPatch) -> None:
-    """Whoever leads the shard numbers what leaves by itself: after a change all comes twice."""
+    """Each leader numbers transfers differently, so a failover duplicates them."""
     own = "transfer.number + 1000 * shard.raft.term"
     edit(patch, TransferSender, "_routed", "transfer.number", own)
 
 
 @mutant(RULES)
 def transfer_not_remembered(patch: pytest.MonkeyPatch) -> None:
-    """A shard does not remember what came from another one: what is sent again is there twice."""
+    """A shard does not deduplicate incoming transfers, so a retry duplicates the message."""
     told = "if self.id > 0: self.done[seq] = answer; self.order.append(seq)"
     edit(patch, DoneOperations, "remember", "self.done[seq] = answer", "pass")
     edit(patch, DoneOperations, "remember", "self.order.append(seq)", told)
@@ -39,7 +39,7 @@ def transfer_not_remembered(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def transfer_floor_of_the_newest(patch: pytest.MonkeyPatch) -> None:
-    """The floor of a shard's transfers is that of the newest one: older ones are forgotten."""
+    """A shard's transfer floor follows its newest transfer, so older ones are forgotten."""
     patch.setattr(
         PendingTransfers, "floor", property(lambda self: self.next, lambda self, value: None)
     )
@@ -47,26 +47,26 @@ def transfer_floor_of_the_newest(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def transfers_left_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
-    """A new leader sends only what leaves from then on."""
+    """A new leader does not resume the transfers that earlier leaders started."""
     patch.setattr(TransferSender, "enter_service", lambda self, shard: None)
 
 
 @mutant(RULES)
 def transfer_over_when_it_was_sent(patch: pytest.MonkeyPatch) -> None:
-    """What was sent to another shard counts as arrived."""
+    """A transfer to another shard counts as complete as soon as it is sent."""
     begun = "progress.under_way[number] = outgoing"
     edit(patch, TransferSender, "_start", begun, f"{begun}; progress.done.append(number)")
 
 
 @mutant(RULES)
 def unroutable_letters_are_dropped(patch: pytest.MonkeyPatch) -> None:
-    """A dead letter that no queue takes is gone."""
+    """An unroutable dead letter is dropped instead of parked."""
     edit(patch, Queue, "take_in", "self.park(id, priority, count, transfer.reason)", "pass")
 
 
 @mutant(RULES)
 def expired_at_the_head_alone(patch: pytest.MonkeyPatch) -> None:
-    """A message behind one that lives longer expires when that is gone (RabbitMQ's classic)."""
+    """Messages expire only at the head of the queue, as in RabbitMQ's classic queues."""
     edit(
         patch,
         Queue,
@@ -79,7 +79,7 @@ def expired_at_the_head_alone(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def ready_a_little_early(patch: pytest.MonkeyPatch) -> None:
-    """A scheduled message is ready up to 100 ms before its time."""
+    """A scheduled message becomes ready up to 100 ms early."""
     edit(
         patch,
         Queue,
@@ -91,7 +91,7 @@ def ready_a_little_early(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def all_that_waits_is_woken_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
-    """Whoever leads a shard from now on has its scheduled messages delivered at once."""
+    """A new leader delivers all scheduled messages immediately."""
     enter = TransferSender.enter_service
 
     def hasty(self: TransferSender, shard: object) -> None:
@@ -105,13 +105,13 @@ def all_that_waits_is_woken_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def revoked_and_requeued(patch: pytest.MonkeyPatch) -> None:
-    """A task that was revoked while a worker had it goes to the next one."""
+    """A task that was revoked while in flight is redelivered."""
     edit(patch, Queue, "_put_back", "id in self.attributes.revoked", "False")
 
 
 @mutant(RULES)
 def duplicates_forgotten_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """After a restart or snapshot a node knows no deduplication ids."""
+    """After a restart or snapshot, a node has forgotten all deduplication IDs."""
     edit(
         patch,
         message_attributes,
@@ -124,7 +124,7 @@ def duplicates_forgotten_in_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def refused_one_too_late(patch: pytest.MonkeyPatch) -> None:
-    """A full queue takes one more."""
+    """A full queue accepts one message too many."""
     edit(
         patch,
         Queue,
@@ -136,7 +136,7 @@ def refused_one_too_late(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def second_active_consumer(patch: pytest.MonkeyPatch) -> None:
-    """Of a queue with a single active consumer, the youngest takes over when it comes."""
+    """A new consumer takes over a single-active-consumer queue from the active one."""
     vacant = "rotation.active is None"
     left = f"({vacant} or rotation.dismiss(rotation.active) is None)"
     edit(patch, Queue, "add", vacant, left)
@@ -145,25 +145,25 @@ def second_active_consumer(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(MACHINES)
 def token_of_an_earlier_delivery(patch: pytest.MonkeyPatch) -> None:
-    """What a session held goes to the next one in the entry that ended it, with one token."""
+    """A message is redelivered with the same token in the entry that ends its session."""
     patch.setattr(QueueMachine, "_withdraw_deliveries", lambda self, *_: None)
 
 
 @mutant(RULES)
 def final_result_overwritten(patch: pytest.MonkeyPatch) -> None:
-    """A late PENDING or RETRY takes the place of SUCCESS (Celery's classic)."""
+    """A late PENDING or RETRY overwrites SUCCESS, a well-known Celery bug."""
     edit(patch, ResultMachine, "_put", "record.flags & FINAL and command.unless_final", "False")
 
 
 @mutant(MACHINES)
 def claim_not_freed(patch: pytest.MonkeyPatch) -> None:
-    """A chord claimed by a worker that died is never gone on with."""
+    """A chord claimed by a dead worker never completes."""
     patch.setattr(ResultMachine, "end_session", lambda self, session: None)
 
 
 @mutant(RULES)
 def claim_for_everybody(patch: pytest.MonkeyPatch) -> None:
-    """Whoever brings a part to a complete chord is told to go on with it."""
+    """Every worker that adds a part to a complete chord is granted the claim."""
     edit(
         patch,
         ResultMachine,
@@ -175,26 +175,26 @@ def claim_for_everybody(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(RULES)
 def watch_forgotten_at_a_new_leader(patch: pytest.MonkeyPatch) -> None:
-    """A client does not say again what it watches when a shard has another leader."""
+    """A client does not re-register its watches when a shard's leader changes."""
     patch.setattr(Watches, "resynced", lambda self, shard, term: None)
 
 
 @mutant(RULES)
 def interests_of_ended_sessions_left(patch: pytest.MonkeyPatch) -> None:
-    """What an ended session watched is watched for ever."""
+    """The watches of an ended session are never removed."""
     patch.setattr(Watchers, "gone", lambda self, session: None)
     patch.setattr(Watchers, "look_again", lambda self: None)
 
 
 @mutant(RULES, seeds=100)
 def result_read_without_a_round(patch: pytest.MonkeyPatch) -> None:
-    """A leader answers a question about results without making sure that it still leads."""
+    """A leader answers a result query without confirming that it is still the leader."""
     edit(patch, Questions, "_take", "question.shard == MEMORY_SHARD", "True")
 
 
 @mutant(RULES)
 def youngest_message_first(patch: pytest.MonkeyPatch) -> None:
-    """Of the messages of one priority the one that came last is served first."""
+    """Within one priority, the newest message is delivered first."""
     edit(
         patch,
         WaitingMessages,

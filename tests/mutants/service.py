@@ -1,4 +1,4 @@
-"""Bugs of the broker around the machines: what is told to clients, when, and by whom."""
+"""Mutants of the broker layer: which node responds to clients, with what, and when."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.mutants.mutant import mutant
 
 @mutant(CLUSTER)
 def promises_before_the_write(patch: pytest.MonkeyPatch) -> None:
-    """A node sends its votes and acknowledgements, then writes, and dies in between."""
+    """A node sends its votes and acknowledgements before writing them to disk."""
     begin = Turns.begin
 
     def hasty(self: Turns, unix_ms: int) -> list[GroupWrite]:
@@ -37,33 +37,33 @@ def promises_before_the_write(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def confirm_before_commit(patch: pytest.MonkeyPatch) -> None:
-    """A publish is confirmed when it is proposed (Basho, Mongo and many others)."""
+    """A publish is confirmed when it is proposed (as in Basho, Mongo and many others)."""
     counted = "uses[place] = uses.get(place, 0) + 1"
     edit(patch, Operations, "_send", counted, f"{counted}; local.confirms.append(seq)")
 
 
 @mutant(CLUSTER)
 def effects_of_followers(patch: pytest.MonkeyPatch) -> None:
-    """Followers carry out effects too: everything is delivered as often as there are nodes."""
+    """Followers also execute effects, so each message is delivered once per node."""
     edit(patch, Turns, "_apply", "applied.in_service", "applied.effects")
 
 
 @mutant(CLUSTER)
 def effects_of_earlier_leaders(patch: pytest.MonkeyPatch) -> None:
-    """A new leader carries out the effects of entries that an earlier one has answered for."""
+    """A new leader repeats the effects of entries that an earlier leader already handled."""
     leads = property(lambda self: self.raft.role is Role.LEADER)
     patch.setattr(Shard, "in_service", leads)
 
 
 @mutant(CLUSTER)
 def deliveries_before_those_that_were_lost(patch: pytest.MonkeyPatch) -> None:
-    """A client hands over what a new leader or node sends, and then what was lost on the way."""
+    """After a failover or reconnection, new deliveries overtake those lost in transit."""
     edit(patch, Consuming, "_delivered", "if view.gap:", "if False:")
 
 
 @mutant(FANOUT)
 def answers_to_what_was_asked_elsewhere(patch: pytest.MonkeyPatch) -> None:
-    """One shard's answer to a publish of the last node counts as that of all of them."""
+    """One shard's response to a publish through the previous node counts for all shards."""
     edit(patch, Operations, "answered", "seq > local.asked", "False")
     edit(patch, Effects, "_confirm", "seq <= local.asked", "True")
     edit(patch, ShardAnswers, "_done", "max(seqs) > local.asked", "False")
@@ -71,5 +71,5 @@ def answers_to_what_was_asked_elsewhere(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(FANOUT)
 def links_given_up_take_sessions_back(patch: pytest.MonkeyPatch) -> None:
-    """A client's Hello that comes late moves its session away from where the client is by now."""
+    """A delayed `Hello` moves a session away from the client's current connection."""
     patch.setattr(sessions, "_is_late", lambda record, command: False)

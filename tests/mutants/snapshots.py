@@ -1,4 +1,4 @@
-"""Bugs of compaction and snapshots."""
+"""Mutants of log compaction and snapshots."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.mutants.mutant import mutant
 
 @mutant(GROUP)
 def compaction_past_what_a_member_needs(patch: pytest.MonkeyPatch) -> None:
-    """The log is compacted up to what is applied, whoever follows more slowly."""
+    """The log is compacted up to the applied index, regardless of lagging followers."""
     edit(patch, Leader, "compactable_to", "return index", "return self._raft.log.applied")
 
 
 @mutant(GROUP)
 def compaction_past_a_snapshot_on_its_way(patch: pytest.MonkeyPatch) -> None:
-    """Compaction does not wait for members that get a snapshot: the next one is due at once."""
+    """Compaction ignores members that are receiving a snapshot, so they need another one."""
     edit(
         patch,
         Leader,
@@ -32,7 +32,7 @@ def compaction_past_a_snapshot_on_its_way(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def snapshot_without_membership(patch: pytest.MonkeyPatch) -> None:
-    """Who is restored from a snapshot keeps the membership it had before."""
+    """A node restored from a snapshot keeps its previous membership."""
     edit(
         patch,
         Raft,
@@ -44,7 +44,7 @@ def snapshot_without_membership(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def snapshot_over_a_longer_log(patch: pytest.MonkeyPatch) -> None:
-    """A snapshot that came late replaces a log that is committed beyond it."""
+    """A delayed snapshot replaces a log that is committed beyond it."""
     edit(
         patch,
         Raft,
@@ -57,13 +57,13 @@ def snapshot_over_a_longer_log(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def snapshot_cuts_off_what_agrees_with_it(patch: pytest.MonkeyPatch) -> None:
-    """A snapshot within a log that agrees with it discards the acknowledged entries behind."""
+    """A snapshot that matches the log discards the acknowledged entries after it."""
     edit(patch, Raft, "lacks", "not log.has(snapshot.index, snapshot.term)", "True")
 
 
 @mutant(GROUP)
 def snapshot_acknowledged_before_fsync(patch: pytest.MonkeyPatch) -> None:
-    """A restored follower says so before the snapshot is on its disk."""
+    """A follower acknowledges a snapshot before it is on disk."""
     edit(
         patch,
         Raft,
@@ -75,13 +75,13 @@ def snapshot_acknowledged_before_fsync(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(GROUP)
 def stuck_in_snapshot(patch: pytest.MonkeyPatch) -> None:
-    """A member whose snapshot was lost, of which nobody reports, gets nothing more (raft#124)."""
+    """A member receives nothing more if its snapshot is lost without a report (raft#124)."""
     patch.setattr(Leader, "_time_snapshots", lambda self: None)
 
 
 @mutant(GROUP)
 def snapshot_state_left_by_the_report_alone(patch: pytest.MonkeyPatch) -> None:
-    """Only its driver ends a member's wait for a snapshot, not its own acknowledgement."""
+    """A member leaves the snapshot state only on a driver report, not on its acknowledgement."""
     edit(
         patch,
         Leader,

@@ -1,4 +1,4 @@
-"""Bugs of what is on disk: checkpoints, kept entries, survivors, damage."""
+"""Storage mutants: checkpoints, retained entries, copied bodies and corruption."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ from tests.mutants.mutant import mutant
 
 @mutant(STORE)
 def damaged_suffix_dropped(patch: pytest.MonkeyPatch) -> None:
-    """Entries behind a flipped bit are taken for ones that were never written (NATS#7549 lost
-    287,249 acknowledged messages so)."""
+    """Entries after a flipped bit are treated as never written.
+
+    NATS lost 287,249 acknowledged messages this way (NATS#7549).
+    """
     whole = lmdb_opening._verified_tail
 
     def tolerant(*arguments: object) -> list[object]:
@@ -37,25 +39,25 @@ def damaged_suffix_dropped(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(STORE)
 def checksum_not_compared(patch: pytest.MonkeyPatch) -> None:
-    """A record's sum is written and never asked for."""
+    """A record's checksum is written but never verified."""
     edit_everywhere(patch, "decode_record", "actual != chain", "False", record, lmdb_records)
 
 
 @mutant(STORE)
 def writes_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
-    """What a failed sync has left unknown is written over, as if nothing were (cockroach#37102)."""
+    """Writes continue after a failed fsync left the disk state unknown (cockroach#37102)."""
     patch.setattr(LmdbStore, "_refuse_after_failure", lambda self: None)
 
 
 @mutant(JOURNAL)
 def transaction_past_the_journal(patch: pytest.MonkeyPatch) -> None:
-    """A transaction of LMDB's leaves out what the journal has, which is past from then on."""
+    """An LMDB transaction omits the journal's records but still supersedes the journal."""
     patch.setattr(Journal, "put", lambda self, txn, records: None)
 
 
 @mutant(JOURNAL)
 def hole_in_the_journal_passed_over(patch: pytest.MonkeyPatch) -> None:
-    """A damaged turn is taken for the end, although there are whole ones behind it."""
+    """A corrupt journal record is treated as the end although intact records follow it."""
     edit_everywhere(
         patch,
         "turns_behind",
@@ -68,7 +70,7 @@ def hole_in_the_journal_passed_over(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(JOURNAL)
 def turns_of_an_older_journal_come_back(patch: pytest.MonkeyPatch) -> None:
-    """What LMDB absorbed long ago follows what it was told since."""
+    """Stale journal records that LMDB has already absorbed are replayed after newer writes."""
     edit_everywhere(
         patch,
         "turns_behind",
@@ -81,25 +83,25 @@ def turns_of_an_older_journal_come_back(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(JOURNAL)
 def turn_acknowledged_that_was_not_written(patch: pytest.MonkeyPatch) -> None:
-    """A short write to the journal is taken for a whole one."""
+    """A short write to the journal is treated as complete."""
     edit(patch, Journal, "sync", "written != len(turn)", "False")
 
 
 @mutant(JOURNAL)
 def entry_read_behind_the_journal(patch: pytest.MonkeyPatch) -> None:
-    """An entry that the journal alone has is looked for in LMDB."""
+    """An entry that exists only in the journal is looked up in LMDB."""
     edit(patch, LmdbGroup, "entry", "index > self.absorbed", "False")
 
 
 @mutant(TWINS)
 def write_read_before_its_end(patch: pytest.MonkeyPatch) -> None:
-    """Readers see what another thread has committed, while the state in memory is the old one."""
+    """Readers see another thread's commit before the in-memory state is updated."""
     edit(patch, LmdbStore, "_start_commit", "before = self._before = ", "before = ")
 
 
 @mutant(CLUSTER)
 def sweep_drops_living_bodies(patch: pytest.MonkeyPatch) -> None:
-    """Entries of which little is alive are dropped, and what is alive is not copied out."""
+    """The sweeper drops mostly dead entries without copying out their live bodies."""
     edit(
         patch,
         Sweeper,
@@ -111,13 +113,13 @@ def sweep_drops_living_bodies(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def sweep_drops_living_survivors(patch: pytest.MonkeyPatch) -> None:
-    """What was copied out once is dropped when it is looked at next."""
+    """The sweeper drops copied bodies that are still live on its next pass."""
     edit(patch, Sweeper, "_look_at_survivors", "at == len(living) or living[at] != id", "True")
 
 
 @mutant(CLUSTER)
 def checkpoint_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
-    """A checkpoint's state is taken when it is written, not at the index that it names."""
+    """A checkpoint captures the state at write time instead of at its index."""
     patch.setattr(checkpoints, "CHUNK_BYTES_MAX", 100)
     edit(
         patch,
@@ -130,5 +132,5 @@ def checkpoint_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(CLUSTER)
 def compaction_beyond_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """The log is compacted although no checkpoint stands for what it loses."""
+    """The log is compacted beyond the state that the checkpoint contains."""
     edit(patch, Checkpointer, "begin", "index = shard.applied", "index = shard.raft.commit")

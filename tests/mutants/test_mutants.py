@@ -1,4 +1,4 @@
-"""Every mutant still fits the product, and the harness still catches: `make mutants` runs all."""
+"""Checks that every mutant applies and that the harness works. `make mutants` runs them all."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CHEAP = [
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_mutant_fits_the_product(name: str) -> None:
+def test_mutant_applies_to_current_source(name: str) -> None:
     with pytest.MonkeyPatch.context() as patch:
         MUTANTS[name].apply(patch)
         for owner, attribute, original in patch._setattr:
@@ -36,7 +36,7 @@ def test_a_mutant_fits_the_product(name: str) -> None:
 
 
 def _users(function: FunctionType) -> list[str]:
-    """The modules of the product that import this function."""
+    """Return the product modules that import this function by name."""
     return [
         name
         for name, module in list(sys.modules.items())
@@ -47,22 +47,22 @@ def _users(function: FunctionType) -> list[str]:
 
 
 @pytest.mark.parametrize("name", CHEAP)
-def test_a_mutant_is_caught(name: str) -> None:
+def test_judge_detects_mutant(name: str) -> None:
     sentence = hunt(MUTANTS[name], seeds=100)
     assert sentence.checker, f"nobody noticed {MUTANTS[name].text}"
 
 
-def test_a_mutant_that_breaks_nothing_survives() -> None:
+def test_harmless_mutant_survives() -> None:
     harmless = Mutant("harmless", "", "", lambda patch: None, GROUP, 1, 3)
     assert not hunt(harmless).checker
 
 
-def test_an_edit_is_undone_and_wants_its_text_once() -> None:
+def test_edit_requires_exactly_one_match() -> None:
     before = Network.step
     with pytest.MonkeyPatch.context() as patch:
         edit(patch, Network, "tick", "host.node.tick()", "pass")
         assert Network.step is before
         with pytest.raises(EditFailed):
-            edit(patch, Network, "tick", "host.node.tick()", "pass")  # it is gone
+            edit(patch, Network, "tick", "host.node.tick()", "pass")  # already replaced
         with pytest.raises(EditFailed):
-            edit(patch, network, "run", "network", "pass")  # more than once
+            edit(patch, network, "run", "network", "pass")  # several matches

@@ -1,4 +1,4 @@
-"""Bugs on the way of a message from one shard to another."""
+"""Mutants of message transfers between shards."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from tests.mutants.mutant import mutant
 
 @mutant(TRANSFERS)
 def transfer_numbered_by_term(patch: pytest.MonkeyPatch) -> None:
-    """Each leader numbers what it sends by itself: after a change all comes twice."""
+    """Each leader numbers transfers differently, so a failover duplicates them."""
     own = "transfer.number + 1000 * shard.raft.term"
     edit(patch, TransferSender, "_routed", "transfer.number", own)
 
 
 @mutant(TRANSFERS)
 def transfer_gone_when_sent(patch: pytest.MonkeyPatch) -> None:
-    """What was sent counts as arrived."""
+    """A transfer counts as complete as soon as it is sent."""
     begun = "progress.under_way[number] = outgoing"
     edit(patch, TransferSender, "_start", begun, f"{begun}; progress.done.append(number)")
 
 
 @mutant(TRANSFERS)
 def transfer_floor_too_high(patch: pytest.MonkeyPatch) -> None:
-    """The others forget what is sent again."""
+    """The transfer floor is too high, so target shards forget transfers that are resent."""
     edit(
         patch,
         TransferSender,
@@ -40,20 +40,20 @@ def transfer_floor_too_high(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(TRANSFERS)
 def transfers_of_earlier_leaders_left(patch: pytest.MonkeyPatch) -> None:
-    """A new leader sends only what leaves from then on."""
+    """A new leader does not resume the transfers that earlier leaders started."""
     patch.setattr(TransferSender, "enter_service", lambda self, shard: None)
 
 
 @mutant(TRANSFERS)
 def transfer_to_a_deleted_queue_done(patch: pytest.MonkeyPatch) -> None:
-    """A transfer whose queue is not there any more counts as arrived."""
+    """A transfer to a deleted queue counts as delivered."""
     told = "self._answer_shard(shard, session, seq, misrouted=True)"
     edit(patch, Effects, "_answer", told, told.replace("True", "False"))
 
 
 @mutant(TRANSFERS)
 def parked_by_an_old_topology(patch: pytest.MonkeyPatch) -> None:
-    """What the leader's own copy does not know is not looked up again."""
+    """A message is parked based on the leader's stale topology, without a consistent read."""
     waits = "self._reads.wait(partial(self._route_again, shard.number, progress, number))"
     hasty = "self._route_again(shard.number, progress, number)"
     edit(patch, TransferSender, "_start", waits, hasty)
@@ -61,7 +61,7 @@ def parked_by_an_old_topology(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(TRANSFERS)
 def time_of_a_lone_tick(patch: pytest.MonkeyPatch) -> None:
-    """A leader that has proposed one Tick in its term proposes no other."""
+    """A leader proposes only one `Tick` per term."""
     edit(
         patch,
         TimeEntries,
