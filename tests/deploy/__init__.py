@@ -1,1 +1,1 @@
-"""What stands in `deploy/`."""
+"""Tests of the files in `deploy/`."""

@@ -1,4 +1,4 @@
-"""`deploy/certificates.sh`: strict programs accept what it makes, and it renews."""
+"""Tests that `deploy/certificates.sh` creates and renews strictly valid certificates."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 
 
 def make(folder: Path, *nodes: str, path: str = "") -> subprocess.CompletedProcess[str]:
-    """path: where programs are looked for first."""
+    """Run the script in `folder`, with the directory `path` prepended to PATH."""
     return subprocess.run(
         [SCRIPT, *nodes],
         cwd=folder,
@@ -29,7 +29,7 @@ def make(folder: Path, *nodes: str, path: str = "") -> subprocess.CompletedProce
 
 
 def openssl(folder: Path, *words: str) -> str:
-    """What it prints. An error fails the test."""
+    """Run `openssl`, assert that it succeeds and return its output."""
     done = subprocess.run(
         ["openssl", *words], cwd=folder, capture_output=True, text=True, timeout=60, check=False
     )
@@ -38,7 +38,7 @@ def openssl(folder: Path, *words: str) -> str:
 
 
 def accept(folder: Path, ca: str, *certificates: str) -> None:
-    """As Python 3.13 and newer do, and programs with urllib3."""
+    """Verify certificates in strict mode, as Python 3.13+ and urllib3 do."""
     openssl(folder, "verify", "-x509_strict", "-purpose", "sslserver", "-CAfile", ca, *certificates)
 
 
@@ -47,14 +47,14 @@ def names_in(folder: Path, certificate: str) -> set[str]:
     return set(re.findall(r"(?:DNS|IP Address):([^,\s]+)", text)) - {"127.0.0.1", "localhost"}
 
 
-def test_strict_programs_accept_the_certificates(tmp_path: Path) -> None:
+def test_certificates_pass_strict_verification(tmp_path: Path) -> None:
     assert make(tmp_path, "n1,192.0.2.1", "n2,2001:db8::2,mq.example.com").returncode == 0
     accept(tmp_path, "ca.crt", "n1/tls.crt", "n2/tls.crt")
     assert names_in(tmp_path, "n1/tls.crt") == {"n1", "192.0.2.1"}
     assert names_in(tmp_path, "n2/tls.crt") == {"n2", "2001:DB8:0:0:0:0:0:2", "mq.example.com"}
 
 
-def test_a_ca_that_strict_programs_refuse_is_mended_and_nothing_it_signed_is_lost(
+def test_nonconforming_ca_is_reissued_and_old_certificates_stay_valid(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "n1").mkdir()
@@ -75,11 +75,11 @@ def test_a_ca_that_strict_programs_refuse_is_mended_and_nothing_it_signed_is_los
     assert new.endswith(company), "the other CAs stay"
     (tmp_path / "ca.crt").write_text(new.removesuffix(company))
     accept(tmp_path, "ca.crt", "old.crt", "n1/tls.crt")
-    openssl(tmp_path, "verify", "-CAfile", "ca.old", "n1/tls.crt")  # programs with the old file
+    openssl(tmp_path, "verify", "-CAfile", "ca.old", "n1/tls.crt")  # clients with the old CA file
     assert "ca.crt is new" not in make(tmp_path, "n1").stdout
 
 
-def test_a_renewal_does_not_bring_an_old_secret_back(tmp_path: Path) -> None:
+def test_renewal_does_not_overwrite_changed_secrets(tmp_path: Path) -> None:
     assert make(tmp_path, "n1").stdout == "made n1/\n"
     before = (tmp_path / "n1" / "tls.crt").read_bytes()
     for name in ("cluster.secret", "admin.password"):
@@ -92,8 +92,8 @@ def test_a_renewal_does_not_bring_an_old_secret_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", ["OpenSSL 1.1.1w  11 Sep 2023", "LibreSSL 3.3.6"])
-def test_an_older_openssl_is_named(version: str, tmp_path: Path) -> None:
-    """It would end with an unknown option."""
+def test_unsupported_openssl_version_is_reported(version: str, tmp_path: Path) -> None:
+    """Without the check, the script would fail with an unknown option error."""
     (tmp_path / "openssl").write_text(f"#!/bin/sh\necho '{version}'\n")
     (tmp_path / "openssl").chmod(0o755)
     done = make(tmp_path, "n1", path=str(tmp_path))
@@ -102,7 +102,7 @@ def test_an_older_openssl_is_named(version: str, tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["openssl"]
 
 
-def test_nodes_may_be_named_as_in_the_settings(tmp_path: Path) -> None:
+def test_nodes_may_be_given_in_cluster_nodes_format(tmp_path: Path) -> None:
     words = ("n1:192.0.2.1:7651,n2:mq.example.com:7651", "n3:[2001:db8::3]:7651")
     assert make(tmp_path, *words).returncode == 0
     accept(tmp_path, "ca.crt", "n1/tls.crt", "n2/tls.crt", "n3/tls.crt")
@@ -112,7 +112,7 @@ def test_nodes_may_be_named_as_in_the_settings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("word", ["n1:192.0.2.1", "https://n1", "n1 n2", "n1;n2", "*", "", "../n1"])
-def test_what_is_no_name_makes_nothing(word: str, tmp_path: Path) -> None:
+def test_invalid_node_name_prints_usage_and_creates_nothing(word: str, tmp_path: Path) -> None:
     done = make(tmp_path, "n0", word)
     assert done.returncode == 2
     assert "usage:" in done.stderr

@@ -1,4 +1,4 @@
-"""The compose files are right for Docker Compose of all ages."""
+"""Tests that the Compose files work with old and new versions of Docker Compose."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.support.cluster import ROOT
 ADAPT = re.compile(r"^# +(sed .* >deploy/compose\.old\.yaml)$", re.MULTILINE)
 
 
-def test_what_the_file_says_adapts_it_to_an_older_compose(tmp_path: Path) -> None:
-    """Before 2.24 `env_file` is a list of names."""
+def test_documented_sed_command_adapts_file_to_older_compose(tmp_path: Path) -> None:
+    """Before Compose 2.24, `env_file` must be a list of file names."""
     text = (ROOT / "deploy" / "compose.yaml").read_text()
     (tmp_path / "deploy").mkdir()
     (tmp_path / "deploy" / "compose.yaml").write_text(text)
@@ -30,6 +30,6 @@ def test_what_the_file_says_adapts_it_to_an_older_compose(tmp_path: Path) -> Non
     assert old == new
 
 
-def test_the_secure_file_needs_no_newer_form() -> None:
+def test_secure_file_does_not_use_env_file() -> None:
     secure = yaml.safe_load((ROOT / "deploy" / "compose.secure.yaml").read_text())
     assert all("env_file" not in service for service in secure["services"].values())

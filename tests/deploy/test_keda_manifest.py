@@ -1,4 +1,4 @@
-"""KEDA finds in a real node what `deploy/keda.yaml` says, with the user that it has added there."""
+"""Tests that the query and the user in `deploy/keda.yaml` work against a real node."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ OBJECTS: dict[str, dict[str, Any]] = {each["kind"]: each for each in yaml.safe_l
 (TRIGGER,) = OBJECTS["ScaledObject"]["spec"]["triggers"]
 
 
-def test_its_parts_name_one_another() -> None:
+def test_manifest_references_are_consistent() -> None:
     login = OBJECTS["TriggerAuthentication"]
     assert TRIGGER["authenticationRef"]["name"] == login["metadata"]["name"]
     secret = re.search(r"create secret generic (\S+)", TEXT)
     assert secret is not None
     assert {each["name"] for each in login["spec"]["secretTargetRef"]} == {secret[1]}
-    assert all(isinstance(value, str) for value in TRIGGER["metadata"].values())  # KEDA wants it
+    assert all(isinstance(value, str) for value in TRIGGER["metadata"].values())  # required by KEDA
 
 
-def test_the_url_leads_to_the_nodes() -> None:
+def test_trigger_url_matches_service_and_port() -> None:
     url = urlsplit(TRIGGER["metadata"]["url"])
     nodes = list(yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text()))
     services = {each["metadata"]["name"]: each for each in nodes if each["kind"] == "Service"}
@@ -45,7 +45,7 @@ def test_the_url_leads_to_the_nodes() -> None:
 
 
 @pytest.mark.slow
-def test_it_gets_the_number_of_tasks(tmp_path: Path) -> None:
+def test_trigger_url_returns_task_count(tmp_path: Path) -> None:
     trust = Authority(tmp_path / "ca").issue("nodes", "127.0.0.1", "localhost")
     with Cluster(tmp_path / "cluster", nodes=1, settings=secured_by(trust)) as cluster:
         cluster.wait_ready()
@@ -57,18 +57,18 @@ def test_it_gets_the_number_of_tasks(tmp_path: Path) -> None:
         eventually(lambda: asked("wrong")[0] == 401, 15, "security is on")
         with Client(f"raftmqs://admin:{PASSWORD}@{node.address}//?ca={trust.ca}") as client:
             password = _add_user(node.address, trust.ca)
-            assert asked(password)[0] == 404  # nobody has sent a task yet
+            assert asked(password)[0] == 404  # the queue doesn't exist yet
             client.declare_queue("celery")
             # The node may answer from a snapshot that is up to a second old.
             eventually(lambda: asked(password) == (200, 0), 15, "an empty queue")
             for number in range(3):
                 client.publish(str(number).encode(), "", "celery")
-            assert client.channel().get("celery") is not None  # as a worker that runs it
+            assert client.channel().get("celery") is not None  # in flight, as in a worker
             eventually(lambda: asked(password) == (200, 3), 15, "three tasks")
 
 
 def _add_user(address: str, ca: str) -> str:
-    """Run the command of the manifest, and return what the shell would put into the secret."""
+    """Run the manifest's command that adds the user, and return the generated password."""
     command = re.search(r'"\$\(raftmq (.*)\)"', TEXT)
     assert command is not None
     done = subprocess.run(
@@ -88,7 +88,7 @@ def _add_user(address: str, ca: str) -> str:
 
 
 def _ask(port: int, ca: str, password: str) -> tuple[int, Any]:
-    """Ask as KEDA does. Return the status and the value."""
+    """Query the trigger URL as KEDA does, and return the HTTP status and the metric value."""
     given = TRIGGER["metadata"]
     assert given["authMode"] == "basic"
     login = b64encode(f"keda:{password}".encode()).decode()

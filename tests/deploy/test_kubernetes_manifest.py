@@ -1,4 +1,4 @@
-"""What `deploy/kubernetes.yaml` tells others about the nodes is true."""
+"""Tests of the objects and the instructions in `deploy/kubernetes.yaml`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.support.cluster import ROOT
 TEXT = (ROOT / "deploy" / "kubernetes.yaml").read_text()
 
 
-def test_prometheus_is_told_how_it_gets_in() -> None:
-    """Annotations would have it ask without TLS and without a user, and security refuses that."""
+def test_prometheus_example_uses_tls_instead_of_annotations() -> None:
+    """Annotations would make Prometheus scrape without TLS or credentials, which is rejected."""
     documents: list[dict[str, Any]] = list(yaml.safe_load_all(TEXT))
     assert not any("prometheus.io" in yaml.safe_dump(each) for each in documents)
     lines = re.findall(r"^#     (scrape_configs:\n(?:#     .*\n)+)", TEXT, re.MULTILINE)
@@ -26,7 +26,7 @@ def test_prometheus_is_told_how_it_gets_in() -> None:
     assert job["tls_config"]["server_name"] in names[1].split(",")
 
 
-def test_programs_get_the_ca_without_the_secrets() -> None:
+def test_ca_is_shared_with_clients_without_secrets() -> None:
     assert "create configmap raftmq-ca --from-file=raftmq/ca.crt\n" in TEXT
 
 
@@ -34,7 +34,7 @@ def stateful_set() -> dict[str, Any]:
     return next(each["spec"] for each in yaml.safe_load_all(TEXT) if each["kind"] == "StatefulSet")
 
 
-def test_nodes_never_share_a_machine() -> None:
+def test_nodes_never_share_machine() -> None:
     """A spread constraint is not enough: it allows two of three nodes on one of two machines."""
     pod = stateful_set()["template"]
     rules = pod["spec"]["affinity"]["podAntiAffinity"]
@@ -43,7 +43,7 @@ def test_nodes_never_share_a_machine() -> None:
     assert term["labelSelector"]["matchLabels"] == pod["metadata"]["labels"]
 
 
-def test_store_limit_fits_the_volume() -> None:
+def test_store_limit_fits_volume() -> None:
     nodes = stateful_set()
     size = nodes["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
     env = nodes["template"]["spec"]["containers"][0]["env"]

@@ -1,6 +1,7 @@
-"""A larger value `nodes` of the chart adds a node, as docs/install.md says.
+"""Tests that increasing the chart's `nodes` value adds a node, as in docs/install.md.
 
-All nodes then get a longer RAFTMQ_CLUSTER_NODES: the new one at once, the others one by one.
+Every node then gets a longer RAFTMQ_CLUSTER_NODES: the new node immediately, and the others in a
+rolling restart.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ def raftmq(cluster: Cluster, *words: str) -> str:
     return ran.stdout
 
 
-def test_a_longer_list_adds_a_node_that_the_cluster_knows(tmp_path: Path) -> None:
+def test_added_node_joins_with_longer_cluster_nodes_list(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         wait_settled(cluster)
         new = cluster.join("n4")
-        cluster.founders.append(new)  # all that start from here on name it
+        cluster.founders.append(new)  # nodes started from now on list it
         raftmq(cluster, "cluster", "add", "n4", f"127.0.0.1:{new.peer_port}")
         cluster.start()
         for node in ("n3", "n2", "n1"):
@@ -43,7 +44,7 @@ def test_a_longer_list_adds_a_node_that_the_cluster_knows(tmp_path: Path) -> Non
             cluster.restart(node)
             cluster.wait_ready(nodes=[cluster.node(node)])
         cluster.wait_ready()
-        done(cluster, "promote", "n4")  # it is refused while n4 lags behind in shard 0
+        done(cluster, "promote", "n4")  # rejected while n4 lags behind in shard 0
         eventually(
             lambda: raftmq(cluster, "cluster", "members").count("member  yes") == 4, 60, "4 members"
         )

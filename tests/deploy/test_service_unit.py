@@ -1,4 +1,4 @@
-"""`deploy/raftmq.service` gives a node what it needs of the machine, and no more."""
+"""Tests that `deploy/raftmq.service` is valid and sandboxes the node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UNIT = ROOT / "deploy" / "raftmq.service"
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
-def test_a_node_that_is_taken_over_can_do_little_harm() -> None:
+def test_unit_meets_systemd_security_threshold() -> None:
     done = subprocess.run(
         ["systemd-analyze", "security", "--offline=yes", "--threshold=20", str(UNIT)],
         capture_output=True,
@@ -27,8 +27,8 @@ def test_a_node_that_is_taken_over_can_do_little_harm() -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
-def test_systemd_knows_each_of_its_lines(tmp_path: Path) -> None:
-    # It wants the program to be there.
+def test_unit_passes_systemd_verify(tmp_path: Path) -> None:
+    # `systemd-analyze verify` requires the executables to exist.
     text = re.sub(r"^(Exec\w+=)\S+", r"\1/bin/true", UNIT.read_text(), flags=re.MULTILINE)
     unit = tmp_path / UNIT.name
     unit.write_text(text)

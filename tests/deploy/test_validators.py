@@ -1,6 +1,6 @@
-"""Kubernetes, Grafana and GitHub know each field of what is made for them, by their own schemas.
+"""Tests that the Kubernetes, Grafana and GitHub files match their official schemas.
 
-These are fetched with pip and npm.
+The validators are fetched with pip and npm.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SCHEMA = ("typescript@5", "@grafana/schema@12")
 COMPILER = "--noEmit --strict --skipLibCheck --module esnext --moduleResolution bundler"
 
 
-def test_kubernetes_takes_the_manifest(tmp_path: Path) -> None:
+def test_manifest_matches_kubernetes_schema(tmp_path: Path) -> None:
     run(sys.executable, "-m", "venv", tmp_path, cwd=tmp_path)
     run(tmp_path / "bin" / "pip", "install", "--quiet", "kubernetes-validate", cwd=tmp_path)
     manifest = ROOT / "deploy" / "kubernetes.yaml"
@@ -30,7 +30,7 @@ def test_kubernetes_takes_the_manifest(tmp_path: Path) -> None:
     assert "statefulset/raftmq" in said
 
 
-def test_github_knows_the_workflows(tmp_path: Path) -> None:
+def test_workflows_match_github_schema(tmp_path: Path) -> None:
     run(sys.executable, "-m", "venv", tmp_path, cwd=tmp_path)
     run(tmp_path / "bin" / "pip", "install", "--quiet", "check-jsonschema", cwd=tmp_path)
     schema = ("--builtin-schema", "vendor.github-workflows")
@@ -39,9 +39,9 @@ def test_github_knows_the_workflows(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("npm"), reason="needs npm")
-def test_grafana_knows_the_dashboard(tmp_path: Path) -> None:
+def test_dashboard_matches_grafana_schema(tmp_path: Path) -> None:
     run("npm", "install", "--silent", *SCHEMA, cwd=tmp_path)
-    # TypeScript wants the names of an enumeration, and JSON has its values.
+    # TypeScript requires enum member names, whereas the JSON has their values.
     text = json.dumps(json.loads(DASHBOARD.read_text())).replace('"absolute"', "Mode.Absolute")
     (tmp_path / "dashboard.ts").write_text(
         'import { ThresholdsMode as Mode, type Dashboard } from "@grafana/schema";\n'

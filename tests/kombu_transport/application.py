@@ -1,4 +1,4 @@
-"""More tasks of the tests' application: what they see of their delivery, and tasks that retry."""
+"""Additional test tasks that record their delivery details, block or retry."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ __all__ = ["app", "hold", "note", "retry_later"]
 
 @app.task(bind=True)  # type: ignore[untyped-decorator]
 def note(self: Any, path: str, number: int) -> None:
-    """A line: number, Unix time, fencing token, whether redelivered."""
+    """Append a line: number, Unix time, fencing token, redelivered flag."""
     _note(self, path, number)
 
 
 @app.task(bind=True)  # type: ignore[untyped-decorator]
 def hold(self: Any, path: str, number: int, gate: str) -> None:
-    """A line as `note` at the start; then it waits for the file `gate`; a line "done" at the end.
+    """Append a line like `note`, wait for the file `gate`, then append "done".
 
-    A redelivery does the same.
+    A redelivered task behaves in the same way.
     """
     _note(self, path, number)
     while not Path(gate).exists():
@@ -31,7 +31,7 @@ def hold(self: Any, path: str, number: int, gate: str) -> None:
 
 @app.task(bind=True, max_retries=1)  # type: ignore[untyped-decorator]
 def retry_later(self: Any, path: str, number: int, countdown: float) -> None:
-    """A line as `note` in each of two attempts."""
+    """Retry once after `countdown` seconds, appending a line like `note` on each attempt."""
     _note(self, path, number)
     if self.request.retries == 0:
         raise self.retry(countdown=countdown)

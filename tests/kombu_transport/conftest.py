@@ -1,7 +1,7 @@
-"""Nodes for the tests of this folder: all of them leave the cluster as it was.
+"""Cluster fixtures for the Kombu transport tests. Tests must leave the cluster unchanged.
 
-A cluster is a module's, and not the session's. That one would idle beside the tests of all other
-folders, in each process that runs tests: a tenth of a core for each.
+Clusters are module-scoped. A session-scoped cluster would keep running during all other tests,
+costing a tenth of a core in each test process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.support.cluster import Cluster
 
 @pytest.fixture(scope="module")
 def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One node, in service."""
+    """A running single-node cluster."""
     with Cluster(tmp_path_factory.mktemp("single"), nodes=1) as cluster:
         cluster.wait_ready()
         yield cluster
@@ -27,7 +27,7 @@ def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def triple(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes, in service."""
+    """A running three-node cluster."""
     with Cluster(tmp_path_factory.mktemp("triple"), nodes=3) as cluster:
         cluster.wait_ready()
         yield cluster
@@ -35,7 +35,7 @@ def triple(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def remote(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Remote]:
-    """A worker of the module's own at the three nodes, and the commands for it."""
+    """A worker on the three-node cluster, with helpers to send it control commands."""
     remote = Remote(triple, tmp_path_factory.mktemp("remote"))
     with remote.worker as worker, remote.app:
         worker.wait_ready()
@@ -44,7 +44,7 @@ def remote(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.fixture
 def connect(single: Cluster) -> Iterator[Callable[..., Connection]]:
-    """A function that makes connections to the single node; they are closed in the end."""
+    """A factory for connections to the single node. They are released after the test."""
     made: list[Connection] = []
 
     def make(**options: object) -> Connection:
@@ -63,7 +63,7 @@ def connection(connect: Callable[..., Connection]) -> Connection:
 
 @pytest.fixture
 def queue(connection: Connection) -> Iterator[Queue]:
-    """A declared queue of the test's own."""
+    """A declared queue that only this test uses."""
     name = f"test-{uuid.uuid4().hex}"
     queue = Queue(name, routing_key=name, max_priority=10)(connection.default_channel)
     queue.declare()

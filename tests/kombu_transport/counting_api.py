@@ -1,4 +1,4 @@
-"""An API on this machine that notes when each call arrives, and the arithmetic of its windows."""
+"""A local HTTP API that records request times, and helpers to measure request rates."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *arguments: object) -> None:
-        """Print nothing."""
+        """Suppress request logging."""
 
 
 @contextmanager
@@ -46,12 +46,14 @@ def counting_api() -> Iterator[CountingApi]:
 
 
 def fullest(times: list[float], window_s: float) -> int:
-    """Return the most calls in any window, wherever it begins."""
+    """Return the maximum number of calls in any sliding window of `window_s` seconds."""
     return max((bisect_left(times, at + window_s) - n for n, at in enumerate(times)), default=0)
 
 
 def share_used(times: list[float], starts: int, window_s: float) -> float:
-    """Return which part of a rate the calls have used: the window, by the mean time after which
-    each of its places was used again."""
+    """Return the utilization of a rate limit of `starts` calls per `window_s` seconds.
+
+    This is the window length divided by the mean time until a slot in the window is reused.
+    """
     again = [later - at for at, later in zip(times, times[starts:], strict=False)]
     return window_s * len(again) / sum(again)

@@ -1,4 +1,4 @@
-"""The Celery application of the tests with keys. It has Celery's own defaults."""
+"""Celery application for the fairness key tests, with Celery's default settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _key(task: Any) -> str:
 
 @app.task(bind=True, ignore_result=True, name="work")
 def work(self: Any, path: str, seconds: float) -> None:
-    """A line when it begins: key, time."""
+    """Append a line with the fairness key and the start time, then sleep."""
     append(path, _key(self), time.time())
     time.sleep(seconds)
 
@@ -52,7 +52,7 @@ def own_key(self: Any, *earlier: Any, retries: int = 0) -> str:
 
 @app.task(name="send")
 def send(options: dict[str, Any]) -> str:
-    """Send a task through a task that is called as a function; return its id."""
+    """Send a task from inside a nested direct task call, and return its id."""
     return str(send_directly(options))
 
 

@@ -1,4 +1,4 @@
-"""Another process, which is told lines and says lines."""
+"""A subprocess that tests control through lines on its standard input and output."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.cluster import die_with_parent, python_environment
 
 
 class Party:
-    """Made by `party`."""
+    """A line-oriented subprocess. Create one with `party()`."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
@@ -22,19 +22,19 @@ class Party:
         self.process.stdin.flush()
 
     def says(self) -> str:
-        """Its next line."""
+        """Return the next line of output."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().rstrip("\n")
 
     def asked(self, line: str) -> str:
-        """What it says to that."""
+        """Send a line and return the response line."""
         self.tell(line)
         return self.says()
 
 
 @contextmanager
 def party(program: str, *arguments: str, **environment: str) -> Iterator[Party]:
-    """A process that says "ready" first, and ends well when it is told nothing any more."""
+    """Run `program`, which must print "ready" first and exit with status 0 at end of input."""
     with subprocess.Popen(
         [sys.executable, "-c", program, *arguments],
         env=python_environment(**environment),

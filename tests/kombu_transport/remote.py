@@ -1,5 +1,4 @@
-"""`celery inspect` and `celery control`, run in this process as Celery's command line runs them,
-and a worker that they are for."""
+"""Helpers that run `celery inspect` and `celery control` in process against a test worker."""
 
 from __future__ import annotations
 
@@ -19,15 +18,16 @@ from tests.support.cluster import Cluster
 TIMEOUT_S = 10
 SETTINGS = {"worker_pool_restarts": True, "worker_prefetch_multiplier": 4}
 
-#: Another test's application is the current one, perhaps with its connections closed for ever.
+#: A separate application, because the current one may belong to another test and have its
+#: connections permanently closed.
 app = Celery("remote", set_as_current=False)
 
 
 class Remote:
-    """A worker with a pool of one process, the commands for it, and an application to send with."""
+    """A single-process worker, with control command helpers and an app to send tasks."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
-        global app  # the last one keeps the nodes of another module's cluster
+        global app  # the previous app still points at another module's cluster
         app = Celery("remote", set_as_current=False)
         self.url, self.folder, self.queue = cluster.url, folder, f"remote-{uuid.uuid4().hex}"
         self.node = "remote@test"
@@ -38,13 +38,13 @@ class Remote:
         self.app.conf.task_ignore_result = True
 
     def inspect(self, command: str, *words: str) -> Any:
-        """What the worker replied to `celery inspect command words`."""
+        """Run `celery inspect <command> <words>` and return the worker's reply."""
         replies = json.loads(self._run("inspect", command, *words))
         assert list(replies) == [self.node]
         return replies[self.node]
 
     def control(self, command: str, *words: str) -> Any:
-        """What the worker replied to `celery control command words`."""
+        """Run `celery control <command> <words>` and return the worker's reply."""
         (reply,) = json.loads(self._run("control", command, *words))
         assert list(reply) == [self.node]
         return reply[self.node]
@@ -53,8 +53,9 @@ class Remote:
         return self.run(kind, *words, "--json", "--timeout", str(TIMEOUT_S))
 
     def run(self, *words: str) -> str:
-        """What `celery words` prints of this worker."""
-        # Not with --broker, which Celery puts into this process's environment, to stay there.
+        """Run `celery <words>` against this worker and return the output."""
+        # Avoid --broker, because Celery would store it in this process's environment for all later
+        # tests.
         runner = CliRunner(env={"CELERY_BROKER_URL": self.url})
         done = runner.invoke(celery, ["--app", __name__, *words, "--destination", self.node])
         assert done.exit_code == 0, (done.output, done.exception)
@@ -62,5 +63,5 @@ class Remote:
 
 
 def commands(kind: str) -> list[str]:
-    """All that Celery has, "inspect" or "control"."""
+    """Return the names of Celery's remote commands of one kind, "inspect" or "control"."""
     return sorted(name for name, of in Panel.meta.items() if of.type == kind and of.visible)

@@ -1,4 +1,4 @@
-"""A Celery application for workflows that do not finish."""
+"""Celery application for the timeline tests, with workflows that stall or fail."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.results_app import app
 
 @app.task(bind=True, name="shop.part", max_retries=1)
 def part(self: Any, *args: Any, how: str = "", gate: str = "") -> int:
-    """gate: a file for which it waits."""
+    """Wait for the file `gate`, if given, and then finish as `how` specifies."""
     while gate and not Path(gate).exists():
         time.sleep(0.02)
     if how in ("retry", "later") and not self.request.retries:
@@ -36,7 +36,10 @@ def total(values: list[int]) -> int:
 
 @app.task(name="shop.order")
 def order(id: str, depth: int) -> None:
-    """Sends the next one, and at last two tasks of which one waits in the queue with this id."""
+    """Send itself recursively `depth` times, and then send a group of two tasks.
+
+    One task of the group goes to the queue named `id`, which has no consumer.
+    """
     if depth:
         order.apply_async((id, depth - 1), task_id=f"{id}-{depth - 1}")
     else:

@@ -1,4 +1,4 @@
-"""Celery on real nodes: every kind of pool, remote control, events."""
+"""Tests of Celery's worker pools, remote control and events on real nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.cluster import ROOT, Cluster, eventually
 pytestmark = pytest.mark.slow
 
 TASKS = 60
-"""More than a worker with eight greenlets has at a time: its window moves on."""
+"""More than a worker with eight greenlets prefetches, so its prefetch window must advance."""
 
 PATIENT_APP = """
 from tests.support.celery_app import app
@@ -27,12 +27,12 @@ from tests.support.celery_app import app
 inspect = app.control.inspect
 app.control.inspect = lambda **options: inspect(**{**options, "timeout": 30, "limit": 1})
 """
-"""Its worker mingles until the first reply arrives. Celery's own limit is one second."""
+"""An application whose worker mingles until the first reply, instead of for one second."""
 
 
 @pytest.fixture
 def app(triple: Cluster) -> Iterator[Celery]:
-    """The tests' application, at this cluster."""
+    """A Celery application connected to the three-node cluster."""
     with Celery("tests", broker=triple.url, set_as_current=False) as app:
         app.conf.update(task_ignore_result=True, broker_connection_retry=False)
         yield app
@@ -52,7 +52,7 @@ def numbers(path: Path) -> list[int]:
 @pytest.mark.parametrize(
     ("pool", "concurrency"), [("solo", 1), ("prefork", 2), ("threads", 4), ("gevent", 8)]
 )
-def test_every_pool(
+def test_each_pool_runs_all_tasks(
     triple: Cluster, app: Celery, tmp_path: Path, pool: str, concurrency: int
 ) -> None:
     queue, path = f"{pool}-{uuid.uuid4().hex}", tmp_path / "lines"
@@ -71,7 +71,7 @@ def test_every_pool(
         channel.queue_delete(queue)
 
 
-def test_children_that_are_replaced_leave_the_worker_alone(
+def test_recycling_pool_processes_does_not_disturb_worker(
     triple: Cluster, app: Celery, tmp_path: Path
 ) -> None:
     queue, path = f"children-{uuid.uuid4().hex}", tmp_path / "lines"
@@ -90,7 +90,7 @@ def test_children_that_are_replaced_leave_the_worker_alone(
         assert worker.stop() == 0
 
 
-def test_remote_control(triple: Cluster, app: Celery, tmp_path: Path) -> None:
+def test_worker_responds_to_remote_control(triple: Cluster, app: Celery, tmp_path: Path) -> None:
     queue = f"control-{uuid.uuid4().hex}"
     with Worker(triple.url, tmp_path, name="ctl", pool="solo", queue=queue) as worker:
         worker.wait_ready()
@@ -104,16 +104,14 @@ def test_remote_control(triple: Cluster, app: Celery, tmp_path: Path) -> None:
         def names() -> set[str]:
             return {one["name"] for one in asked.active_queues()["ctl@test"]}
 
-        # The worker replies first, and adds the consumer in a later turn of its loop.
+        # The worker replies first, and adds the consumer in a later iteration of its loop.
         eventually(lambda: names() == {queue, "another"}, 20, "both queues")
         app.control.shutdown(["ctl@test"])
         assert worker.process is not None
         assert worker.process.wait(20) == 0
 
 
-def test_two_workers_mingle_and_see_each_other_go(
-    triple: Cluster, app: Celery, tmp_path: Path
-) -> None:
+def test_two_workers_mingle_and_answer_ping(triple: Cluster, app: Celery, tmp_path: Path) -> None:
     queue = f"gossip-{uuid.uuid4().hex}"
     with Worker(triple.url, tmp_path, name="one", pool="solo", queue=queue) as one:
         one.wait_ready()
@@ -138,7 +136,7 @@ def _both_answer(app: Celery) -> None:
     assert sorted(name for reply in pinged for name in reply) == ["one@test", "two@test"]
 
 
-def test_events(triple: Cluster, app: Celery, tmp_path: Path) -> None:
+def test_receiver_gets_task_and_worker_events(triple: Cluster, app: Celery, tmp_path: Path) -> None:
     queue, path = f"events-{uuid.uuid4().hex}", tmp_path / "lines"
     seen: list[dict[str, Any]] = []
     ready = threading.Event()
@@ -164,7 +162,9 @@ def test_events(triple: Cluster, app: Celery, tmp_path: Path) -> None:
     assert {"task-received", "task-started", "task-succeeded", "worker-online"} <= kinds
 
 
-def test_purge(triple: Cluster, app: Celery, tmp_path: Path) -> None:
+def test_purge_returns_number_of_removed_tasks(
+    triple: Cluster, app: Celery, tmp_path: Path
+) -> None:
     queue = f"purge-{uuid.uuid4().hex}"
     app.conf.task_default_queue = queue
     send(app, queue, tmp_path / "never", 7)
@@ -172,7 +172,9 @@ def test_purge(triple: Cluster, app: Celery, tmp_path: Path) -> None:
     assert app.control.purge() == 0
 
 
-def test_a_countdown_and_an_expiry(triple: Cluster, app: Celery, tmp_path: Path) -> None:
+def test_countdown_tasks_run_and_expired_task_does_not(
+    triple: Cluster, app: Celery, tmp_path: Path
+) -> None:
     queue, path = f"eta-{uuid.uuid4().hex}", tmp_path / "lines"
     app.send_task(record.name, (str(path), 99), queue=queue, expires=0.1)
     with Worker(triple.url, tmp_path, name="eta", pool="prefork", queue=queue) as worker:

@@ -1,4 +1,4 @@
-"""Every command of `celery control`, and what comes of it."""
+"""Tests of every `celery control` command and its effect."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 
 class Watch:
-    """All events of the cluster, as they come."""
+    """Collects all Celery events in a background thread."""
 
     def __init__(self, url: str) -> None:
         self.events: list[dict[str, Any]] = []
@@ -39,7 +39,7 @@ class Watch:
             self._receiver.capture(limit=None, timeout=None, wakeup=False)
 
     def kinds(self, start: int = 0, uuid: str | None = None) -> list[str]:
-        """The types of the events from number `start` on, or of one task."""
+        """Return the event types from index `start` on, optionally only for the task `uuid`."""
         return [one["type"] for one in self.events[start:] if uuid in (None, one.get("uuid"))]
 
     def end(self) -> None:
@@ -56,13 +56,13 @@ def watch(triple: Cluster) -> Iterator[Watch]:
 
 
 class Bench:
-    """What the tests of `celery control` do beside the command itself."""
+    """Sends tasks to the test worker and checks which of them ran."""
 
     def __init__(self, remote: Remote, path: Path) -> None:
         self.app, self.queue, self.path = remote.app, remote.queue, path
 
     def send(self, number: int = 0, **options: Any) -> str:
-        """A task that writes its number down; the task's id."""
+        """Send a task that records `number`, and return its id."""
         options = {"queue": self.queue, **options}
         id: str = self.app.send_task(record.name, (str(self.path), number), **options).id
         return id
@@ -80,7 +80,7 @@ def bench(remote: Remote, tmp_path: Path) -> Bench:
     return Bench(remote, tmp_path / "lines")
 
 
-def test_control_consumers(remote: Remote, bench: Bench, triple: Cluster) -> None:
+def test_add_and_cancel_consumer_take_effect(remote: Remote, bench: Bench, triple: Cluster) -> None:
     aside = f"aside-{uuid.uuid4().hex}"
     bench.send(1, queue=aside)
     assert remote.control("add_consumer", aside) == {"ok": f"add consumer {aside}"}
@@ -97,8 +97,8 @@ def test_control_consumers(remote: Remote, bench: Bench, triple: Cluster) -> Non
         connection.default_channel.queue_delete(aside)
 
 
-def test_control_the_pool(remote: Remote, bench: Bench, triple: Cluster) -> None:
-    """The prefetch count follows the pool: four messages for each process."""
+def test_pool_grows_shrinks_and_restarts(remote: Remote, bench: Bench, triple: Cluster) -> None:
+    """The prefetch count follows the pool size, at four messages per process."""
     gate, path = remote.folder / "pool-gate", remote.folder / "pool-lines"
 
     def processes(count: int) -> None:
@@ -122,7 +122,8 @@ def test_control_the_pool(remote: Remote, bench: Bench, triple: Cluster) -> None
     eventually(lambda: len(lines_of(path)) == 3, 20, "three tasks that run")
     gate.touch()
     eventually(lambda: len(lines_of(path)) == 28, 20, "all tasks done")
-    # A task writes its last line before the pool has its result, and only idle processes can go.
+    # A task writes its last line before the pool has its result, and only idle processes can be
+    # removed.
     eventually(lambda: remote.inspect("active") == [], 20, "idle processes")
     assert remote.control("pool_shrink", "2") == {"ok": "pool will shrink"}
     processes(1)
@@ -133,7 +134,7 @@ def test_control_the_pool(remote: Remote, bench: Bench, triple: Cluster) -> None
     bench.wait(1)
 
 
-def test_control_limits(remote: Remote, bench: Bench) -> None:
+def test_rate_limit_and_time_limit_are_applied(remote: Remote, bench: Bench) -> None:
     said = remote.control("rate_limit", record.name, "5/s")
     assert said == {"ok": "new rate limit set successfully"}
     begun = time.monotonic()
@@ -150,7 +151,7 @@ def test_control_limits(remote: Remote, bench: Bench) -> None:
     assert f"{record.name} [time_limit=20.0 soft_time_limit=10.0]" in shown
 
 
-def test_control_revoke(remote: Remote, bench: Bench) -> None:
+def test_revoke_and_terminate_stop_tasks(remote: Remote, bench: Bench) -> None:
     known, unknown = uuid.uuid4().hex, uuid.uuid4().hex
     assert known in remote.control("revoke", known, unknown)["ok"]
     said = remote.control("revoke_by_stamped_headers", "tests=stamped")["ok"]
@@ -169,7 +170,7 @@ def test_control_revoke(remote: Remote, bench: Bench) -> None:
     assert lines_of(path) == [["1", "begins"]]
 
 
-def test_control_events(remote: Remote, bench: Bench, watch: Watch) -> None:
+def test_events_can_be_enabled_and_disabled(remote: Remote, bench: Bench, watch: Watch) -> None:
     def seen(id: str) -> bool:
         return "task-succeeded" in watch.kinds(uuid=id)
 
@@ -186,7 +187,7 @@ def test_control_events(remote: Remote, bench: Bench, watch: Watch) -> None:
     assert not watch.kinds(uuid=silent)
 
 
-def test_control_autoscale(remote: Remote, triple: Cluster, tmp_path: Path) -> None:
+def test_autoscale_changes_pool_size(remote: Remote, triple: Cluster, tmp_path: Path) -> None:
     queue, path, gate = f"autoscale-{uuid.uuid4().hex}", tmp_path / "lines", tmp_path / "gate"
     app, node = remote.app, ["scaled@test"]
 
@@ -225,9 +226,10 @@ CONTROL = (
 
 
 def test_all_commands_are_tested() -> None:
-    """A new command of Celery's fails here.
+    """Fail when Celery adds a control command.
 
-    `shutdown` is in test_celery_shutdown.py. `election` takes no arguments on the command line,
-    and as a broadcast it ends a Celery worker that is alone with an IndexError of its own.
+    `shutdown` is tested in test_celery_shutdown.py. `election` is not tested: it takes no arguments
+    on the command line, and as a broadcast it crashes a lone worker with an IndexError inside
+    Celery.
     """
     assert sorted(CONTROL) == commands("control")

@@ -1,4 +1,4 @@
-"""Every command of `celery inspect`, asked of a worker that runs a task and has more."""
+"""Tests of every `celery inspect` command against a busy worker."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.cluster import eventually
 pytestmark = pytest.mark.slow
 
 COUNTDOWN_S = 3600
-"""Longer than all tests: a task that is due moves from `scheduled` to `reserved`."""
+"""Outlasts all tests, because a task that is due moves from `scheduled` to `reserved`."""
 
 
 class Load:
-    """A task that runs, one that is scheduled, and one that was revoked."""
+    """A workload of one running task, one scheduled task and one id to revoke."""
 
     def __init__(self, remote: Remote) -> None:
         self.path, self.gate = remote.folder / "load", remote.folder / "gate"
@@ -56,7 +56,7 @@ INSPECT: dict[str, Callable[[Any, Load, str], bool]] = {
     "conf": lambda said, *_: said["worker_pool_restarts"] is True,
     "memdump": lambda said, *_: said is not None,
     "memsample": lambda said, *_: said is not None,
-    # Its package is not installed in this environment; the command arrives all the same.
+    # objgraph may not be installed. An error reply still shows that the command arrived.
     "objgraph": lambda said, *_: "objgraph" in said["error"] or "filename" in said,
     "ping": lambda said, *_: said == {"ok": "pong"},
     "query_task": lambda said, load, _: said[load.running][0] == "active",
@@ -70,7 +70,7 @@ INSPECT: dict[str, Callable[[Any, Load, str], bool]] = {
 
 
 @pytest.mark.parametrize("command", sorted(INSPECT))
-def test_inspect(remote: Remote, load: Load, command: str) -> None:
+def test_inspect_command_returns_expected_reply(remote: Remote, load: Load, command: str) -> None:
     if command == "revoked":
         remote.control("revoke", load.revoked)
     if command == "scheduled":
@@ -83,6 +83,6 @@ def test_all_commands_are_tested() -> None:
     assert sorted(INSPECT) == commands("inspect")
 
 
-def test_status(remote: Remote) -> None:
+def test_status_reports_worker_online(remote: Remote) -> None:
     said = remote.run("status")
     assert f"{remote.node}: OK" in said and "1 node online." in said

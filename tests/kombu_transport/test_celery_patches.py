@@ -1,4 +1,4 @@
-"""Celery is extended before its first use, however the application imports it."""
+"""Tests that Celery is patched before first use, regardless of import order."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_first_group_is_batched(single: Cluster, names: str) -> None:
     assert output_of(f"from celery import {names}\n{APP}{FIRST_GROUP}", single.url) == "0 20\n"
 
 
-def test_group_on_another_broker_does_not_load_the_client() -> None:
+def test_group_on_another_broker_does_not_load_client() -> None:
     program = f"""from celery import Celery, group\n{APP}
 group(app.signature("work") for _ in range(3)).delay()
 print("broker.client" in sys.modules, app.control.purge())
@@ -43,7 +43,7 @@ print("broker.client" in sys.modules, app.control.purge())
 
 
 @pytest.mark.parametrize("setting", ["['mail']", "{'nightly': 'shop.tasks.report'}", "5"])
-def test_worker_starts_in_a_django_project_with_a_tasks_setting_of_its_own(setting, tmp_path):
+def test_worker_starts_with_unrelated_django_tasks_setting(setting, tmp_path):
     (tmp_path / "shop_settings.py").write_text(f"TASKS = {setting}\nUSE_TZ = True")
     program = (
         "import os, sys, celery, kombu_transport;"

@@ -1,4 +1,4 @@
-"""Celery's other programs on real nodes: events, amqp, beat, Flower; and results over rpc://."""
+"""Tests of `celery events`, `celery amqp`, `celery beat`, Flower and rpc:// results."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ RPC = {"result_backend": "rpc://", "task_ignore_result": False}
 
 
 def as_in_a_terminal() -> None:
-    """Ctrl-C ends it, also where these tests run in the background, which does not hear it."""
+    """Restore the default SIGINT handler, because a background test run ignores SIGINT."""
     die_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 class Program:
-    """`celery ...` as a process, and what it has printed."""
+    """A `celery` subprocess with captured output."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Program:
         return self.process.poll() is not None
 
     def end(self, number: int = signal.SIGTERM) -> int:
-        """Its exit code after this signal."""
+        """Send a signal and return the exit code."""
         self.process.send_signal(number)
         return self.process.wait(10)
 
@@ -98,7 +98,7 @@ def queue() -> str:
 def worker(
     triple: Cluster, tmp_path_factory: pytest.TempPathFactory, queue: str
 ) -> Iterator[Worker]:
-    """It sends events, and results over rpc://."""
+    """A worker that sends task events and returns results over rpc://."""
     with Worker(
         triple.url,
         tmp_path_factory.mktemp("programs"),
@@ -121,7 +121,9 @@ def app(triple: Cluster) -> Iterator[Celery]:
 # --- results over rpc:// ------------------------------------------------------------------
 
 
-def test_rpc_results(app: Celery, worker: Worker, queue: str, triple: Cluster) -> None:
+def test_rpc_backend_returns_results_and_errors(
+    app: Celery, worker: Worker, queue: str, triple: Cluster
+) -> None:
     sent = [app.send_task(add.name, (number, 1), queue=queue) for number in range(50)]
     assert [one.get(timeout=20) for one in sent] == [number + 1 for number in range(50)]
     failed = app.send_task(fail.name, ("as it should",), queue=queue)
@@ -131,7 +133,7 @@ def test_rpc_results(app: Celery, worker: Worker, queue: str, triple: Cluster) -
     assert several.apply_async().get(timeout=20) == [2 * n for n in range(10)]
 
 
-def test_the_reply_queue_of_rpc_goes_with_its_program(
+def test_rpc_reply_queue_is_deleted_when_consumer_stops(
     worker: Worker, queue: str, triple: Cluster
 ) -> None:
     with Celery("other", broker=triple.url, set_as_current=False) as app:
@@ -151,7 +153,9 @@ def test_the_reply_queue_of_rpc_goes_with_its_program(
 
 
 @needs_batches
-def test_tasks_sent_in_batches(app: Celery, worker: Worker, queue: str, tmp_path: Path) -> None:
+def test_batched_tasks_run_and_aborted_batch_is_discarded(
+    app: Celery, worker: Worker, queue: str, tmp_path: Path
+) -> None:
     path = tmp_path / "lines"
     with app.producer_pool.acquire(block=True) as producer:
         with producer.batch(max_size=30):
@@ -170,12 +174,12 @@ def test_tasks_sent_in_batches(app: Celery, worker: Worker, queue: str, tmp_path
 # --- celery events, celery amqp, celery beat ----------------------------------------------
 
 
-def test_events_dump(
+def test_events_dump_prints_task_events(
     app: Celery, worker: Worker, queue: str, triple: Cluster, tmp_path: Path
 ) -> None:
     with Program(triple.url, tmp_path, ("events", "--dump")) as dump:
         dump.says("starting capture")
-        dump.says("busy@test")  # its heartbeat: the capture has begun
+        dump.says("busy@test")  # a worker heartbeat shows that capture has started
         sent = app.send_task(record.name, (str(tmp_path / "lines"), 1), queue=queue)
         for word in ("task received", "task started", "task succeeded"):
             dump.says(f"{word}: {record.name}({sent.id})")
@@ -200,7 +204,7 @@ queue.declare scripted.queue true
 """
 
 
-def test_amqp_scripted(triple: Cluster, tmp_path: Path) -> None:
+def test_amqp_shell_runs_scripted_commands(triple: Cluster, tmp_path: Path) -> None:
     with Program(triple.url, tmp_path, ("amqp", "repl")) as shell:
         shell.process.communicate(AMQP.encode(), timeout=30)
         said = shell.log()
@@ -217,7 +221,9 @@ def test_amqp_scripted(triple: Cluster, tmp_path: Path) -> None:
     )
 
 
-def test_beat(worker: Worker, queue: str, triple: Cluster, tmp_path: Path) -> None:
+def test_default_beat_scheduler_sends_periodic_tasks(
+    worker: Worker, queue: str, triple: Cluster, tmp_path: Path
+) -> None:
     path = tmp_path / "lines"
     schedule = {"task": record.name, "schedule": 0.3, "args": [str(path), 1]}
     settings = {"beat_schedule": {"tick": {**schedule, "options": {"queue": queue}}}}
@@ -240,7 +246,7 @@ Ask = Callable[..., Any]
 def flower(
     triple: Cluster, worker: Worker, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Ask]:
-    """A function that asks Flower's API: its answer, or None for an HTTP error."""
+    """A function that calls Flower's API and returns the response, or None on an HTTP error."""
     pytest.importorskip("flower", reason="Flower is not installed: pip install 'raftmq[dev]'")
     port = free_port()
     words = ("flower", "--address=127.0.0.1", f"--port={port}", "--inspect_timeout=2000")
@@ -290,7 +296,7 @@ def test_flower_shows_tasks(flower: Ask, app: Celery, queue: str, tmp_path: Path
     assert f'flower_events_total{{task="{record.name}",type="task-succeeded"' in metrics
 
 
-def test_flower_controls(flower: Ask, queue: str) -> None:
+def test_flower_resizes_pool_and_sends_task(flower: Ask, queue: str) -> None:
     grown = flower("/api/worker/pool/grow/busy@test?n=1", {})
     assert "Growing" in grown["message"]
     shrunk = flower("/api/worker/pool/shrink/busy@test?n=1", {})

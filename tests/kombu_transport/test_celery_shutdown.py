@@ -1,4 +1,4 @@
-"""A worker's warm, soft and cold shutdown: what its running task's message becomes."""
+"""Tests of what happens to in-flight messages in a warm, soft and cold worker shutdown."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ pytestmark = pytest.mark.slow
 SOFT_S = 3.0
 GRACE_S = 60
 AT_ONCE_S = 20.0
-"""Less than the grace: a session that did not say goodbye would keep its messages for longer."""
+"""Shorter than the grace period, for which an uncleanly closed session keeps its messages."""
 
 
 class Running:
-    """A worker with a task that runs until `release` is called, and one more that waits."""
+    """A worker with one task that runs until `release` is called, and a second task waiting."""
 
     def __init__(
         self, cluster: Cluster, folder: Path, soft_s: float = 0.0, pool: str = "prefork"
@@ -53,7 +53,7 @@ class Running:
         self.app.send_task(hold.name, words, queue=self.queue)
         eventually(lambda: self.words == ["begins"], 20, "a task that runs")
         if self._pool == "prefork":
-            # A shutdown waits for or cancels only the tasks whose start the main process knows.
+            # A shutdown waits for or cancels only tasks that the main process has seen start.
             asked = self.app.control.inspect(["leaving@test"], timeout=5, limit=1)
             eventually(lambda: (asked.active() or {}).get("leaving@test"), 20, "an active task")
         self.app.send_task(record.name, (str(self._path), 2), queue=self.queue)
@@ -74,18 +74,18 @@ class Running:
         self._gate.touch()
 
     def wait(self) -> int:
-        """The worker's exit code."""
+        """Wait for the worker to exit and return its exit code."""
         assert self.worker.process is not None
         return self.worker.process.wait(20)
 
     @property
     def words(self) -> list[str]:
-        """What the first task has written down."""
+        """The events that the first task has recorded."""
         return [line[1] for line in lines_of(self._path) if line[0] == "1"]
 
     @property
     def messages(self) -> tuple[int, int]:
-        """(ready, checked out)."""
+        """The numbers of ready and in-flight messages in the queue."""
         queue = self.cluster.queue(self.queue)
         return queue.ready, queue.checked_out
 
@@ -103,8 +103,9 @@ def softly(triple: Cluster, tmp_path: Path) -> Iterator[Running]:
 
 
 @pytest.mark.parametrize("asked", ["by a signal", "from afar"])
-def test_warm(running: Running, asked: str) -> None:
-    """The task is done and acknowledged, what waits is left to others."""
+def test_warm_shutdown_finishes_running_task_and_leaves_next_queued(
+    running: Running, asked: str
+) -> None:
     if asked == "from afar":
         running.app.control.shutdown(["leaving@test"])
     else:
@@ -117,8 +118,9 @@ def test_warm(running: Running, asked: str) -> None:
     assert running.messages == (1, 0)
 
 
-def test_warm_while_the_solo_pool_runs_a_task(triple: Cluster, tmp_path: Path) -> None:
-    """The worker has received the second task, and does not run it before it ends."""
+def test_warm_shutdown_of_solo_pool_requeues_prefetched_task(
+    triple: Cluster, tmp_path: Path
+) -> None:
     with Running(triple, tmp_path, pool="solo") as running:
         eventually(lambda: running.messages == (0, 2), 10, "both messages in the worker")
         running.signal(signal.SIGTERM)
@@ -128,8 +130,10 @@ def test_warm_while_the_solo_pool_runs_a_task(triple: Cluster, tmp_path: Path) -
         assert running.messages == (1, 0)
 
 
-def test_cold_while_the_solo_pool_runs_a_task(triple: Cluster, tmp_path: Path) -> None:
-    """The worker has received the second task, and does not run it in the signal's handler."""
+def test_cold_shutdown_of_solo_pool_requeues_prefetched_task(
+    triple: Cluster, tmp_path: Path
+) -> None:
+    """The worker must not run the prefetched task inside the signal handler."""
     with Running(triple, tmp_path, pool="solo") as running:
         eventually(lambda: running.messages == (0, 2), 10, "both messages in the worker")
         running.signal(signal.SIGQUIT)
@@ -140,8 +144,8 @@ def test_cold_while_the_solo_pool_runs_a_task(triple: Cluster, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
-def test_warm_while_the_cluster_is_away(tmp_path: Path, pool: str) -> None:
-    """The worker tries to send its heartbeat, and tries again without end."""
+def test_warm_shutdown_completes_during_cluster_outage(tmp_path: Path, pool: str) -> None:
+    """The worker would otherwise retry sending its heartbeat indefinitely."""
     with Cluster(tmp_path, nodes=1) as cluster:
         cluster.wait_ready()
         brief = {"broker_transport_options": {"reconnect_timeout": 0.5}}
@@ -152,16 +156,14 @@ def test_warm_while_the_cluster_is_away(tmp_path: Path, pool: str) -> None:
             assert worker.stop(20) == 0
 
 
-def test_cold(running: Running) -> None:
-    """The task is cut off, and its message is there for another worker at once."""
+def test_cold_shutdown_requeues_running_task_immediately(running: Running) -> None:
     running.signal(signal.SIGQUIT)
     running.wait()
     assert running.words == ["begins"]
     eventually(lambda: running.messages == (2, 0), AT_ONCE_S, "both messages back")
 
 
-def test_soft_and_done_in_time(softly: Running) -> None:
-    """The task that ends before the time is acknowledged."""
+def test_soft_shutdown_acknowledges_task_that_finishes_in_time(softly: Running) -> None:
     softly.signal(signal.SIGQUIT)
     eventually(lambda: "Initiating Soft Shutdown" in softly.worker.log(), 10, "a soft shutdown")
     softly.release()
@@ -170,8 +172,7 @@ def test_soft_and_done_in_time(softly: Running) -> None:
     eventually(lambda: softly.messages == (1, 0), AT_ONCE_S, "what was waiting alone")
 
 
-def test_soft_and_not_done_in_time(softly: Running) -> None:
-    """The task that does not is cut off then, and not lost."""
+def test_soft_shutdown_requeues_task_that_exceeds_timeout(softly: Running) -> None:
     softly.signal(signal.SIGQUIT)
     eventually(lambda: "Initiating Soft Shutdown" in softly.worker.log(), 10, "a soft shutdown")
     softly.wait()
@@ -179,7 +180,9 @@ def test_soft_and_not_done_in_time(softly: Running) -> None:
     eventually(lambda: softly.messages == (2, 0), AT_ONCE_S, "both messages back")
 
 
-def test_what_was_cut_off_runs_elsewhere(running: Running, tmp_path: Path) -> None:
+def test_task_interrupted_by_shutdown_runs_on_another_worker(
+    running: Running, tmp_path: Path
+) -> None:
     running.signal(signal.SIGQUIT)
     running.wait()
     running.release()
@@ -189,12 +192,12 @@ def test_what_was_cut_off_runs_elsewhere(running: Running, tmp_path: Path) -> No
     assert running.words == ["begins", "begins", "ends"]
 
 
-def test_a_worker_in_a_thread_of_a_test_ends_at_once(triple: Cluster) -> None:
-    """Without signals it sees that it is to end only when its event loop wakes."""
+def test_embedded_worker_stops_promptly(triple: Cluster) -> None:
+    """Without signals, the worker detects a stop request only when its event loop wakes up."""
     name = f"threaded-{uuid.uuid4().hex}"
     with Celery("tests", broker=triple.url, set_as_current=False) as app:
         app.conf.update(task_default_queue=name, worker_enable_remote_control=False)
         with start_worker(app, perform_ping_check=False, shutdown_timeout=5):
-            pass  # it raises when the worker has not ended by then
+            pass  # `start_worker` raises if the worker doesn't stop within the timeout
         with app.connection_for_write() as connection:
             connection.default_channel.queue_delete(name)

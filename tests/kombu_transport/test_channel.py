@@ -1,4 +1,4 @@
-"""Channels on a real node: declaring, publishing, consuming, settling, and their errors."""
+"""Tests of channel operations on a real node: declare, publish, consume and acknowledge."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def idle(connection: Connection, timeout: float = 0.3) -> bool:
 # --- declaring ----------------------------------------------------------------------------
 
 
-def test_declare_answers_with_name_messages_and_consumers(queue: Queue) -> None:
+def test_queue_declare_returns_name_and_message_and_consumer_counts(queue: Queue) -> None:
     publish(queue, 1, 2)
     channel = queue.channel
     assert channel.queue_declare(queue=queue.name, passive=True) == (queue.name, 2, 0)
@@ -51,7 +51,7 @@ def test_declare_answers_with_name_messages_and_consumers(queue: Queue) -> None:
     assert channel.queue_declare(queue=queue.name, passive=True, nowait=True)[2] == 1
 
 
-def test_a_queue_without_a_name_is_given_one(connection: Connection) -> None:
+def test_unnamed_queue_gets_generated_name(connection: Connection) -> None:
     channel = connection.default_channel
     first, second = (channel.queue_declare(exclusive=True).queue for _ in range(2))
     assert first.startswith("amq.gen-") and first != second
@@ -59,7 +59,9 @@ def test_a_queue_without_a_name_is_given_one(connection: Connection) -> None:
     assert unnamed.declare().startswith("amq.gen-")
 
 
-def test_a_refusal_leaves_the_channel_usable(connection: Connection, queue: Queue) -> None:
+def test_channel_stays_usable_after_rejected_operation(
+    connection: Connection, queue: Queue
+) -> None:
     channel = queue.channel
     for refused in (
         lambda: channel.queue_declare(queue="is-not-there", passive=True),
@@ -79,14 +81,14 @@ def test_a_refusal_leaves_the_channel_usable(connection: Connection, queue: Queu
     assert queue.get().payload == "still here"
 
 
-def test_an_exclusive_queue_is_its_connections_own(
+def test_exclusive_queue_is_locked_to_its_connection(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = f"mine-{uuid.uuid4().hex}"
     mine, other = connect(), connect()
     mine.default_channel.queue_declare(queue=name, exclusive=True)
     with monkeypatch.context() as patch:
-        patch.setattr("kombu_transport.channel.LOCKED_S", -5.0)  # ask once: it is not orphaned
+        patch.setattr("kombu_transport.channel.LOCKED_S", -5.0)  # no retries: the owner is alive
         with pytest.raises(amqp.ResourceLocked) as caught:
             other.default_channel.queue_declare(queue=name, exclusive=True)
     assert caught.value.code == 405
@@ -94,7 +96,7 @@ def test_an_exclusive_queue_is_its_connections_own(
     other.default_channel.queue_declare(queue=name, exclusive=True)
 
 
-def test_a_type_of_exchange_that_is_not_there(connection: Connection) -> None:
+def test_unsupported_exchange_type_is_rejected(connection: Connection) -> None:
     kind = "x-delayed-message"
     with pytest.raises(
         amqp.ChannelError, match=f"{kind}.*direct, fanout, headers, topic"
@@ -105,7 +107,7 @@ def test_a_type_of_exchange_that_is_not_there(connection: Connection) -> None:
     assert connection.supports_exchange_type("headers")
 
 
-def test_delete_and_purge_count(connection: Connection) -> None:
+def test_delete_and_purge_return_message_count(connection: Connection) -> None:
     channel = connection.default_channel
     name = channel.queue_declare(queue=f"counted-{uuid.uuid4().hex}", auto_delete=False).queue
     for body in range(3):
@@ -116,7 +118,7 @@ def test_delete_and_purge_count(connection: Connection) -> None:
     assert channel.queue_delete(name) == 0
 
 
-def test_bindings_come_and_go(connection: Connection, queue: Queue) -> None:
+def test_bind_and_unbind_change_routing(connection: Connection, queue: Queue) -> None:
     channel = queue.channel
     exchange = f"topic-{uuid.uuid4().hex}"
     channel.exchange_declare(exchange, type="topic", auto_delete=False)
@@ -133,7 +135,9 @@ def test_bindings_come_and_go(connection: Connection, queue: Queue) -> None:
 # --- publishing ---------------------------------------------------------------------------
 
 
-def test_a_message_arrives_as_it_was_sent(connection: Connection, queue: Queue) -> None:
+def test_message_round_trips_body_headers_and_properties(
+    connection: Connection, queue: Queue
+) -> None:
     publish(
         queue,
         {"a": 1},
@@ -165,7 +169,7 @@ def test_a_message_arrives_as_it_was_sent(connection: Connection, queue: Queue) 
     }
 
 
-def test_a_message_without_a_queue_is_dropped_or_returned(connection: Connection) -> None:
+def test_unroutable_message_is_dropped_or_returned(connection: Connection) -> None:
     returned: list[tuple[Any, ...]] = []
     producer = Producer(connection.default_channel)
     producer.publish("x", routing_key="nobody")
@@ -179,7 +183,7 @@ def test_a_message_without_a_queue_is_dropped_or_returned(connection: Connection
     assert (error.code, exchange, routing_key, message.body) == (312, "", "nobody", b"x")
 
 
-def test_a_message_expires(connection: Connection, queue: Queue) -> None:
+def test_message_expires_after_its_expiration(connection: Connection, queue: Queue) -> None:
     publish(queue, "short", expiration=0.2)
     publish(queue, "long", expiration=60)
     with Consumer(queue.channel, [Queue("other-" + queue.name, exclusive=True)]):
@@ -189,7 +193,7 @@ def test_a_message_expires(connection: Connection, queue: Queue) -> None:
 
 
 @needs_batches
-def test_a_batch_is_sent_when_it_is_full_or_flushed(connection: Connection, queue: Queue) -> None:
+def test_batch_is_sent_when_full_or_flushed(connection: Connection, queue: Queue) -> None:
     producer = Producer(queue.channel)
     count = lambda: queue.queue_declare(passive=True).message_count  # noqa: E731
     with producer.batch(max_size=10) as batch:
@@ -204,7 +208,7 @@ def test_a_batch_is_sent_when_it_is_full_or_flushed(connection: Connection, queu
 
 
 @needs_batches
-def test_a_batch_that_fails_is_forgotten(connection: Connection, queue: Queue) -> None:
+def test_failed_batch_is_discarded(connection: Connection, queue: Queue) -> None:
     producer = Producer(queue.channel)
     with pytest.raises(TypeError), producer.batch():
         producer.publish("x", routing_key=queue.name) or len(5)  # type: ignore[arg-type]
@@ -213,7 +217,9 @@ def test_a_batch_that_fails_is_forgotten(connection: Connection, queue: Queue) -
         producer.publish("x", exchange="is-not-there")
 
 
-def test_publishing_ahead_of_the_confirms(connect: Connect, queue: Queue) -> None:
+def test_asynchronous_publishes_complete_on_flush_and_release(
+    connect: Connect, queue: Queue
+) -> None:
     connection = connect(confirm_publish=False)
     channel = connection.default_channel
     producer = Producer(channel)
@@ -227,7 +233,7 @@ def test_publishing_ahead_of_the_confirms(connect: Connect, queue: Queue) -> Non
     assert queue.queue_declare(passive=True).message_count == 1500
 
 
-def test_a_failure_of_a_message_published_ahead(connect: Connect, queue: Queue) -> None:
+def test_asynchronous_publish_error_is_raised_once_on_flush(connect: Connect, queue: Queue) -> None:
     connection = connect(confirm_publish=False)
     channel = connection.default_channel
     producer = Producer(channel)
@@ -243,7 +249,7 @@ def test_a_failure_of_a_message_published_ahead(connect: Connect, queue: Queue) 
 # --- consuming ----------------------------------------------------------------------------
 
 
-def test_one_event_per_drain(connection: Connection, queue: Queue) -> None:
+def test_drain_events_delivers_one_message_per_call(connection: Connection, queue: Queue) -> None:
     publish(queue, *range(5))
     seen: list[Any] = []
     with Consumer(queue.channel, [queue], callbacks=[lambda body, message: seen.append(body)]):
@@ -254,7 +260,9 @@ def test_one_event_per_drain(connection: Connection, queue: Queue) -> None:
             connection.drain_events(timeout=0)
 
 
-def test_what_a_consumer_is_told_of_its_message(connection: Connection, queue: Queue) -> None:
+def test_delivery_info_reports_redelivery_and_fencing_token(
+    connection: Connection, queue: Queue
+) -> None:
     publish(queue, "x", priority=3)
     seen: list[Message] = []
     with Consumer(queue.channel, [queue], on_message=seen.append, tag_prefix="tag-"):
@@ -278,7 +286,7 @@ def test_what_a_consumer_is_told_of_its_message(connection: Connection, queue: Q
     assert first.channel is queue.channel and second.delivery_tag != first.delivery_tag
 
 
-def test_leaving_a_consumer_has_seen_all_that_was_sent(
+def test_cancelling_consumer_delivers_prefetched_messages(
     connection: Connection, queue: Queue
 ) -> None:
     publish(queue, *range(20))
@@ -288,7 +296,7 @@ def test_leaving_a_consumer_has_seen_all_that_was_sent(
     assert seen == list(range(20))
 
 
-def test_the_prefetch_window_is_the_channels_and_changes_at_once(connect: Connect) -> None:
+def test_prefetch_limit_is_per_channel_and_changes_immediately(connect: Connect) -> None:
     connection = connect()
     channel = connection.default_channel
     queues = [Queue(exclusive=True)(channel) for _ in range(2)]
@@ -309,7 +317,7 @@ def test_the_prefetch_window_is_the_channels_and_changes_at_once(connect: Connec
         assert len(seen) == 9
 
 
-def test_without_acks_nothing_is_held(connect: Connect, queue: Queue) -> None:
+def test_no_ack_consumer_leaves_no_messages_in_flight(connect: Connect, queue: Queue) -> None:
     publish(queue, *range(10))
     connection = connect()
     channel = connection.channel()
@@ -322,13 +330,15 @@ def test_without_acks_nothing_is_held(connect: Connect, queue: Queue) -> None:
     assert queue.get() is None
 
 
-def test_priorities_are_delivered_first(queue: Queue) -> None:
+def test_higher_priority_is_delivered_first(queue: Queue) -> None:
     for priority in (1, 9, 5):
         publish(queue, priority, priority=priority)
     assert [queue.get(no_ack=True).payload for _ in range(3)] == [9, 5, 1]
 
 
-def test_settling(connection: Connection, queue: Queue) -> None:
+def test_ack_and_reject_remove_message_and_requeue_redelivers(
+    connection: Connection, queue: Queue
+) -> None:
     publish(queue, "ack", "reject", "requeue")
     queue.get().ack()
     queue.get().reject()
@@ -342,7 +352,7 @@ def test_settling(connection: Connection, queue: Queue) -> None:
     assert queue.get() is None
 
 
-def test_one_ack_for_many(connection: Connection, queue: Queue) -> None:
+def test_multiple_ack_covers_earlier_deliveries(connection: Connection, queue: Queue) -> None:
     publish(queue, *range(5))
     messages = [queue.get() for _ in range(5)]
     messages[3].ack(multiple=True)
@@ -352,12 +362,12 @@ def test_one_ack_for_many(connection: Connection, queue: Queue) -> None:
     assert queue.get() is None
 
 
-def test_a_tag_that_nobody_knows(connection: Connection) -> None:
+def test_unknown_delivery_tag_is_rejected(connection: Connection) -> None:
     with pytest.raises(amqp.PreconditionFailed, match="unknown delivery tag"):
         connection.default_channel.basic_ack(77)
 
 
-def test_recover_gives_all_back(connection: Connection, queue: Queue) -> None:
+def test_recover_requeues_all_unacknowledged_messages(connection: Connection, queue: Queue) -> None:
     publish(queue, *range(3))
     for _ in range(3):
         queue.get()
@@ -367,7 +377,7 @@ def test_recover_gives_all_back(connection: Connection, queue: Queue) -> None:
     assert all(message.delivery_info["redelivered"] for message in messages)
 
 
-def test_a_queue_that_goes_takes_its_consumers_along(connect: Connect) -> None:
+def test_deleting_queue_cancels_its_consumers(connect: Connect) -> None:
     connection, other = connect(), connect()
     gone: list[str] = []
     for on_cancel in (gone.append, None):
@@ -383,10 +393,12 @@ def test_a_queue_that_goes_takes_its_consumers_along(connect: Connect) -> None:
                 drain(connection, 1)
 
 
-# --- the end ------------------------------------------------------------------------------
+# --- closing ------------------------------------------------------------------------------
 
 
-def test_a_closed_channel_gives_back_what_it_holds(connection: Connection, queue: Queue) -> None:
+def test_closing_channel_requeues_unacknowledged_messages(
+    connection: Connection, queue: Queue
+) -> None:
     publish(queue, "x")
     channel = connection.channel()
     held = queue(channel).get()
@@ -406,7 +418,9 @@ def test_a_closed_channel_gives_back_what_it_holds(connection: Connection, queue
         assert not isinstance(caught.value, BrokenPipeError)
 
 
-def test_an_ack_of_a_former_session(connection: Connection, queue: Queue) -> None:
+def test_ack_from_previous_session_raises_connection_error(
+    connection: Connection, queue: Queue
+) -> None:
     publish(queue, "x")
     old = queue.get()
     connection.release()
@@ -418,14 +432,14 @@ def test_an_ack_of_a_former_session(connection: Connection, queue: Queue) -> Non
     new.requeue()
 
 
-def test_flow(connection: Connection) -> None:
+def test_disabling_flow_is_rejected(connection: Connection) -> None:
     channel: Channel = connection.default_channel
     channel.flow(True)
     with pytest.raises(amqp.ChannelError, match="prefetch"):
         channel.flow(False)
 
 
-def test_fanout(connection: Connection) -> None:
+def test_fanout_exchange_delivers_to_every_queue(connection: Connection) -> None:
     channel = connection.default_channel
     exchange = Exchange(f"all-{uuid.uuid4().hex}", type="fanout", auto_delete=True)
     queues = [Queue(exchange=exchange, exclusive=True)(channel) for _ in range(3)]
@@ -435,7 +449,7 @@ def test_fanout(connection: Connection) -> None:
     assert [queue.get(no_ack=True).payload for queue in queues] == ["x"] * 3
 
 
-def test_many_queues_are_declared_at_once(connect: Callable[..., Connection]) -> None:
+def test_declare_queues_declares_and_binds_in_bulk(connect: Callable[..., Connection]) -> None:
     connection, name = connect(), uuid.uuid4().hex
     queues = [
         Queue(f"{name}-{number}", Exchange(f"{name}-{number % 5}"), routing_key=str(number))
@@ -454,7 +468,7 @@ def test_many_queues_are_declared_at_once(connect: Callable[..., Connection]) ->
         channel.queue_delete(queue.name)
 
 
-def test_the_queues_of_a_worker_are_there_before_it_consumes(single: Cluster) -> None:
+def test_worker_queues_are_declared_before_consuming(single: Cluster) -> None:
     name = uuid.uuid4().hex
     with Celery("many", broker=single.url, set_as_current=False) as app:
         app.conf.task_queues = [Queue(f"{name}-{number}") for number in range(MANY)]

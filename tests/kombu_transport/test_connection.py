@@ -1,4 +1,4 @@
-"""Connections to real nodes: life and death, the event loop, forks, threads and greenlets."""
+"""Tests of connections to real nodes: lifecycle, event loop, forks, threads and greenlets."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def publish(queue: Queue, *bodies: Any) -> None:
         producer.publish(body, routing_key=queue.name)
 
 
-# --- life and death -----------------------------------------------------------------------
+# --- connecting and closing ---------------------------------------------------------------
 
 
-def test_connect_close_and_connect_again(connection: Connection) -> None:
+def test_connection_can_be_reopened_after_close(connection: Connection) -> None:
     for _ in range(3):
         assert connection.connect() is connection.connection
         assert connection.connected
@@ -53,7 +53,7 @@ def test_connect_close_and_connect_again(connection: Connection) -> None:
     ],
 )
 @pytest.mark.timing
-def test_nobody_there(connect: Callable[[Connection], Any]) -> None:
+def test_connecting_to_unreachable_broker_fails_fast(connect: Callable[[Connection], Any]) -> None:
     url = f"raftmq://127.0.0.1:{free_port()}//"
     connection = Connection(url, connect_timeout=0.5, transport_options={"max_retries": 1})
     began = time.monotonic()
@@ -63,7 +63,7 @@ def test_nobody_there(connect: Callable[[Connection], Any]) -> None:
     connection.release()
 
 
-def test_dead_nodes_are_passed_over(single: Cluster) -> None:
+def test_unreachable_nodes_are_skipped(single: Cluster) -> None:
     dead, live = f"127.0.0.1:{free_port()}", single.nodes[0].address
     for url in (f"raftmq://{dead},{live}//", f"raftmq://{dead}//;raftmq://{live}//"):
         with Connection(url) as connection:
@@ -71,13 +71,13 @@ def test_dead_nodes_are_passed_over(single: Cluster) -> None:
             assert connection.connected
 
 
-def test_options_reach_the_connection_and_wrong_ones_are_named(connect: Connect) -> None:
+def test_transport_options_are_applied_and_validated(connect: Connect) -> None:
     assert connect(publish_window=5, max_retries=2).connection.options.publish_window == 5
     with pytest.raises(ConfigError, match="publish_window"):
         connect(publish_window="many").connect()
 
 
-def test_what_celery_asks_of_a_transport(connection: Connection) -> None:
+def test_transport_reports_capabilities_that_celery_checks(connection: Connection) -> None:
     transport = connection.transport
     assert (transport.driver_type, transport.driver_name) == ("amqp", "raftmq")
     assert transport.driver_version()
@@ -90,18 +90,18 @@ def test_what_celery_asks_of_a_transport(connection: Connection) -> None:
         assert other.get_heartbeat_interval() == 0, "the client keeps its session by itself"
 
 
-def test_who_consumes_nothing_yet_waits_as_long_as_it_wants(connection: Connection) -> None:
-    """A loop that gets its queues later would spin."""
+def test_drain_events_without_consumers_waits_for_timeout(connection: Connection) -> None:
+    """Otherwise a loop that adds its queues later would busy-wait."""
     began = time.monotonic()
     with pytest.raises(TimeoutError):
         connection.drain_events(timeout=0.3)
     assert time.monotonic() - began >= 0.29
 
 
-def test_a_killed_session_is_a_connection_error_and_is_replaced(
+def test_lost_session_raises_connection_error_and_is_replaced(
     connection: Connection, queue: Queue
 ) -> None:
-    """The cluster stays; what goes is the client, as after a fork or a long pause."""
+    """The cluster stays up and only the client is lost, as after a fork or a long pause."""
     producer = Producer(connection.default_channel)
     connection.connection.broker.collect()
     assert not connection.connected
@@ -114,7 +114,7 @@ def test_a_killed_session_is_a_connection_error_and_is_replaced(
         assert queue(other.default_channel).get(no_ack=True).payload == "x"
 
 
-def test_collect_says_nothing_to_the_broker(connect: Connect, queue: Queue) -> None:
+def test_collect_does_not_close_session_on_broker(connect: Connect, queue: Queue) -> None:
     publish(queue, "x")
     connection = connect()
     held = queue(connection.default_channel).get()
@@ -123,10 +123,10 @@ def test_collect_says_nothing_to_the_broker(connect: Connect, queue: Queue) -> N
     assert queue.get() is None, "the session lives on for its grace"
 
 
-def test_a_consumer_of_a_dropped_connection_is_cancelled_without_an_error(
+def test_cancelling_consumer_of_dropped_connection_does_not_raise(
     connect: Connect, queue: Queue
 ) -> None:
-    """As Celery's worker does after an outage, when it has no connection to ask for its errors."""
+    """Celery's worker does this after an outage, without a connection to list error types."""
     connection = connect()
     consumer = Consumer(connection.default_channel, [queue], on_message=Message.ack)
     consumer.consume()
@@ -152,7 +152,7 @@ def hub() -> Any:
 
 
 @pytest.mark.parametrize("first", ["consume", "register"])
-def test_a_loop_is_told_of_every_message(
+def test_event_loop_delivers_every_message(
     hub: Hub, connection: Connection, queue: Queue, first: str
 ) -> None:
     publish(queue, *range(250))
@@ -170,7 +170,7 @@ def test_a_loop_is_told_of_every_message(
     consumer = Consumer(connection.default_channel, [queue], callbacks=[receive], prefetch_count=7)
     if first == "consume":
         consumer.consume()
-        time.sleep(0.2)  # they are here before the loop looks
+        time.sleep(0.2)  # let the messages arrive before the loop polls
         connection.register_with_event_loop(hub)
     else:
         connection.register_with_event_loop(hub)
@@ -179,7 +179,7 @@ def test_a_loop_is_told_of_every_message(
     assert seen == list(range(250))
 
 
-def test_a_loop_acknowledges_a_slow_message_before_the_next_one(
+def test_event_loop_acknowledges_slow_message_before_next_delivery(
     hub: Hub, connection: Connection, queue: Queue
 ) -> None:
     publish(queue, *range(4))
@@ -190,7 +190,7 @@ def test_a_loop_acknowledges_a_slow_message_before_the_next_one(
         steps.append("ack")
 
     def receive(body: Any, message: Message) -> None:
-        time.sleep(0.01)  # as a task in a worker with the solo pool
+        time.sleep(0.01)  # simulates a task in the solo pool
         steps.append("run")
         hub.call_soon(ack, message)
 
@@ -201,7 +201,7 @@ def test_a_loop_acknowledges_a_slow_message_before_the_next_one(
     assert steps == ["run", "ack"] * 4
 
 
-def test_a_loop_sleeps_while_nothing_happens(hub: Hub, connection: Connection) -> None:
+def test_idle_event_loop_does_not_spin(hub: Hub, connection: Connection) -> None:
     connection.connect()
     connection.register_with_event_loop(hub)
     hub.run_once()
@@ -212,7 +212,7 @@ def test_a_loop_sleeps_while_nothing_happens(hub: Hub, connection: Connection) -
     assert turns < 10
 
 
-def test_a_loop_is_left_on_close_and_on_collect(hub: Hub, connect: Connect) -> None:
+def test_close_and_collect_unregister_from_event_loop(hub: Hub, connect: Connect) -> None:
     for end in ("close", "collect"):
         connection = connect()
         connection.connect()
@@ -223,7 +223,7 @@ def test_a_loop_is_left_on_close_and_on_collect(hub: Hub, connect: Connect) -> N
         hub.run_once()
 
 
-def test_a_loop_hears_of_a_lost_session(hub: Hub, connection: Connection) -> None:
+def test_event_loop_raises_on_lost_session(hub: Hub, connection: Connection) -> None:
     connection.connect()
     connection.register_with_event_loop(hub)
     hub.run_once()
@@ -236,7 +236,7 @@ def test_a_loop_hears_of_a_lost_session(hub: Hub, connection: Connection) -> Non
 
 
 def in_child(work: Callable[[], None]) -> int:
-    """Run in a forked child; its exit code."""
+    """Run `work` in a forked child and return the child's exit code."""
     pid = os.fork()
     if not pid:
         code = 1
@@ -256,7 +256,7 @@ def in_child(work: Callable[[], None]) -> int:
     raise AssertionError("the child hangs")
 
 
-def test_a_child_uses_its_own_connection_and_leaves_the_parents_alone(
+def test_forked_child_does_not_disturb_parent_connection(
     hub: Hub, connection: Connection, queue: Queue
 ) -> None:
     publish(queue, "parent's")
@@ -300,7 +300,9 @@ def test_many_threads_publish_through_one_connection(connection: Connection, que
         assert [body for who, body in got if who == number] == list(range(50))
 
 
-def test_acks_from_other_threads(connection: Connection, queue: Queue) -> None:
+def test_messages_can_be_acknowledged_from_other_threads(
+    connection: Connection, queue: Queue
+) -> None:
     publish(queue, *range(100))
     seen: list[Any] = []
 
@@ -353,7 +355,7 @@ print("fine")
 """
 
 
-def test_greenlets_go_on_while_one_waits(single: Cluster) -> None:
+def test_drain_events_does_not_block_other_greenlets(single: Cluster) -> None:
     done = subprocess.run(
         [sys.executable, "-c", GREENLETS, single.url, f"green-{uuid.uuid4().hex}"],
         env=python_environment(),
@@ -374,9 +376,7 @@ for body in range(300):
 """
 
 
-def test_a_program_that_just_ends_has_published_what_it_published(
-    single: Cluster, queue: Queue
-) -> None:
+def test_asynchronous_publishes_are_flushed_at_exit(single: Cluster, queue: Queue) -> None:
     subprocess.run(
         [sys.executable, "-c", PUBLISH_AND_END, single.url, queue.name],
         env=python_environment(),
@@ -386,14 +386,14 @@ def test_a_program_that_just_ends_has_published_what_it_published(
     assert queue.queue_declare(passive=True).message_count == 300
 
 
-def test_nothing_is_no_event(connection: Connection) -> None:
+def test_drain_events_times_out_without_events(connection: Connection) -> None:
     connection.connect()
     for timeout in (0, 0.05):
         with pytest.raises(socket.timeout):
             connection.drain_events(timeout=timeout)
 
 
-def test_a_program_that_tries_in_vain_again_and_again_says_so_in_the_log(
+def test_repeated_connection_failures_are_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "_failures", transport._Failures())

@@ -1,5 +1,7 @@
-"""Django's cache framework on a real cluster. Its own class of tests for backends runs in
-`tests.third_party.libraries`."""
+"""Tests of the Django cache backend on a real cluster.
+
+Django's own backend test class runs in `tests.third_party.libraries`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ BACKEND = "kombu_transport.django_cache.RaftMQCache"
 
 @pytest.fixture(scope="module", autouse=True)
 def django(triple: Cluster) -> None:
-    """Settings can be made once in a process."""
+    """Configure Django's settings, which is possible only once per process."""
     default = {"BACKEND": BACKEND, "LOCATION": triple.url}
     settings.configure(
         CACHES={
@@ -64,18 +66,18 @@ for word in sys.stdin:
 
 @pytest.fixture
 def other(triple: Cluster) -> Iterator[Party]:
-    """Is told keys, and says what it finds."""
+    """Another process that reads keys from its input and prints their cached values."""
     with party(PARTY, BACKEND, triple.url) as other:
         yield other
 
 
-def test_another_process_reads_no_old_value(cache: Any, other: Party) -> None:
+def test_other_process_never_reads_stale_value(cache: Any, other: Party) -> None:
     for number in range(20):
         cache.set("a", {"number": number})
         assert other.asked("a") == f"{{'number': {number}}}"
 
 
-def test_a_process_that_slept_too_long_goes_on(cache: Any, other: Party) -> None:
+def test_suspended_process_recovers_after_session_expiry(cache: Any, other: Party) -> None:
     cache.set("a", 1)
     assert other.asked("a") == "1"
     client: Client = cache.raftmq.client
@@ -86,14 +88,14 @@ def test_a_process_that_slept_too_long_goes_on(cache: Any, other: Party) -> None
 
     eventually(has_session, 30, "its session")  # the list omits a node that answers late
     other.process.send_signal(signal.SIGSTOP)
-    cache.set("a", 2)  # once its lease is over
+    cache.set("a", 2)  # returns when the other process's lease expires
     eventually(lambda: not has_session(), 30, "the end of its session")
     other.process.send_signal(signal.SIGCONT)
     assert other.asked("a") == "2"
 
 
-def test_workers_forked_from_a_process_that_has_used_it(cache: Any) -> None:
-    """As gunicorn's with --preload."""
+def test_cache_works_in_processes_forked_after_first_use(cache: Any) -> None:
+    """gunicorn forks its workers in this way with --preload."""
     cache.set_many({"a": [1], "n": 0})
     assert cache.get("a") == [1]
     children = []
@@ -113,7 +115,7 @@ def test_workers_forked_from_a_process_that_has_used_it(cache: Any) -> None:
     assert cache.get("n") == 60
 
 
-def test_threads_share_the_copies_of_their_process(cache: Any) -> None:
+def test_threads_share_cached_copies(cache: Any) -> None:
     cache.set("a", [1])
     cache.set("n", 0)
     seen: set[int] = set()
@@ -138,9 +140,9 @@ def test_threads_share_the_copies_of_their_process(cache: Any) -> None:
 
 
 @pytest.mark.timing
-def test_times_to_live(cache: Any) -> None:
+def test_timeouts_expire_entries(cache: Any) -> None:
     short: Any = caches["short"]
-    assert short.default_timeout == 0  # Django takes whole seconds there
+    assert short.default_timeout == 0  # Django truncates it to whole seconds
     short.set("a", 1)
     assert "a" not in short
     short.set_many({"a": 1, "b": 2}, timeout=None)
@@ -156,8 +158,8 @@ def test_times_to_live(cache: Any) -> None:
     assert short.get("a") == 1 and short.touch("a", century) and short.add("b", 1, timeout=century)
 
 
-def test_values_need_not_be_pickled(triple: Cluster) -> None:
-    """Who can write to the cluster runs code in those who read a pickle."""
+def test_json_serializer_avoids_pickle(triple: Cluster) -> None:
+    """With pickle, any client that can write to the cluster can run code in the readers."""
     plain = caches["plain"]
     plain.set("a", {"pair": (1, 2)})
     assert plain.get("a") == {"pair": [1, 2]}
@@ -168,7 +170,7 @@ def test_values_need_not_be_pickled(triple: Cluster) -> None:
     assert stored == b'{"pair":[1,2]}'
 
 
-def test_what_is_no_number(cache: Any) -> None:
+def test_incr_and_decr_reject_missing_or_non_integer_value(cache: Any) -> None:
     with pytest.raises(ValueError, match="'n' not found"):
         cache.incr("n")
     cache.set("n", 1.5)
@@ -176,8 +178,8 @@ def test_what_is_no_number(cache: Any) -> None:
         cache.decr("n")
 
 
-@pytest.mark.filterwarnings("ignore:Cache key will cause errors")  # with memcached
-def test_keys_of_any_length(cache: Any) -> None:
+@pytest.mark.filterwarnings("ignore:Cache key will cause errors")  # Django's memcached warning
+def test_long_keys_stay_distinct(cache: Any) -> None:
     keys = ["é" * 400 + end for end in "xy"]
     cache.set_many({key: key[-1] for key in keys})
     assert cache.get_many(keys) == {key: key[-1] for key in keys}
@@ -185,7 +187,7 @@ def test_keys_of_any_length(cache: Any) -> None:
     assert [key in cache for key in keys] == [True, False]
 
 
-def test_in_asyncio(cache: Any) -> None:
+def test_async_methods_are_supported(cache: Any) -> None:
     async def use() -> None:
         await cache.aset_many({"a": 1, "b": None}, timeout=60)
         assert await cache.aget_many(["a", "b", "c"]) == {"a": 1, "b": None}
@@ -202,7 +204,7 @@ def test_in_asyncio(cache: Any) -> None:
     asyncio.run(use())
 
 
-def test_wrong_options(cache: Any, triple: Cluster) -> None:
+def test_invalid_options_raise_improperly_configured(cache: Any, triple: Cluster) -> None:
     for options, text in (
         ({"capacity": 1}, "unknown option 'capacity'; the options are: .*capacity_bytes"),
         ({"policy": "random"}, "policy"),
@@ -216,8 +218,8 @@ def test_wrong_options(cache: Any, triple: Cluster) -> None:
         RaftMQCache("redis://127.0.0.1", {})
 
 
-def test_a_lock_as_the_cache_of_redis_has_it(cache: Any) -> None:
-    """Each object is an owner of its own, also in one thread."""
+def test_lock_matches_django_redis_api(cache: Any) -> None:
+    """Each lock object is a separate owner, even within one thread."""
     first = cache.lock("report", timeout=60)
     second = cache.lock("report", blocking_timeout=0.1)
     with first:
@@ -235,8 +237,8 @@ def test_a_lock_as_the_cache_of_redis_has_it(cache: Any) -> None:
         second.release()
 
 
-def test_a_lock_is_released_after_its_timeout(cache: Any) -> None:
-    """Nobody has to release it: so programs do something once in that time."""
+def test_lock_is_released_after_timeout(cache: Any) -> None:
+    """Applications leave such a lock unreleased to run something once per period."""
     assert cache.lock("minute", timeout=0.2).acquire(blocking=False)
     first = cache.lock("minute", timeout=0.2, blocking_timeout=10)
     second = cache.lock("minute", timeout=60, blocking_timeout=10)
@@ -251,7 +253,7 @@ def test_a_lock_is_released_after_its_timeout(cache: Any) -> None:
         assert second.acquire()
 
 
-def test_a_longer_timeout(cache: Any) -> None:
+def test_extend_changes_lock_timeout(cache: Any) -> None:
     lock = cache.lock("longer", timeout=0.5)
     assert lock.acquire() and lock.extend(60)
     assert not cache.lock("longer").acquire(blocking_timeout=1)

@@ -1,5 +1,7 @@
-"""Django's tasks in Celery workers. Django's settings can be made once in a process, so the checks
-of the project have their own."""
+"""Tests of Django tasks in Celery workers.
+
+The project's checks run in a subprocess, because Django can be configured only once per process.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ HAS_TASKS = find_spec("django") and (find_spec("django.tasks") or find_spec("dja
 
 @pytest.mark.slow
 @pytest.mark.skipif(not HAS_TASKS, reason="Django before version 6, without django-tasks")
-def test_a_django_project(tmp_path: Path) -> None:
+def test_django_project_checks_pass(tmp_path: Path) -> None:
     settings = f"{PROJECT.replace('/', '.')}.settings"
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"{PROJECT}/checks.py"],

@@ -1,4 +1,4 @@
-"""dogpile.cache on a real cluster: its own suites for backends, and regions of two processes."""
+"""Tests of the dogpile.cache backend: dogpile's own suites, and regions in two processes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ARGUMENTS: dict[str, Any] = {"name": "suite", "session_grace": 2}
 
 @pytest.fixture(scope="module", autouse=True)
 def url(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """For the suites' own set-up, too, which finds the backend by its name."""
+    """The cluster URL. Also registers the backend, which dogpile's suites look up by name."""
     with found_in_this_process(tmp_path_factory.mktemp("installed")):
         ARGUMENTS["url"] = triple.url
         yield triple.url
@@ -78,7 +78,7 @@ for key in sys.stdin:
 
 @pytest.fixture
 def other(url: str, tmp_path: Path) -> Iterator[Party]:
-    """Has a region: it is told keys, and says their values."""
+    """Another process that reads keys from its input and prints their values in the region."""
     with party(PARTY, url, "party", **python_path(tmp_path)) as other:
         yield other
 
@@ -93,18 +93,18 @@ def region_of(url: str, expiration_time: float = 60) -> CacheRegion:
     )
 
 
-def test_one_of_two_processes_computes(url: str, other: Party) -> None:
+def test_only_one_process_computes_missing_value(url: str, other: Party) -> None:
     region = region_of(url)
     assert other.asked("a") == "computes"
     assert region.get_or_create("a", lambda: pytest.fail("the other one does")) == {"by": "party"}
     assert other.says() == "{'by': 'party'}"
 
-    region.set("a", {"by": "us"})  # and it reads the new one at once, though it has a copy
+    region.set("a", {"by": "us"})  # invalidates the other process's cached copy immediately
     assert other.asked("a") == "{'by': 'us'}"
 
 
 @pytest.mark.parametrize("hard", [True, False])
-def test_an_invalidated_region_is_so_in_all_processes(url: str, other: Party, hard: bool) -> None:
+def test_region_invalidation_applies_to_all_processes(url: str, other: Party, hard: bool) -> None:
     region = region_of(url)
     region.set("b", {"by": "us"})
     assert other.asked("b") == "{'by': 'us'}"
@@ -115,7 +115,7 @@ def test_an_invalidated_region_is_so_in_all_processes(url: str, other: Party, ha
     assert region.get("b") == {"by": "party"}
 
 
-def test_what_has_expired_is_handed_out_while_one_computes(url: str) -> None:
+def test_expired_value_is_served_during_recomputation(url: str) -> None:
     region = region_of(url, expiration_time=0.2)
     region.set("c", "old")
     time.sleep(0.25)
@@ -135,8 +135,8 @@ def test_what_has_expired_is_handed_out_while_one_computes(url: str) -> None:
     assert region.get("c", expiration_time=60) == "new"
 
 
-def test_a_value_is_computed_in_the_background(url: str) -> None:
-    """By a thread that is handed the lock."""
+def test_async_creation_runner_computes_value_in_background(url: str) -> None:
+    """The lock is released by a different thread than the one that acquired it."""
     done = threading.Event()
 
     def run(region: CacheRegion, key: str, create: Callable[[], str], mutex: CacheMutex) -> None:
@@ -158,7 +158,7 @@ def test_a_value_is_computed_in_the_background(url: str) -> None:
 
 
 @pytest.mark.timing
-def test_the_cluster_forgets_after_the_ttl(url: str) -> None:
+def test_entries_expire_after_ttl(url: str) -> None:
     backend = RaftMQBackend({"url": url, "name": "ttl", "ttl": 1.0})
     backend.set_serialized("a", b"1")
     backend.set_serialized_multi({"b": b"2"})
@@ -167,7 +167,7 @@ def test_the_cluster_forgets_after_the_ttl(url: str) -> None:
     assert backend.get_serialized_multi("ab") == [NO_VALUE, NO_VALUE]
 
 
-def test_keys_of_any_length(url: str) -> None:
+def test_long_keys_stay_distinct(url: str) -> None:
     region = region_of(url)
     keys = ["é" * 400 + end for end in "xy"]
     region.set_multi({key: key[-1] for key in keys})
@@ -177,7 +177,7 @@ def test_keys_of_any_length(url: str) -> None:
     assert region.get_multi(keys) == [NO_VALUE, NO_VALUE]
 
 
-def test_wrong_arguments(url: str) -> None:
+def test_invalid_arguments_raise_config_error(url: str) -> None:
     with pytest.raises(ConfigError, match="ttl"):
         RaftMQBackend({"url": url, "ttl": "soon"})
     with pytest.raises(ConfigError, match="policy"):

@@ -1,4 +1,4 @@
-"""What the broker is told about a message: read from Kombu's properties and Celery's headers."""
+"""Tests of the envelope options derived from Kombu's properties and Celery's headers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def due(seconds: float, zone: timezone = timezone.utc) -> str:
     return (datetime.now(zone) + timedelta(seconds=seconds)).isoformat()
 
 
-def test_a_plain_message_has_none() -> None:
+def test_non_task_message_has_no_envelope_options() -> None:
     assert options({}) is None
     assert options({"h": 1}) is None
     assert options({"id": "1f0c", "eta": due(60)}) is None, "not Celery's"
@@ -36,7 +36,7 @@ def test_a_plain_message_has_none() -> None:
     assert options({"task": "add", "id": 7}) is None
 
 
-def test_a_task_is_known_by_its_id() -> None:
+def test_task_key_is_derived_from_task_id() -> None:
     assert options(TASK) == {"key": task_key("1f0c")}
     assert options({**TASK, "eta": None, "retries": 0}) == {"key": task_key("1f0c")}
     id = uuid.uuid4()
@@ -49,18 +49,17 @@ def held_s(seen: dict[str, Any] | None) -> float:
 
 
 @pytest.mark.parametrize("zone", [timezone.utc, timezone(timedelta(hours=-7, minutes=-30))])
-def test_an_eta_is_held_until_shortly_before_it(zone: timezone) -> None:
+def test_task_is_scheduled_until_lead_time_before_eta(zone: timezone) -> None:
     assert held_s(options({**TASK, "eta": due(60, zone)})) == pytest.approx(55, abs=0.5)
     assert held_s(options({**TASK, "eta": due(60, zone)}, lead_ms=0)) == pytest.approx(60, abs=0.5)
 
 
-def test_an_eta_with_a_z_is_in_utc() -> None:
+def test_eta_with_z_suffix_is_utc() -> None:
     eta = due(60).replace("+00:00", "Z")
     assert held_s(options({**TASK, "eta": eta})) == pytest.approx(55, abs=0.5)
 
 
-def test_what_celery_makes_of_a_countdown_is_held() -> None:
-    """Whatever an application's time zone is."""
+def test_countdown_is_scheduled_in_any_time_zone() -> None:
     for settings in ({}, {"timezone": "Asia/Kolkata", "enable_utc": False}):
         with Celery("tests", set_as_current=False, **settings) as app:
             message = app.amqp.as_task_v2("id", "name", countdown=90)
@@ -71,29 +70,29 @@ def test_what_celery_makes_of_a_countdown_is_held() -> None:
     "eta",
     [
         *("0001-01-01T00:00:00+00:00", "9999", "tomorrow", "", "Z", 1e12, b"x", [], {}, True),
-        # Of the moment in which the test runs.
+        # Callables, so that these times are computed when the test runs.
         *(lambda: due(4.9), lambda: due(-100), lambda: datetime.now().isoformat()),
         lambda: (datetime.now() + timedelta(days=2)).isoformat(),
     ],
 )
-def test_an_eta_that_is_near_or_naive_or_none_is_the_workers_business(eta: Any) -> None:
+def test_near_naive_or_invalid_eta_is_left_to_worker(eta: Any) -> None:
     eta = eta() if callable(eta) else eta
     assert options({**TASK, "eta": eta}) == {"key": task_key("1f0c")}
 
 
 @pytest.mark.parametrize("eta", ["9999-12-31T23:59:59.999999+00:00", "9999-12-31T23:59:59-23:59"])
-def test_an_eta_at_the_end_of_time_is_held(eta: str) -> None:
+def test_maximum_eta_does_not_overflow(eta: str) -> None:
     seen = options({**TASK, "eta": eta})
     assert seen is not None
     assert time.time() * 1000 < seen["not_before_ms"] < 1 << 63
 
 
-def test_expiration_is_a_time_to_live() -> None:
+def test_expiration_becomes_ttl() -> None:
     assert options({}, expiration="1500") == {"ttl_ms": 1500}
     assert options(TASK, expiration=7) == {"ttl_ms": 7, "key": task_key("1f0c")}
 
 
-def test_expiration_counts_from_the_publish_of_a_task_that_is_held() -> None:
+def test_expiration_of_scheduled_task_counts_from_publish() -> None:
     seen = options({**TASK, "eta": due(60)}, expiration="70000")
     assert seen is not None
     assert seen["ttl_ms"] == pytest.approx(15_000, abs=500)
@@ -102,12 +101,12 @@ def test_expiration_counts_from_the_publish_of_a_task_that_is_held() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["soon", "-1", "", [1]])
-def test_an_expiration_that_is_none(wrong: Any) -> None:
+def test_invalid_expiration_is_rejected(wrong: Any) -> None:
     with pytest.raises(PreconditionFailed, match="expiration"):
         options({}, expiration=wrong)
 
 
-def test_celerys_expiry_is_the_workers_to_tell_unless_there_is_a_dead_letter() -> None:
+def test_celery_expires_becomes_dead_letter_ttl() -> None:
     with Celery("tests", set_as_current=False) as app:
         message = app.amqp.as_task_v2("1f0c", "add", expires=60)
     assert options(message.headers, expiration="60000") == {
@@ -119,13 +118,13 @@ def test_celerys_expiry_is_the_workers_to_tell_unless_there_is_a_dead_letter() -
     assert held["dead_ttl_ms"] == pytest.approx(35_000, abs=500)
 
 
-def test_a_task_of_a_group_has_a_key_of_its_own() -> None:
+def test_group_member_key_is_marked_as_awaited() -> None:
     seen = options({**TASK, "group": "9a"})
     assert seen == {"key": task_key("1f0c", awaited=True)}
     assert seen != options({**TASK, "group": None}) == {"key": task_key("1f0c")}
 
 
-def test_duplicates_are_known_by_a_header() -> None:
+def test_deduplication_headers_become_envelope_options() -> None:
     assert options({"x-deduplication-id": "a"}) == {"dedup_id": "a"}
     assert options({"x-deduplication-id": "a", "x-deduplication-window": 0}) == {
         "dedup_id": "a",
@@ -138,8 +137,8 @@ def test_duplicates_are_known_by_a_header() -> None:
     }
 
 
-def test_a_retry_is_no_duplicate_of_what_it_retries() -> None:
-    """Celery sends it with the headers of the first attempt."""
+def test_retry_ignores_deduplication_id() -> None:
+    """Celery sends a retry with the headers of the first attempt."""
     headers = {**TASK, "retries": 1, "x-deduplication-id": "a"}
     assert options(headers) == {"key": task_key("1f0c")}
 
@@ -151,7 +150,7 @@ def test_a_retry_is_no_duplicate_of_what_it_retries() -> None:
         *(("x-deduplication-window", wrong) for wrong in ("60", 1.5, -1, True, [])),
     ],
 )
-def test_a_header_of_a_wrong_type_is_named(header: str, wrong: Any) -> None:
+def test_invalid_deduplication_header_is_rejected(header: str, wrong: Any) -> None:
     headers = {"x-deduplication-id": "a", header: wrong}
     with pytest.raises(PreconditionFailed, match=header) as caught:
         options(headers)
@@ -159,5 +158,5 @@ def test_a_header_of_a_wrong_type_is_named(header: str, wrong: Any) -> None:
 
 
 @pytest.mark.parametrize(("given", "sent"), [(None, 0), (0, 0), (9, 9), (10, 9), (255, 9), (-1, 0)])
-def test_priority_in_the_envelope(given: int | None, sent: int) -> None:
+def test_priority_is_clamped_to_supported_range(given: int | None, sent: int) -> None:
     assert envelope_priority({"priority": given}) == sent

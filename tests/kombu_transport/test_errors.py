@@ -1,4 +1,4 @@
-"""Which of Kombu's errors each of the broker's is."""
+"""Tests of the translation of broker errors into Kombu errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FAILURES = [errors.Unavailable, *errors.Unavailable.__subclasses__()]
 
 
 @pytest.mark.parametrize("kind", REFUSALS)
-def test_a_refusal_is_a_channel_error_with_its_code(kind: type[errors.Refused]) -> None:
+def test_rejection_becomes_channel_error_with_same_code(kind: type[errors.Refused]) -> None:
     error = translated(kind("because"))
     assert isinstance(error, Transport.channel_errors)
     assert not isinstance(error, Transport.connection_errors)
@@ -22,26 +22,26 @@ def test_a_refusal_is_a_channel_error_with_its_code(kind: type[errors.Refused]) 
     assert "because" in str(error)
 
 
-def test_the_refusals_that_kombu_knows_by_class() -> None:
+def test_standard_rejections_map_to_amqp_classes() -> None:
     assert isinstance(translated(errors.NotFound("")), amqp.NotFound)
     assert isinstance(translated(errors.ResourceLocked("")), amqp.ResourceLocked)
     assert isinstance(translated(errors.PreconditionFailed("")), amqp.PreconditionFailed)
     assert isinstance(translated(errors.AccessRefused("")), amqp.AccessRefused)
 
 
-def test_the_text_begins_as_with_rabbitmq() -> None:
+def test_reply_text_has_rabbitmq_prefix() -> None:
     error = translated(errors.NotFound("there is no queue 'q' in virtual host '/'"))
     assert error.reply_text == "NOT_FOUND - there is no queue 'q' in virtual host '/'"
     assert translated(errors.ResourceExhausted("full")).reply_text == "full"
 
 
-def test_a_refusal_with_a_code_of_tomorrow() -> None:
+def test_rejection_with_unknown_code_becomes_channel_error() -> None:
     error = translated(errors.refusal(999, "new"))
     assert isinstance(error, amqp.ChannelError) and error.code == 999
 
 
 @pytest.mark.parametrize("kind", FAILURES)
-def test_a_failure_is_a_recoverable_connection_error(kind: type[errors.Unavailable]) -> None:
+def test_unavailable_becomes_recoverable_connection_error(kind: type[errors.Unavailable]) -> None:
     error = translated(kind("gone"))
     assert isinstance(error, Transport.recoverable_connection_errors)
     assert isinstance(error, Transport.connection_errors)
@@ -49,6 +49,6 @@ def test_a_failure_is_a_recoverable_connection_error(kind: type[errors.Unavailab
     assert "gone" in str(error)
 
 
-def test_a_wrong_setting_is_nobody_elses_error() -> None:
+def test_config_error_is_not_translated() -> None:
     wrong = errors.ConfigError("name")
     assert translated(wrong) is wrong

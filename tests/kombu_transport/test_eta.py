@@ -1,4 +1,4 @@
-"""Celery's ETA, held by the broker; and revoking what waits there."""
+"""Tests of ETA tasks scheduled in the broker, and of revoking queued tasks."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.support.cluster import Cluster, eventually
 
 LEAD_S = 5.0  # the default of `eta_lead`
 PRECISION_S = LEAD_S / 2
-"""With Celery's own timer, on a busy machine: it tells a lead from none, and one from two."""
+"""Timing tolerance: allows for a busy machine, but detects a missing or doubled lead."""
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
 def app(triple: Cluster) -> Iterator[Celery]:
-    """A client's application at this cluster."""
+    """A client application connected to the three-node cluster."""
     with client_of(triple) as app:
         yield app
 
@@ -50,7 +50,7 @@ def worker_of(cluster: Cluster, directory: Path, queue: str, **more: Any) -> Wor
 
 
 def send(app: Celery, task: Any, *arguments: Any, queue: str, **options: Any) -> str:
-    """The task's id."""
+    """Send a task and return its id."""
     return str(app.send_task(task.name, arguments, queue=queue, **options).id)
 
 
@@ -58,10 +58,9 @@ def scheduled(cluster: Cluster, queue: str) -> int:
     return cluster.queue(queue).scheduled
 
 
-def test_a_countdown_costs_the_worker_nothing(
+def test_scheduled_tasks_use_no_worker_memory_or_prefetch_slot(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path
 ) -> None:
-    """No place in its memory, and none of its prefetch window of one."""
     path = tmp_path / "lines"
     with worker_of(triple, tmp_path, queue, name="eta") as worker:
         worker.wait_ready()
@@ -81,14 +80,14 @@ def test_a_countdown_costs_the_worker_nothing(
 
 @pytest.mark.parametrize(("lead_s", "countdown_s"), [(None, 7.0), (0.0, 2.0)])
 @pytest.mark.timing
-def test_a_countdown_ends_in_time(
+def test_countdown_task_runs_on_time(
     triple: Cluster,
     queue: str,
     tmp_path: Path,
     lead_s: float | None,
     countdown_s: float,
 ) -> None:
-    """The worker has it for the last five seconds, unless it is told otherwise."""
+    """The worker receives the task `eta_lead` seconds early, five by default."""
     path = tmp_path / "lines"
     options = {} if lead_s is None else {"eta_lead": lead_s}
     lead_s = LEAD_S if lead_s is None else lead_s
@@ -113,10 +112,10 @@ def test_a_countdown_ends_in_time(
 
 
 @pytest.mark.parametrize("kind", ["direct", "topic", "fanout", "headers"])
-def test_an_eta_is_held_whatever_the_type_of_the_exchange(
+def test_eta_works_with_every_exchange_type(
     triple: Cluster, app: Celery, queue: str, kind: str
 ) -> None:
-    """RabbitMQ's delayed delivery, as Celery does it, cannot do that for direct ones."""
+    """Celery's delayed delivery on RabbitMQ doesn't support direct exchanges."""
     with app.connection() as connection:
         channel = connection.default_channel
         exchange = f"{kind}-{queue}"
@@ -130,10 +129,10 @@ def test_an_eta_is_held_whatever_the_type_of_the_exchange(
         assert channel.queue_delete(queue) == 1
 
 
-def test_a_worker_runs_at_once_what_somebody_wants_to_run_now(
+def test_woken_task_runs_immediately_despite_eta(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path
 ) -> None:
-    """Other programs still see the ETA, as `celery migrate` must when it moves such tasks."""
+    """Other consumers still see the ETA, which `celery migrate` needs to move such tasks."""
     path = tmp_path / "lines"
     seen: list[Any] = []
     with Client(triple.url) as client, app.connection() as connection:
@@ -150,7 +149,7 @@ def test_a_worker_runs_at_once_what_somebody_wants_to_run_now(
         connection.default_channel.queue_delete(queue)
 
 
-def test_an_eta_survives_the_end_of_all_nodes(tmp_path: Path, queue: str) -> None:
+def test_eta_survives_restart_of_all_nodes(tmp_path: Path, queue: str) -> None:
     path = tmp_path / "lines"
     countdown_s = 20.0
     with Cluster(tmp_path) as cluster, client_of(cluster) as app:
@@ -171,10 +170,10 @@ def test_an_eta_survives_the_end_of_all_nodes(tmp_path: Path, queue: str) -> Non
         assert min(float(line[1]) for line in lines_of(path)) >= began + countdown_s
 
 
-def test_a_retry_waits_in_the_broker(
+def test_retry_is_scheduled_in_broker(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path
 ) -> None:
-    """Also that of a task with an id for deduplication, whose headers the retry inherits."""
+    """The retry inherits the task's deduplication id, but is not dropped as a duplicate."""
     path = tmp_path / "lines"
     headers = {"x-deduplication-id": f"once-{queue}"}
     # With the default lead, the retry would be in the broker for only three seconds.
@@ -196,10 +195,10 @@ def test_a_retry_waits_in_the_broker(
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_revoked_task_is_removed_from_the_broker(
+def test_revoked_task_is_removed_from_broker(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path, workers: int
 ) -> None:
-    """Scheduled for later or waiting for a worker; by its own id, or as one of a list."""
+    """Covers scheduled and ready tasks, revoked individually and as a list."""
     path = tmp_path / "lines"
     other = worker_of(triple, tmp_path, f"other-{queue}", name="other")
     if workers:
@@ -224,11 +223,10 @@ def test_a_revoked_task_is_removed_from_the_broker(
 
 
 @pytest.mark.timing
-def test_revoking_what_a_worker_has_works_as_ever(
+def test_revoke_still_applies_to_tasks_in_worker(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path
 ) -> None:
-    """One that runs is ended; one that the worker has reserved, and one that it keeps for the
-    last seconds before its ETA, are never begun."""
+    """A running task is terminated. A reserved task and one near its ETA never start."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
     with worker_of(
         triple,
@@ -254,10 +252,10 @@ def test_revoking_what_a_worker_has_works_as_ever(
     assert triple.queue(queue).ready == 0
 
 
-def test_a_revoked_task_does_not_come_back_from_a_worker_that_died(
+def test_revoked_task_is_not_redelivered_after_worker_crash(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path
 ) -> None:
-    """Its worker is paused, and hears nothing of it; later ones never heard of it either."""
+    """Neither the killed worker nor its replacement receives the revoke broadcast."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
     doomed = worker_of(triple, tmp_path, queue, name="doomed")
     with doomed:

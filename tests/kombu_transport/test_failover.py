@@ -1,4 +1,4 @@
-"""Nodes that die under a Kombu program: it goes on, and every message arrives once."""
+"""Tests that a Kombu client survives a node failure and receives every message once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ COUNT = 600
 
 
 @pytest.mark.parametrize("confirmed", [True, False])
-def test_the_node_of_a_program_is_killed(tmp_path: Path, confirmed: bool) -> None:
+def test_each_message_arrives_once_after_client_node_is_killed(
+    tmp_path: Path, confirmed: bool
+) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
         queue = Queue("survivor", durable=True)

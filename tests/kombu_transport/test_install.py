@@ -1,4 +1,4 @@
-"""`install` lists every patch, and patches only what a RaftMQ application needs."""
+"""Tests that `install` lists every patch and applies only those an application needs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ print("broker" in sys.modules)
 
 
 @pytest.mark.parametrize("patch", PATCHES, ids=lambda patch: patch.target)
-def test_patch_names_an_existing_wrapper(patch):
+def test_patch_names_existing_wrapper(patch):
     module, _, function = patch.wrapper.partition(":")
     assert callable(getattr(import_module(f"kombu_transport.{module}"), function))
 

@@ -1,4 +1,4 @@
-"""Keys with real workers of Celery on real nodes: turns, rates, holds, inheritance."""
+"""Tests of fairness keys with real workers: scheduling, rate limits, holds and inheritance."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ _closing = ExitStack()
 
 @pytest.fixture(scope="module", autouse=True)
 def _close_backends() -> Iterator[None]:
-    """Not before the end: all backends of a process with one URL share their client."""
+    """Close backends after the last test, because backends with one URL share a client."""
     with _closing:
         yield
 
 
 @contextmanager
 def at(cluster: Cluster, folder: Path, queue: str) -> Iterator[Celery]:
-    """The application in this process, at this cluster."""
+    """Point the test application in this process at `cluster` and `queue`."""
     app = tasks.app
     app.conf.update(broker_url=cluster.url, result_backend=cluster.url, task_default_queue=queue)
     app.__dict__.pop("amqp", None)
@@ -71,7 +71,7 @@ def worker_of(
 
 
 def multiply(client: Client, queue: str, count: int) -> None:
-    """Replace the one task of a queue by so many with other ids. Celery would send them slowly."""
+    """Replace a queue's only task with `count` copies, faster than Celery could send them."""
     delivery = client.channel().get(queue, no_ack=True)
     assert delivery is not None
     id = delivery.content.headers["id"]
@@ -96,7 +96,7 @@ def key(name: object) -> dict[str, Any]:
     ],
 )
 @pytest.mark.timing
-def test_a_flood_holds_up_nobody(
+def test_flood_from_one_key_does_not_delay_other_keys(
     triple: Cluster, tmp_path: Path, flood: int, settings: dict[str, Any], lengths: int
 ) -> None:
     path, queue, slots, length_s = tmp_path / "lines", f"flood-{flood}-{lengths}", 4, 0.5
@@ -113,7 +113,7 @@ def test_a_flood_holds_up_nobody(
             (b,) = eventually(lambda: [w for w in lines_of(path) if w[0] == "B"], SOON_S, "B")
             before = sum(sent < float(line[1]) < float(b[1]) - 0.2 for line in lines_of(path))
             print(f"B began after {float(b[1]) - sent:.2f} s, and after {before} tasks of A")
-            # One place may have been on its way to A when B came.
+            # One slot may already have been assigned to A when B arrived.
             assert before <= (lengths - 1) * slots + 1
             assert float(b[1]) - sent < (lengths + 0.9) * length_s
             assert client.queue_keys(queue).keys[0].ready > flood - 50
@@ -129,7 +129,7 @@ def test_a_flood_holds_up_nobody(
     ],
 )
 @pytest.mark.timing
-def test_a_rate_holds_at_the_api_while_leaders_are_killed(
+def test_rate_limit_is_enforced_across_leader_failures(
     tmp_path: Path,
     workers: int,
     slots: int,
@@ -139,8 +139,10 @@ def test_a_rate_holds_at_the_api_while_leaders_are_killed(
     margin: dict[str, int],
     least: float,
 ) -> None:
-    """Half of the workers acknowledge early and fetch ahead, the others late. A leader dies after
-    every so many windows, in the middle of the deliveries of one."""
+    """Half of the workers acknowledge early and prefetch, and the others acknowledge late.
+
+    The leader is killed once per `every` windows, in the middle of a window's deliveries.
+    """
     starts, window_s = rate
     count = starts * (every * (kills + 1) + 1)
     with ExitStack() as stack:
@@ -174,7 +176,7 @@ def test_a_rate_holds_at_the_api_while_leaders_are_killed(
         for kill in range(1, kills + 1):
             leader, calls = cluster.leader_of_queue("api"), starts * every * kill + 1
             deadline = time.monotonic() + 2 * every * window_s + SOON_S
-            while len(api.calls) < calls:  # `eventually` would look too seldom
+            while len(api.calls) < calls:  # `eventually` polls too slowly
                 assert time.monotonic() < deadline
                 time.sleep(0.002)
             cluster.kill(leader)
@@ -189,10 +191,10 @@ def test_a_rate_holds_at_the_api_while_leaders_are_killed(
 
 
 @pytest.mark.parametrize(("pool", "settings"), [("prefork", {}), ("threads", SAFE)])
-def test_a_hold_stops_one_key(
+def test_hold_pauses_only_its_own_key(
     triple: Cluster, tmp_path: Path, pool: str, settings: dict[str, Any]
 ) -> None:
-    """The hold outlasts the checks. Then the test shortens it, and it expires."""
+    """The hold outlasts the first checks. The test then shortens it and lets it expire."""
     path, queue, hold_s, rest_s = tmp_path / "lines", f"hold-{pool}", 600, 0.5
     with (
         at(triple, tmp_path, queue),
@@ -223,8 +225,8 @@ def test_a_hold_stops_one_key(
         eventually(lambda: not client.queue_keys(queue).total, SOON_S, "no key to be left")
 
 
-def test_a_long_task_counts_for_a_rate_only_when_it_begins(triple: Cluster, tmp_path: Path) -> None:
-    """With late acknowledgement the worker has to say so."""
+def test_long_task_counts_toward_rate_limit_only_at_start(triple: Cluster, tmp_path: Path) -> None:
+    """With late acknowledgement, the worker must report the start to the broker."""
     path, queue = tmp_path / "lines", "long"
     with (
         at(triple, tmp_path, queue),
@@ -243,7 +245,7 @@ def test_a_long_task_counts_for_a_rate_only_when_it_begins(triple: Cluster, tmp_
         worker.kill()
 
 
-def test_tasks_inherit_keys(triple: Cluster, tmp_path: Path) -> None:
+def test_tasks_inherit_fairness_key(triple: Cluster, tmp_path: Path) -> None:
     def of_child(**options: Any) -> str:
         id = tasks.send.apply_async((options,), **key("A")).get(timeout=SOON_S)
         return str(app.AsyncResult(id).get(timeout=SOON_S))
@@ -266,7 +268,7 @@ def test_tasks_inherit_keys(triple: Cluster, tmp_path: Path) -> None:
             own.apply_async(**key(["A"]))
 
 
-def test_a_worker_that_cannot_hold_retries(tmp_path: Path) -> None:
+def test_hold_falls_back_to_retry_on_other_brokers(tmp_path: Path) -> None:
     sent = []
     with Celery("elsewhere", broker="memory://", set_as_current=False) as app:
 
@@ -281,7 +283,7 @@ def test_a_worker_that_cannot_hold_retries(tmp_path: Path) -> None:
     assert [headers["retries"] for headers in sent] == [4]
 
 
-def test_a_retry_in_place_of_a_hold_leaves_later_tasks_their_retries() -> None:
+def test_hold_fallback_does_not_change_max_retries_of_later_tasks() -> None:
     errors = [lambda: Hold(7), TimeoutError]
     with Celery("elsewhere", broker="memory://", set_as_current=False) as app:
 
@@ -298,9 +300,7 @@ def test_a_retry_in_place_of_a_hold_leaves_later_tasks_their_retries() -> None:
 
 @pytest.mark.parametrize(("ahead_s", "least", "most"), [(600, 500, 600), (-600, 0, 0)])
 @pytest.mark.parametrize("has_zone", [True, False])
-def test_a_hold_takes_the_date_of_retry_after(
-    ahead_s: int, least: int, most: int, has_zone: bool
-) -> None:
+def test_hold_accepts_retry_after_date(ahead_s: int, least: int, most: int, has_zone: bool) -> None:
     at = time.time() + ahead_s
     text = formatdate(at, usegmt=True) if has_zone else time.asctime(time.gmtime(at))
     assert least <= Hold(text).seconds <= most
@@ -317,6 +317,6 @@ def _running(task: Any) -> None:
 
 
 @pytest.mark.parametrize("wrong", [None, "soon", float("nan"), 1e9])
-def test_a_hold_needs_a_time(wrong: Any) -> None:
+def test_hold_rejects_invalid_duration(wrong: Any) -> None:
     with pytest.raises(InvalidArgument, match="a hold lasts from 0 seconds to 31 days"):
         Hold(wrong)

@@ -1,4 +1,4 @@
-"""Messages on their way through Kombu's shape and back."""
+"""Tests of the conversion of messages to and from Kombu's format."""
 
 from __future__ import annotations
 
@@ -27,35 +27,35 @@ from tests.broker.client.session.test_checks import nested
 
 
 def delivered(payload: bytes, channel: Any = None, info: dict[str, Any] | None = None) -> Message:
-    """The message that a consumer would get."""
+    """Return the message that a consumer would receive for `payload`."""
     answer = DeliveryAnswer(0, 1, 1, 1, 1, 1, "", "q", 0, payload)
     consumer = Consumer(1, "q", None, "tag", ChannelWindow())
     return Message(channel, Delivery(consumer, QueueCheckouts(0, 1), answer), 1, info or {})
 
 
 def through(body: Any, headers: dict[str, Any] | None = None, **properties: Any) -> Message:
-    """Published and delivered."""
+    """Encode a message as if published, and return it as delivered."""
     content = to_content(body, 0, None, None, headers, properties)
     return delivered(encode_message(content)[2])
 
 
-def test_text_is_text_again_and_bytes_are_bytes() -> None:
+def test_body_keeps_str_or_bytes_type() -> None:
     assert through("tüt", content_encoding="utf-8").body == "tüt"
     assert through(b"\xff\x00", content_encoding="binary").body == b"\xff\x00"
     assert through("a bare string").body == "a bare string"
 
 
-def test_text_in_an_encoding_of_the_senders_choice() -> None:
+def test_non_utf8_body_is_decoded_with_content_encoding() -> None:
     message = through("tüt", content_encoding="latin-1", content_type="text/plain")
     assert message.body == "tüt".encode("latin-1")
     assert message.decode() == "tüt"
 
 
-def test_text_that_is_none_stays_bytes() -> None:
+def test_invalid_utf8_body_stays_bytes() -> None:
     assert through(b"\xff", content_encoding="utf-8").body == b"\xff"
 
 
-def test_compressed_text_is_text_again() -> None:
+def test_compressed_body_is_decompressed_to_str() -> None:
     body, method = compress('{"a": 1}', "zlib")
     message = through(
         body,
@@ -66,7 +66,7 @@ def test_compressed_text_is_text_again() -> None:
     assert (message.body, message.decode()) == ('{"a": 1}', {"a": 1})
 
 
-def test_what_cannot_be_decompressed_is_an_error_of_the_message() -> None:
+def test_decompression_failure_is_recorded_on_message() -> None:
     message = through(b"rubbish", {"compression": "application/x-gzip"}, content_encoding="utf-8")
     assert len(message.errors) == 1
     with pytest.raises(Exception, match=r"zlib|decompress|incorrect"):
@@ -99,7 +99,7 @@ def test_headers_and_properties_keep_their_types(
     assert pickle.loads(pickle.dumps(message.headers)) == headers
 
 
-def test_the_properties_of_the_caller_are_not_touched() -> None:
+def test_caller_properties_are_not_mutated() -> None:
     mine = {"correlation_id": "1"}
     content = to_content("x", 3, "text/plain", "utf-8", None, mine)
     assert mine == {"correlation_id": "1"}
@@ -112,7 +112,7 @@ def test_the_properties_of_the_caller_are_not_touched() -> None:
     assert content.headers == {}
 
 
-def test_what_the_broker_is_told() -> None:
+def test_encode_message_extracts_priority_and_options() -> None:
     content = to_content("x", 12, None, None, None, {"expiration": "1500"})
     priority, options, payload = encode_message(content)
     assert (priority, options) == (9, {"ttl_ms": 1500})
@@ -120,14 +120,14 @@ def test_what_the_broker_is_told() -> None:
     assert encode_message("x")[:2] == (0, None)
 
 
-def test_reply_to_may_be_a_queue_that_gets_its_name_late() -> None:
+def test_reply_to_queue_name_is_resolved_at_publish() -> None:
     queue = KombuQueue("", Exchange(""))
     content = to_content("x", 0, None, None, None, {"reply_to": queue})
     queue.name = "amq.gen-1"
     assert delivered(encode_message(content)[2]).properties["reply_to"] == "amq.gen-1"
 
 
-def test_a_property_that_amqp_does_not_know_is_left_out_when_it_cannot_be_sent() -> None:
+def test_unserializable_custom_property_drops_custom_properties() -> None:
     message = through("x", signal=object(), mine="lost too", correlation_id="c")
     assert message.properties == {
         "content_encoding": "utf-8",
@@ -137,14 +137,14 @@ def test_a_property_that_amqp_does_not_know_is_left_out_when_it_cannot_be_sent()
     assert through("x", mine="kept").properties["mine"] == "kept"
 
 
-def test_what_is_no_plain_data_is_the_callers_mistake() -> None:
+def test_unserializable_header_or_property_raises_type_error() -> None:
     with pytest.raises(TypeError):
         through("x", {"header": object()})
     with pytest.raises(TypeError):
         through("x", correlation_id=object())
 
 
-def test_a_payload_that_nobody_published_through_kombu() -> None:
+def test_non_kombu_payload_is_delivered_as_raw_bytes() -> None:
     message = delivered(b"\xc1 raw")
     assert (message.body, message.headers) == (b"\xc1 raw", {})
     assert message.content_type == "application/octet-stream"
@@ -152,13 +152,13 @@ def test_a_payload_that_nobody_published_through_kombu() -> None:
 
 
 @pytest.mark.parametrize("properties", [{"content_encoding": []}, {"content_encoding": {}}])
-def test_properties_that_are_none_do_not_end_the_consumer(properties: dict[str, Any]) -> None:
+def test_invalid_properties_do_not_crash_consumer(properties: dict[str, Any]) -> None:
     message = delivered(encode_content(Content(properties, {}, b"raw")))
     assert message.body == b"raw"
 
 
 class Ledger:
-    """A channel that writes down what it is told to settle."""
+    """A fake channel that records acknowledgements and rejections."""
 
     no_ack_consumers = frozenset({"silent"})
     connection = None
@@ -173,7 +173,7 @@ class Ledger:
         self.said.append(("requeue" if requeue else "reject", tag))
 
 
-def test_a_message_is_settled_once() -> None:
+def test_message_can_be_acknowledged_only_once() -> None:
     channel = Ledger()
     message = delivered(b"x", channel, {"consumer_tag": "c"})
     message.ack()
@@ -183,7 +183,7 @@ def test_a_message_is_settled_once() -> None:
     assert channel.said == [("ack", 1)]
 
 
-def test_a_message_that_needs_no_ack_is_not_acked() -> None:
+def test_ack_is_not_sent_for_no_ack_consumer() -> None:
     channel = Ledger()
     delivered(b"x", channel, {"consumer_tag": "silent"}).ack()
     assert channel.said == []
@@ -201,10 +201,10 @@ def test_a_message_that_needs_no_ack_is_not_acked() -> None:
         ({}, {"app_id": "\ud800"}, "property 'app_id' is not plain data"),
     ],
 )
-def test_what_cannot_be_sent_is_named(
+def test_encode_error_names_offending_header_or_property(
     headers: dict[Any, Any], properties: dict[str, Any], name: str
 ) -> None:
-    for kind in (EncodeError, TypeError):  # as Kombu says it of a body, and as Python does
+    for kind in (EncodeError, TypeError):  # Kombu's error for a body, and Python's usual error
         with pytest.raises(kind, match=name):
             through("x", headers, **properties)
 
@@ -227,14 +227,14 @@ def test_what_cannot_be_sent_is_named(
         *[(same, same) for same in (1.5, 1 << 63, -1 << 63, None, True, b"x", {"a": [1]})],
     ],
 )
-def test_what_becomes_of_values_in_headers_and_properties(sent: Any, comes: Any) -> None:
-    """The table in docs/celery.md."""
+def test_header_and_property_values_are_converted_as_documented(sent: Any, comes: Any) -> None:
+    """Checks the conversion table in docs/celery.md."""
     message = through("x", {"h": sent}, timestamp=sent)
     for got in (message.headers["h"], message.properties["timestamp"]):
         assert (got, type(got)) == (comes, type(comes))
 
 
-def test_a_header_may_be_named_by_a_kind_of_text() -> None:
+def test_header_name_may_be_str_subclass() -> None:
     class Word(str):
         __slots__ = ()
 
@@ -242,6 +242,6 @@ def test_a_header_may_be_named_by_a_kind_of_text() -> None:
 
 
 @pytest.mark.parametrize("priority", ["high", 1.5, True])
-def test_a_priority_that_is_none_is_named(priority: Any) -> None:
+def test_non_integer_priority_is_rejected(priority: Any) -> None:
     with pytest.raises(PreconditionFailed, match="priority must be a whole number"):
         through("x", priority=priority)

@@ -1,4 +1,4 @@
-"""Which transport options are ours, and what is said of a wrong one."""
+"""Tests of transport option parsing, warnings and errors."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from broker.errors import ConfigError
 from kombu_transport.options import Options, parse
 
 
-def test_defaults() -> None:
+def test_missing_options_use_defaults() -> None:
     assert parse(None) == parse({}) == Options()
     assert Options().confirm_publish
 
 
-def test_what_others_put_there_is_passed_over() -> None:
+def test_options_of_other_transports_are_ignored() -> None:
     others = {"max_retries": 3, "interval_start": 0, "errback": print, "visibility_timeout": 1}
     assert parse({**others, "confirm_publish": False}) == Options(confirm_publish=False)
 
 
-def test_a_mistyped_option_is_named_once_and_those_of_others_never(
+def test_misspelled_option_warns_once_and_foreign_options_never(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(
         "WARNING", "kombu_transport.options"
-    )  # a worker of another test sets the root's
+    )  # another test's worker may set the root level
     others = {"max_retries": 3, "connect_timeout": 4, "socket_connect_timeout": 1, "region": "x"}
     for _ in range(2):
         assert parse({**others, "confirm_publsh": False, "SessionGrace": 9}) == Options()
@@ -36,7 +36,7 @@ def test_a_mistyped_option_is_named_once_and_those_of_others_never(
 
 
 @pytest.mark.parametrize("name", ["priority_steps", "queue_order_strategy"])
-def test_options_of_redis_say_that_priorities_are_reversed(
+def test_redis_priority_options_warn_about_reversed_order(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("WARNING", "kombu_transport.options")
@@ -46,11 +46,11 @@ def test_options_of_redis_say_that_priorities_are_reversed(
     assert "reverse the priorities of your tasks" in warning.getMessage()
 
 
-def test_whole_seconds_are_seconds() -> None:
+def test_timeout_accepts_integer() -> None:
     assert parse({"request_timeout": 3}).request_timeout == 3.0
 
 
-def test_an_eta_need_not_be_led() -> None:
+def test_eta_lead_defaults_to_five_and_accepts_zero() -> None:
     assert Options().eta_lead == 5
     assert parse({"eta_lead": 0}).eta_lead == 0
 
@@ -71,6 +71,6 @@ def test_an_eta_need_not_be_led() -> None:
         ("connection_name", 7),
     ],
 )
-def test_a_wrong_value_is_named(name: str, value: Any) -> None:
+def test_invalid_value_raises_error_that_names_option(name: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=name):
         parse({name: value})

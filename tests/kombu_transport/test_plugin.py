@@ -1,4 +1,4 @@
-"""`celery raftmq ...` and what workers tell of themselves, with real workers and real nodes."""
+"""Tests of the `celery raftmq` commands and worker status reports, with real workers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def app(triple: Cluster) -> Iterator[Celery]:
 
 @pytest.fixture
 def raftmq(triple: Cluster, tmp_path: Path) -> Callable[..., subprocess.CompletedProcess[str]]:
-    """Runs `celery raftmq` with these arguments."""
+    """A function that runs `celery raftmq` with the given arguments."""
 
     def run(*arguments: str, typed: str = "") -> subprocess.CompletedProcess[str]:
         return WORKERS.run(
@@ -60,7 +60,7 @@ def raftmq(triple: Cluster, tmp_path: Path) -> Callable[..., subprocess.Complete
 
 @pytest.fixture
 def asked(raftmq: Callable[..., subprocess.CompletedProcess[str]]) -> Callable[..., Any]:
-    """Runs it with --json; what it says."""
+    """A function that runs `celery raftmq --json` and returns the parsed output."""
 
     def run(*arguments: str) -> Any:
         done = raftmq(*arguments, "--json")
@@ -70,7 +70,7 @@ def asked(raftmq: Callable[..., subprocess.CompletedProcess[str]]) -> Callable[.
     return run
 
 
-def test_peek_scheduled_and_purge_by_task(
+def test_queues_peek_and_purge_commands_filter_by_queue_and_task(
     triple: Cluster,
     app: Celery,
     raftmq: Callable[..., subprocess.CompletedProcess[str]],
@@ -120,7 +120,7 @@ def test_peek_scheduled_and_purge_by_task(
         connection.default_channel.queue_delete(queue)
 
 
-def test_what_is_scheduled_and_what_is_dead(
+def test_scheduled_and_dead_commands_list_messages(
     app: Celery,
     raftmq: Callable[..., subprocess.CompletedProcess[str]],
     asked: Callable[..., Any],
@@ -162,7 +162,7 @@ def test_what_is_scheduled_and_what_is_dead(
             channel.queue_delete(name)
 
 
-def test_when_a_parked_message_died_is_not_made_up(
+def test_dead_command_shows_no_time_for_parked_message(
     app: Celery, raftmq: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
     name = f"plugin-{uuid.uuid4().hex}"
@@ -180,7 +180,7 @@ def test_when_a_parked_message_died_is_not_made_up(
         channel.queue_delete(name)
 
 
-def test_a_worker_reports_and_keeps_its_readiness_file(
+def test_worker_reports_status_and_maintains_readiness_file(
     triple: Cluster,
     app: Celery,
     tmp_path: Path,
@@ -227,7 +227,7 @@ def test_a_worker_reports_and_keeps_its_readiness_file(
         connection.default_channel.queue_delete(queue)
 
 
-def test_the_readiness_file_grows_old_while_no_node_serves(tmp_path: Path) -> None:
+def test_readiness_file_goes_stale_during_outage(tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     with Cluster(tmp_path / "alone", nodes=1) as cluster:
         cluster.wait_ready()
@@ -256,7 +256,7 @@ def _age_s(path: Path) -> float:
         return float("inf")
 
 
-def test_safe_defaults() -> None:
+def test_safe_defaults_applies_overridable_settings() -> None:
     app = Celery("tests", broker="raftmq://h", set_as_current=False)
     app.conf.broker_transport_options = {"confirm_publish": False, "session_grace": 7}
     safe_defaults(app)

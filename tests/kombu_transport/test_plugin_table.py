@@ -1,4 +1,4 @@
-"""Tables of `celery raftmq`, which go to terminals as well."""
+"""Tests of the tables that `celery raftmq` prints."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from kombu_transport.plugin import table
 
 
-def test_a_table_is_no_wider_than_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_fits_terminal_width(monkeypatch: pytest.MonkeyPatch) -> None:
     heads = ("task", "task id", "priority", "arguments")
     rows = [("shop.tasks.send", "0" * 36, 4, "x" * 60), ("", "1" * 36, 0, "()")]
     wide = table(heads, rows).splitlines()

@@ -1,4 +1,4 @@
-"""Kombu finds the transport by itself."""
+"""Tests that the transport registers itself with Kombu automatically."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.support.cluster import ROOT
 
 
 def run(program: str) -> str:
-    """What a fresh interpreter prints."""
+    """Run `program` in a new interpreter and return its output."""
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True
     )
     return done.stdout.strip()
 
 
-def test_importing_the_package_is_enough() -> None:
+def test_importing_package_registers_transport() -> None:
     program = (
         "import kombu_transport, kombu; "
         "print(kombu.Connection('raftmq://h').get_transport_cls().__module__)"
@@ -33,7 +33,7 @@ def test_importing_the_package_is_enough() -> None:
     assert run(program) == "kombu_transport.transport"
 
 
-def test_celery_needs_no_import() -> None:
+def test_celery_finds_transport_without_import() -> None:
     if not [one for one in entry_points(group="kombu.serializers") if one.name == SCHEME]:
         pytest.skip("the package is not installed, only on the path")
     program = (
@@ -45,7 +45,7 @@ def test_celery_needs_no_import() -> None:
 
 @pytest.fixture
 def packed(tmp_path: Path) -> Callable[..., str]:
-    """Runs Python as in a packed program: all packages, and nothing that tells of entry points."""
+    """A function that runs Python like a frozen application: all packages, no entry points."""
     modules = tmp_path / "modules"
     modules.mkdir()
     for folder in (Path(sysconfig.get_path("purelib")), ROOT):
@@ -72,7 +72,7 @@ def packed(tmp_path: Path) -> Callable[..., str]:
     return run
 
 
-def test_a_packed_program_has_results_and_a_scheduler(packed: Callable[..., str]) -> None:
+def test_backend_and_scheduler_work_without_entry_points(packed: Callable[..., str]) -> None:
     program = """
 from packed_app import app
 print(app.backend.as_uri())
@@ -85,16 +85,16 @@ print(len(entry_points(name="raftmq")))
     assert packed("-c", program).split() == ["raftmq://h:1,i:2//", ".", "0"]
 
 
-def test_a_packed_program_has_the_commands(packed: Callable[..., str]) -> None:
-    """`celery -A` looks for its command before it imports the application, but not for options."""
+def test_cli_extensions_work_without_entry_points(packed: Callable[..., str]) -> None:
+    """`celery -A` imports the application after resolving commands, but before options."""
     worker = packed("-m", "celery", "-A", "packed_app", "worker", "--help")
     assert "--raftmq-ready-file" in worker
     program = "import celery.bin.celery, packed_app; packed_app.app.start(['raftmq', '--help'])"
     assert "Look into a RaftMQ cluster" in packed("-c", program)
 
 
-def test_a_program_may_publish_when_it_ends() -> None:
-    """Its function was there before any session, and from Python 3.12 on no new one can begin."""
+def test_atexit_handler_can_publish() -> None:
+    """The handler predates the session, and Python 3.12+ can't open a new session at exit."""
     with Loopback() as node:
         program = f"""
 import atexit, kombu_transport
@@ -106,7 +106,7 @@ client = Client({node.url!r}).open()
         assert (node.sessions, node.goodbyes, node.published) == (1, 1, [b"bye"])
 
 
-def test_the_entry_point_is_harmless() -> None:
+def test_entry_point_registers_no_encoder() -> None:
     from kombu.serialization import register as register_serializer
     from kombu.serialization import registry, unregister
 
@@ -117,8 +117,8 @@ def test_the_entry_point_is_harmless() -> None:
         unregister("raftmq-test")
 
 
-def test_celerys_command_line_does_not_load_the_client() -> None:
-    """Celery imports the plugin for every command, with whatever broker."""
+def test_importing_plugin_does_not_load_client() -> None:
+    """Celery imports the plugin for every command, regardless of the broker."""
     program = (
         "import sys, kombu_transport.plugin; "
         "print([name for name in ('broker.client', 'zmq') if name in sys.modules])"
@@ -126,7 +126,7 @@ def test_celerys_command_line_does_not_load_the_client() -> None:
     assert run(program) == "[]"
 
 
-def test_a_failure_does_not_reach_kombu(
+def test_registration_failure_is_logged_not_raised(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     import kombu.transport
@@ -136,7 +136,7 @@ def test_a_failure_does_not_reach_kombu(
     assert "cannot register" in caplog.text
 
 
-def test_an_alias_that_is_there_already_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_transport_alias_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
     import kombu.transport
 
     monkeypatch.setitem(kombu.transport.TRANSPORT_ALIASES, SCHEME, "somebody:Else")

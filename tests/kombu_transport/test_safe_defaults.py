@@ -16,7 +16,7 @@ DEFAULTS = {**SAFE, "result_extended": True, "broker_transport_options": {"confi
 EXPLICIT = {
     "task_acks_late": False,
     "task_reject_on_worker_lost": False,
-    "worker_prefetch_multiplier": 4,  # equal to Celery's default, and explicit all the same
+    "worker_prefetch_multiplier": 4,  # equal to Celery's default, but still explicit
     "task_publish_retry": False,
     "result_extended": False,
     "broker_transport_options": {"confirm_publish": False},
@@ -30,7 +30,9 @@ def settings_of(app: Celery) -> dict[str, Any]:
 @pytest.mark.parametrize("name", DEFAULTS)
 @pytest.mark.parametrize("namespace", ["CELERY", None])
 @pytest.mark.parametrize("source_first", [True, False])
-def test_configuration_source_wins(name: str, namespace: str | None, source_first: bool) -> None:
+def test_configuration_source_overrides_safe_defaults(
+    name: str, namespace: str | None, source_first: bool
+) -> None:
     app = Celery(set_as_current=False)
     source = SimpleNamespace(**{f"CELERY_{name.upper()}" if namespace else name: EXPLICIT[name]})
     if not source_first:
@@ -50,7 +52,7 @@ def test_confirm_publish_is_added_to_namespaced_transport_options() -> None:
 
 
 @pytest.mark.parametrize("namespace", ["CELERY", None])
-def test_old_setting_names_win(namespace: str | None) -> None:
+def test_old_setting_names_override_safe_defaults(namespace: str | None) -> None:
     app = Celery(set_as_current=False)
     source = SimpleNamespace(CELERYD_PREFETCH_MULTIPLIER=8, CELERY_ACKS_LATE=True)
     app.config_from_object(source, namespace=namespace)
@@ -59,7 +61,7 @@ def test_old_setting_names_win(namespace: str | None) -> None:
 
 
 @pytest.mark.parametrize("name", DEFAULTS)
-def test_earlier_assignment_is_replaced_with_a_warning(
+def test_earlier_assignment_is_replaced_with_warning(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = Celery(set_as_current=False)
@@ -70,7 +72,7 @@ def test_earlier_assignment_is_replaced_with_a_warning(
     assert ("confirm_publish" if name == "broker_transport_options" else name) in warning
 
 
-def test_test_broker_replaces_namespaced_settings() -> None:
+def test_using_overrides_and_restores_namespaced_settings() -> None:
     real, test = "raftmq://127.0.0.1:1//", "raftmq://127.0.0.1:2//"
     app = Celery(set_as_current=False)
     source = SimpleNamespace(CELERY_BROKER_URL=real, CELERY_TASK_ALWAYS_EAGER=True)

@@ -1,4 +1,4 @@
-"""AMQP's semantics of exchanges, queues and messages, as a Kombu program uses them."""
+"""Tests of AMQP exchange, queue and message semantics through Kombu."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def name_of(kind: str) -> str:
 
 
 def declared(connection: Connection, **options: Any) -> Queue:
-    """A queue of the test's own, which goes with the connection."""
+    """Declare a uniquely named queue, by default exclusive to the connection."""
     options.setdefault("exclusive", True)
     name = name_of("q")
     queue = Queue(name, routing_key=name, **options)(connection.default_channel)
@@ -34,7 +34,7 @@ def declared(connection: Connection, **options: Any) -> Queue:
 
 
 def bodies(queue: Queue) -> list[Any]:
-    """All that is there, taken out."""
+    """Drain the queue and return the message payloads."""
     found = []
     while (message := queue.get(no_ack=True)) is not None:
         found.append(message.payload)
@@ -48,7 +48,7 @@ def send(queue: Queue, body: Any, **options: Any) -> None:
 # --- exchanges ----------------------------------------------------------------------------
 
 
-def test_a_headers_exchange(connection: Connection) -> None:
+def test_headers_exchange_matches_all_or_any(connection: Connection) -> None:
     channel = connection.default_channel
     exchange = Exchange(name_of("headers"), type="headers", auto_delete=True)
     every, some = declared(connection), declared(connection)
@@ -65,7 +65,7 @@ def test_a_headers_exchange(connection: Connection) -> None:
     assert bodies(some) == ["both", "one"]
 
 
-def test_exchanges_are_bound_to_exchanges(connection: Connection) -> None:
+def test_exchange_to_exchange_binding_routes_messages(connection: Connection) -> None:
     channel = connection.default_channel
     outer = Exchange(name_of("outer"), type="topic", auto_delete=False)(channel)
     inner = Exchange(name_of("inner"), type="fanout", auto_delete=False)(channel)
@@ -87,8 +87,8 @@ def test_exchanges_are_bound_to_exchanges(connection: Connection) -> None:
     inner.delete()
 
 
-def test_an_alternate_exchange_takes_what_nobody_else_does(connection: Connection) -> None:
-    """Then nothing is returned, also of what is mandatory."""
+def test_alternate_exchange_receives_unroutable_messages(connection: Connection) -> None:
+    """A mandatory message that the alternate exchange routes is not returned."""
     channel = connection.default_channel
     rest = Exchange(name_of("rest"), type="fanout", auto_delete=False)(channel)
     main = Exchange(
@@ -119,11 +119,11 @@ def test_an_alternate_exchange_takes_what_nobody_else_does(connection: Connectio
 
 @pytest.fixture(params=[True, False], ids=["exclusive", "durable"])
 def exclusive(request: pytest.FixtureRequest) -> bool:
-    """In the memory of one node, or replicated."""
+    """Whether the queue is exclusive (in one node's memory) rather than replicated."""
     return bool(request.param)
 
 
-def test_messages_of_a_queue_with_a_time_to_live(connection: Connection, exclusive: bool) -> None:
+def test_queue_message_ttl_expires_messages(connection: Connection, exclusive: bool) -> None:
     queue = declared(connection, exclusive=exclusive, message_ttl=0.3, expires=60)
     send(queue, "gone")
     ready = lambda: queue.queue_declare(passive=True).message_count  # noqa: E731
@@ -131,7 +131,7 @@ def test_messages_of_a_queue_with_a_time_to_live(connection: Connection, exclusi
     assert bodies(queue) == []
 
 
-def test_a_dead_letter_says_where_it_comes_from(connection: Connection, exclusive: bool) -> None:
+def test_dead_letter_has_x_death_headers(connection: Connection, exclusive: bool) -> None:
     grave = declared(connection)
     queue = declared(
         connection,
@@ -157,7 +157,7 @@ def test_a_dead_letter_says_where_it_comes_from(connection: Connection, exclusiv
     ("overflow", "left"),
     [(None, [2, 3, 4]), ("drop-head", [2, 3, 4]), ("reject-publish", [0, 1, 2])],
 )
-def test_a_queue_that_is_full(
+def test_full_queue_applies_overflow_policy(
     connection: Connection, exclusive: bool, overflow: str | None, left: list[int]
 ) -> None:
     arguments = {} if overflow is None else {"x-overflow": overflow}
@@ -173,8 +173,8 @@ def test_a_queue_that_is_full(
     queue.delete()
 
 
-def test_priorities_need_no_declaration(connection: Connection, exclusive: bool) -> None:
-    """And keep their place when they come back."""
+def test_priorities_work_without_max_priority(connection: Connection, exclusive: bool) -> None:
+    """A requeued message keeps its position."""
     queue = declared(connection, exclusive=exclusive)
     for body, priority in enumerate((0, 3, 9, 3)):
         send(queue, body, priority=priority)
@@ -185,9 +185,7 @@ def test_priorities_need_no_declaration(connection: Connection, exclusive: bool)
     queue.delete()
 
 
-def test_the_highest_priority_of_a_queue_is_honoured(
-    connection: Connection, exclusive: bool
-) -> None:
+def test_priority_is_capped_at_queue_max_priority(connection: Connection, exclusive: bool) -> None:
     queue = declared(connection, exclusive=exclusive, max_priority=4)
     for body, priority in enumerate((0, 4, 9, 5)):
         send(queue, body, priority=priority)
@@ -195,7 +193,7 @@ def test_the_highest_priority_of_a_queue_is_honoured(
     queue.delete()
 
 
-def test_consumers_of_a_higher_priority_come_first(connect: Connect) -> None:
+def test_higher_priority_consumer_receives_messages_first(connect: Connect) -> None:
     connection = connect()
     queue = declared(connection)
     seen: list[str] = []
@@ -214,7 +212,7 @@ def test_consumers_of_a_higher_priority_come_first(connect: Connect) -> None:
     assert sorted(seen[:2]) == ["high", "high"] and sorted(seen) == ["high"] * 2 + ["low"] * 2
 
 
-def test_a_single_active_consumer(connect: Connect) -> None:
+def test_single_active_consumer_fails_over(connect: Connect) -> None:
     connection = connect()
     queue = declared(connection, queue_arguments={"x-single-active-consumer": True})
     seen: list[str] = []
@@ -249,7 +247,7 @@ def test_a_single_active_consumer(connect: Connect) -> None:
         ("x-deduplication-window", -5),
     ],
 )
-def test_an_argument_of_a_wrong_type_is_named(
+def test_invalid_queue_argument_is_rejected(
     connection: Connection, argument: str, wrong: Any
 ) -> None:
     channel, name = connection.default_channel, name_of("wrong")
@@ -259,7 +257,7 @@ def test_an_argument_of_a_wrong_type_is_named(
         channel.queue_declare(name, passive=True)
 
 
-def test_a_mistake_of_one_call_is_nobody_elses(connection: Connection) -> None:
+def test_invalid_call_does_not_affect_later_calls(connection: Connection) -> None:
     channel, name = connection.default_channel, name_of("mistakes")
     channel.queue_declare(name, durable=None, exclusive=1, auto_delete=None)
     with pytest.raises(amqp.PreconditionFailed, match="x-priority"):
@@ -271,7 +269,9 @@ def test_a_mistake_of_one_call_is_nobody_elses(connection: Connection) -> None:
     assert channel.queue_declare(name, passive=True).queue == name
 
 
-def test_an_unknown_argument_is_accepted_and_compared(connection: Connection) -> None:
+def test_unknown_queue_argument_is_accepted_and_compared_on_redeclare(
+    connection: Connection,
+) -> None:
     channel, name = connection.default_channel, name_of("kept")
     channel.queue_declare(name, arguments={"x-queue-type": "quorum", "x-mine": [1]}, exclusive=True)
     with pytest.raises(amqp.PreconditionFailed, match="x-mine"):
@@ -282,7 +282,7 @@ def test_an_unknown_argument_is_accepted_and_compared(connection: Connection) ->
 # --- duplicates and redelivery ------------------------------------------------------------
 
 
-def test_a_duplicate_is_confirmed_and_dropped(connection: Connection, exclusive: bool) -> None:
+def test_duplicate_is_confirmed_and_dropped(connection: Connection, exclusive: bool) -> None:
     queue = declared(connection, exclusive=exclusive)
     same = {"x-deduplication-id": "order-7"}
     send(queue, "first", headers=same)
@@ -295,7 +295,7 @@ def test_a_duplicate_is_confirmed_and_dropped(connection: Connection, exclusive:
     queue.delete()
 
 
-def test_duplicates_are_known_for_a_window(connection: Connection) -> None:
+def test_deduplication_ends_after_window(connection: Connection) -> None:
     queue = declared(connection)
     same = {"x-deduplication-id": "order-7", "x-deduplication-window": 300}
     send(queue, "first", headers=same)
@@ -308,7 +308,7 @@ def test_duplicates_are_known_for_a_window(connection: Connection) -> None:
     assert bodies(queue) == ["first", "again"]
 
 
-def test_a_wrong_header_for_duplicates_is_named(connection: Connection) -> None:
+def test_invalid_deduplication_id_is_rejected(connection: Connection) -> None:
     queue = declared(connection)
     with pytest.raises(amqp.PreconditionFailed, match="x-deduplication-id"):
         send(queue, "x", headers={"x-deduplication-id": 7})
@@ -316,8 +316,8 @@ def test_a_wrong_header_for_duplicates_is_named(connection: Connection) -> None:
     assert bodies(queue) == ["the channel is as it was"]
 
 
-def test_the_fencing_token_grows_with_each_delivery(single: Cluster, exclusive: bool) -> None:
-    """Also from one consumer to the next, and from one session to the next."""
+def test_fencing_token_increases_with_each_delivery(single: Cluster, exclusive: bool) -> None:
+    """The token also increases across consumers and sessions."""
     name, tokens = name_of("fenced"), list[int]()
     with Connection(single.url) as owner:
         owner.default_channel.queue_declare(name, exclusive=exclusive, auto_delete=False)
@@ -347,8 +347,10 @@ def test_the_fencing_token_grows_with_each_delivery(single: Cluster, exclusive: 
 
 @needs_batches
 @pytest.mark.timing
-def test_an_eta_is_held_also_in_memory(connect: Connect, exclusive: bool) -> None:
-    """Whatever else waits in the queue; in a batch as well."""
+def test_eta_delays_message_in_exclusive_and_durable_queues(
+    connect: Connect, exclusive: bool
+) -> None:
+    """The message is published in a batch, and doesn't block the one behind it."""
     connection = connect(eta_lead=0)
     queue = declared(connection, exclusive=exclusive)
     producer = Producer(connection.default_channel)
@@ -371,10 +373,10 @@ def test_an_eta_is_held_also_in_memory(connect: Connect, exclusive: bool) -> Non
 # --- revoking -----------------------------------------------------------------------------
 
 
-def test_a_revocation_that_the_broker_does_not_confirm_is_logged(
+def test_unconfirmed_revocation_is_logged(
     connection: Connection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The control message is sent all the same, and whoever sent it is not told otherwise."""
+    """The control message is still published, and the caller gets no exception."""
 
     def late(self: Client, ids: list[str], *, timeout: float) -> None:
         raise DeadlineExceeded(f"no answer within {timeout:g} s")

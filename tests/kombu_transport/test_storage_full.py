@@ -1,4 +1,4 @@
-"""The errors with which the transport reports a full cluster."""
+"""Tests of the errors that the transport raises when the cluster is out of space."""
 
 import pickle
 
@@ -12,7 +12,7 @@ from kombu_transport.transport import Transport
 TEXT = "node n1 has no room for new messages, because its disk is nearly full"
 
 
-def test_kombu_retries_every_recoverable_channel_error_except_a_full_node():
+def test_all_recoverable_channel_errors_are_retried_except_storage_full():
     retried = Transport.recoverable_channel_errors
     kinds = amqp.exceptions.RecoverableChannelError.__subclasses__()
     assert [kind for kind in kinds if not issubclass(kind, retried)] == [errors.ResourceExhausted]
@@ -22,7 +22,7 @@ def test_kombu_retries_every_recoverable_channel_error_except_a_full_node():
     assert isinstance(full, OperationalError) and isinstance(full, errors.ResourceExhausted)
 
 
-def test_error_survives_pickling():
+def test_storage_full_error_survives_pickling():
     copy = pickle.loads(pickle.dumps(errors.refusal(TEXT, 506)))
     assert type(copy) is errors.StorageFull and TEXT in str(copy)
 

@@ -1,4 +1,4 @@
-"""The stories of real workflows: what they wait for, with each kind of result backend."""
+"""Tests of task timelines for real workflows, with each kind of result backend."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 
 class Shop:
-    """An application with a worker, in a virtual host of its own."""
+    """An application and its worker, in a dedicated virtual host."""
 
     def __init__(self, cluster: Cluster, folder: Path, backend: str = "") -> None:
         self.vhost = folder.name
@@ -67,7 +67,10 @@ class Shop:
         return chord(parts, self.total(), app=self.app).apply_async()
 
     def story(self, id: str, *words: str, limit: int = 1000, header: str = "") -> Story:
-        """Wait until the story's sentence has these words, and that of its chord starts so."""
+        """Wait for a task's timeline summary to contain all `words`, and return the timeline.
+
+        The summary of its chord must also start with `header`.
+        """
         ends = time.monotonic() + 20
         while True:
             try:
@@ -99,13 +102,13 @@ def shop(
 
 @pytest.fixture
 def slow(shop: Shop) -> Iterator[str]:
-    """A queue without a consumer."""
+    """The name of a queue that has no consumer."""
     name = f"slow-{uuid.uuid4().hex[:6]}"
     yield name
     shop.client.delete_queue(name)
 
 
-def test_a_chord_says_what_it_waits_for_by_each_of_its_ids(
+def test_chord_progress_is_shown_for_body_group_and_part_ids(
     shop: Shop, slow: str, tmp_path: Path
 ) -> None:
     gate = tmp_path / "gate"
@@ -131,7 +134,7 @@ def test_a_chord_says_what_it_waits_for_by_each_of_its_ids(
     assert story.group is None
 
 
-def test_a_part_says_which_limit_keeps_it_back(
+def test_timeline_names_limit_that_blocks_each_part(
     shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, limits = shop.client, {"running-per-key": 1, "rate-per-key": "1/h"}
@@ -156,7 +159,7 @@ def test_a_part_says_which_limit_keeps_it_back(
     channel.close()
 
 
-def test_a_body_that_is_a_chain_is_no_part_of_its_chord(shop: Shop, slow: str) -> None:
+def test_chained_body_is_not_counted_as_chord_part(shop: Shop, slow: str) -> None:
     body = chain(shop.total(), shop.part(slow), shop.part())
     last = chord([shop.part(), shop.part()], body, app=shop.app).apply_async()
     waiting = shop.story(last.id, "It follows shop.part", slow).before[0]
@@ -166,31 +169,31 @@ def test_a_body_that_is_a_chain_is_no_part_of_its_chord(shop: Shop, slow: str) -
 
 
 @pytest.mark.parametrize("argument", ["", "x" * 10_000])
-def test_a_chord_is_found_before_any_part_has_run(shop: Shop, slow: str, argument: str) -> None:
+def test_chord_is_found_before_any_part_has_run(shop: Shop, slow: str, argument: str) -> None:
     body = shop.chord([shop.part(slow, argument) for _ in range(3)])
     shop.client.pause_queue(slow)
     shop.story(body.id, f"0 of 3 have ended; 3 wait in queue {slow}, which is paused since")
 
 
-def test_a_failed_part_fails_the_chord(shop: Shop) -> None:
+def test_timeline_shows_chord_failed_by_failed_part(shop: Shop) -> None:
     body = shop.chord([shop.part(), shop.part(how="fail")])
     said = "2 of 2 have ended (1 failed with KeyError). The body shop.total does not run"
     story = shop.story(body.id, "shop.total was not sent", said)
     assert (story.task.state, story.task.error) == ("failure", "ChordError")
 
 
-def test_a_rejected_part_fails_the_chord(shop: Shop, slow: str) -> None:
+def test_timeline_shows_chord_failed_by_rejected_part(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(how="reject"), shop.part(slow)])
     shop.story(body.id, "1 of 2 has ended (1 was rejected)", "shop.total does not run")
 
 
-def test_an_ignored_part_keeps_the_chord_open(shop: Shop) -> None:
+def test_timeline_shows_chord_blocked_by_ignored_part(shop: Shop) -> None:
     body = shop.chord([shop.part(), shop.part(how="ignore"), shop.part(how="later")])
     said = "2 of 3 have ended (1 raised Ignore); 1 is due in 59m. Celery does not count"
     assert shop.story(body.id, said).header.counted == 1
 
 
-def test_a_step_of_a_chain_stands_for_its_part(shop: Shop, slow: str) -> None:
+def test_current_chain_step_represents_its_chord_part(shop: Shop, slow: str) -> None:
     stuck = chain(shop.part(), shop.part(slow), shop.part())
     body = shop.chord([chain(shop.part(), shop.part()), stuck])
     story = shop.story(body.id, f"1 of 2 has ended; 1 waits in queue {slow}")
@@ -199,14 +202,14 @@ def test_a_step_of_a_chain_stands_for_its_part(shop: Shop, slow: str) -> None:
     assert shop.story(step.task_id).group.group_id == story.header.group_id
 
 
-def test_a_chord_in_a_chord_and_a_chain_behind_it(shop: Shop, slow: str) -> None:
+def test_timeline_follows_nested_chord_and_subsequent_chain(shop: Shop, slow: str) -> None:
     inner = chord([shop.part(), shop.part(slow)], shop.total(), app=shop.app)
     last = (chord([inner, shop.part()], shop.total(), app=shop.app) | shop.part()).apply_async()
     shop.story(last.id, "shop.part waits for a chord", f"1 waits in queue {slow}")
     shop.story(last.parent.id, f"1 of 2 has ended; 1 waits in queue {slow}")
 
 
-def test_the_end_of_a_chain_names_the_task_that_it_follows(shop: Shop, slow: str) -> None:
+def test_unsent_chain_task_names_its_predecessor(shop: Shop, slow: str) -> None:
     last = chain(shop.part(), shop.part(slow), shop.part(), shop.total()).apply_async()
     story = shop.story(last.id, "shop.total has not been sent. It follows shop.part", slow)
     assert [each.task_id for each in story.before] == [last.parent.parent.id]
@@ -218,7 +221,7 @@ def test_the_end_of_a_chain_names_the_task_that_it_follows(shop: Shop, slow: str
     shop.story(last.id, "shop.total has not been sent. It follows shop.part", slow)
 
 
-def test_a_task_has_its_runs_its_parents_and_its_children(shop: Shop, slow: str) -> None:
+def test_timeline_lists_runs_parents_and_children(shop: Shop, slow: str) -> None:
     shop.app.send_task("shop.order", (slow, 2), task_id=f"{slow}-2")
     story = shop.story(f"{slow}-last", "Retry 1 of shop.part failed on w1@test")
     assert [run.state for run in story.runs] == ["retry", "failure"]
@@ -231,7 +234,7 @@ def test_a_task_has_its_runs_its_parents_and_its_children(shop: Shop, slow: str)
     assert [each.task_id for each in shop.story(f"{slow}-2").children.tasks] == [f"{slow}-1"]
 
 
-def test_parts_are_found_at_the_back_of_a_deep_queue(
+def test_parts_are_found_at_tail_of_deep_queue(
     shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(queues.LOOKED_MAX, "ready", 300)
@@ -249,7 +252,7 @@ def test_parts_are_found_at_the_back_of_a_deep_queue(
     ]
 
 
-def test_a_large_chord_is_counted_and_its_early_failure_is_found(
+def test_large_chord_is_counted_and_early_failure_is_found(
     shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(groups, "RUNS_MAX", 10)
@@ -259,7 +262,7 @@ def test_a_large_chord_is_counted_and_its_early_failure_is_found(
     assert len(story.header.parts.tasks) == 5 and "only the last 10 runs" in story.gaps[0]
 
 
-def test_without_a_history_the_result_backend_still_counts(shop: Shop, slow: str) -> None:
+def test_chord_is_counted_from_result_backend_without_history(shop: Shop, slow: str) -> None:
     shop.client.tasks.keep(keep_ms=0)
     try:
         body = shop.chord([shop.part(), shop.part(), shop.part(slow)])
@@ -270,7 +273,7 @@ def test_without_a_history_the_result_backend_still_counts(shop: Shop, slow: str
         shop.client.tasks.keep(keep_ms=3_600_000)
 
 
-def test_a_chord_with_a_result_backend_that_polls(
+def test_chord_progress_is_shown_with_polling_result_backend(
     single: Cluster, installed: None, tmp_path: Path
 ) -> None:
     with Shop(single, tmp_path, f"file://{tmp_path}") as shop:
@@ -280,12 +283,12 @@ def test_a_chord_with_a_result_backend_that_polls(
         shop.story(shop.chord([shop.part("slow")]).id, "0 of 1 have ended; 1 waits")
 
 
-def test_a_pickled_chord_is_found_without_being_decoded(shop: Shop, slow: str) -> None:
+def test_pickled_chord_is_found_without_decoding(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(slow).set(serializer="pickle") for _ in range(2)])
     assert "not JSON" in shop.story(body.id, "0 of 2 have ended; 2 wait").gaps[0]
 
 
-def test_purged_and_unknown_parts_fail_the_chord(shop: Shop, slow: str) -> None:
+def test_timeline_shows_chord_failed_by_purged_or_unknown_part(shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part(), shop.part(slow)])
     shop.story(body.id, "1 of 2 has ended")
     shop.client.purge_queue(slow)
@@ -294,7 +297,7 @@ def test_purged_and_unknown_parts_fail_the_chord(shop: Shop, slow: str) -> None:
     shop.story(body.id, "(1 was rejected with NotRegistered)", "shop.total does not run")
 
 
-def test_the_command_and_the_path_tell_the_same(single: Cluster, shop: Shop, slow: str) -> None:
+def test_cli_and_http_api_return_same_timeline(single: Cluster, shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part("celery", "\x1b[2J", how="fail"), shop.part(), shop.part(slow)])
     sentence = shop.story(body.id, "2 of 3 have ended").sentence
     told = CliRunner().invoke(cli, ["task", "story", f" {body.id}", "--limit=2", "--url", shop.url])

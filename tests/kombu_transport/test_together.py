@@ -1,4 +1,4 @@
-"""Tasks of one block, or of one web request, are confirmed together."""
+"""Tests that the tasks of one block or web request are confirmed as a batch."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FULL = {"x-max-length": 2, "x-overflow": "reject-publish"}
 
 @pytest.fixture
 def app(single: Cluster) -> Iterator[Celery]:
-    """An application with a queue of its own, and one that takes two tasks."""
+    """An application with a default queue and a second queue limited to two tasks."""
     name = uuid.uuid4().hex
     with Celery("together", broker=single.url, set_as_current=False) as app:
         app.conf.update(
@@ -53,7 +53,7 @@ def send(app: Celery, count: int = TASKS, queue: str = "") -> None:
 
 
 def send_to_a_still_node(app: Celery, cluster: Cluster) -> None:
-    """A call that waits for its confirm would raise an error."""
+    """Send tasks while the node is suspended. A call that waits for its confirm would fail."""
     cluster.pause("n1")
     try:
         send(app)
@@ -67,18 +67,18 @@ def waiting(app: Celery) -> int:
         return int(connection.default_channel.queue_declare(name, passive=True).message_count) - 1
 
 
-def test_only_the_end_of_a_block_waits(single: Cluster, app: Celery) -> None:
+def test_block_waits_for_confirms_only_on_exit(single: Cluster, app: Celery) -> None:
     with publish_together():
         send_to_a_still_node(app, single)
     assert waiting(app) == TASKS
 
 
-def test_a_block_raises_when_a_task_is_refused(app: Celery) -> None:
+def test_block_raises_when_task_is_rejected(app: Celery) -> None:
     with pytest.raises((OperationalError, ChannelError)), publish_together():
         send(app, 3, "full")
 
 
-def test_an_error_in_the_block_is_not_replaced(
+def test_exception_in_block_is_not_masked_by_publish_error(
     app: Celery, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> None:
@@ -92,12 +92,12 @@ def test_an_error_in_the_block_is_not_replaced(
     assert "a task was not published" in caplog.text
 
 
-def test_a_deleted_queue_is_declared_again(app: Celery) -> None:
+def test_deleted_queue_is_redeclared(app: Celery) -> None:
     with app.connection_for_write() as connection:
         connection.default_channel.queue_delete(app.conf.task_default_queue)
     with publish_together(app):
         send(app)
-    assert waiting(app) == TASKS - 1  # without the one that had declared the queue
+    assert waiting(app) == TASKS - 1  # the fixture's task was deleted with the queue
 
 
 # --- web frameworks -----------------------------------------------------------------------
@@ -168,7 +168,9 @@ def _django(view: Callable[[str], None], *, is_async: bool) -> Callable[[str], i
 
 
 @pytest.mark.parametrize("framework", [flask, fastapi, django, django_async])
-def test_a_request_waits_once(single: Cluster, app: Celery, framework: Any) -> None:
+def test_middleware_waits_for_confirms_once_per_request(
+    single: Cluster, app: Celery, framework: Any
+) -> None:
     def view(queue: str) -> None:
         if queue:
             send(app, 3, queue)

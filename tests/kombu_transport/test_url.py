@@ -1,4 +1,4 @@
-"""From Kombu's idea of a connection to one URL, and what of it people may see."""
+"""Tests of broker URL parsing from Kombu connections, TLS settings and password masking."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def nodes(connection: Connection) -> tuple[str, ...]:
     return url.address_of(connection).nodes
 
 
-def test_all_nodes_of_one_url() -> None:
+def test_url_may_list_several_nodes() -> None:
     connection = Connection("raftmq://a:1,b:2//")
     assert nodes(connection) == ("a:1", "b:2")
     assert connection.as_uri() == "raftmq://a:1,b:2//"
 
 
-def test_alternates_are_tried_too_the_current_one_first() -> None:
+def test_alternates_are_included_with_current_one_first() -> None:
     connection = Connection("raftmq://a:1//;raftmq://b:2//;raftmq://c:3//")
     assert nodes(connection) == ("a:1", "b:2", "c:3")
     connection.maybe_switch_next()
@@ -53,18 +53,18 @@ def test_alternates_are_tried_too_the_current_one_first() -> None:
         ("/a%2F", "a/"),
     ],
 )
-def test_virtual_host(path: str, vhost: str) -> None:
+def test_virtual_host_is_parsed_and_round_trips(path: str, vhost: str) -> None:
     connection = Connection(f"raftmq://a:1{path}")
     assert url.address_of(connection).vhost == vhost
     again = Connection(url.render(url.address_of(connection)))
     assert url.address_of(again).vhost == vhost
 
 
-def test_virtual_host_as_an_argument() -> None:
+def test_virtual_host_may_be_passed_as_argument() -> None:
     assert url.address_of(Connection("raftmq://a:1", virtual_host="shop")).vhost == "shop"
 
 
-def test_the_password_is_for_the_broker_alone() -> None:
+def test_password_is_masked_in_uri_and_info() -> None:
     connection = Connection("raftmq://me:p%40ss@a:1,b:2/shop")
     assert connection.as_uri() == "raftmq://me:**@a:1,b:2/shop"
     assert connection.as_uri(include_password=True) == "raftmq://me:p%40ss@a:1,b:2/shop"
@@ -75,7 +75,7 @@ def test_the_password_is_for_the_broker_alone() -> None:
     assert (address.user, address.password, address.vhost) == ("me", "p@ss", "shop")
 
 
-def test_a_password_that_is_a_function_is_called_only_when_it_is_needed() -> None:
+def test_callable_password_is_evaluated_lazily() -> None:
     asked = []
 
     def password() -> str:
@@ -88,14 +88,14 @@ def test_a_password_that_is_a_function_is_called_only_when_it_is_needed() -> Non
     assert url.address_of(connection).password == "fresh"
 
 
-def test_a_semicolon_in_a_password_does_not_lead_to_another_host() -> None:
+def test_unescaped_semicolon_in_password_is_rejected_without_leak() -> None:
     for read in (lambda text: url.address_of(Connection(text)), results_link.address_of):
         with pytest.raises(ConfigError, match="%3B") as caught:
             read("raftmq://app:2024;tail@h//")
         assert "2024" not in str(caught.value) and "tail" not in str(caught.value)
 
 
-def test_a_result_backend_has_the_nodes_of_all_its_urls() -> None:
+def test_result_backend_merges_nodes_of_all_urls() -> None:
     read = results_link.address_of
     assert read("raftmq://a:1,b:2/shop/\n") == read("raftmq://a:1/shop; raftmq://b:2/shop ;")
     assert read("raftmq://").nodes == read(None).nodes == ("127.0.0.1:7650",)
@@ -109,7 +109,7 @@ def test_a_result_backend_has_the_nodes_of_all_its_urls() -> None:
     ],
 )
 @pytest.mark.parametrize("as_list", [False, True])
-def test_alternates_of_several_nodes_each_survive_the_failover(alternates: str, as_list) -> None:
+def test_multi_node_alternates_survive_failover(alternates: str, as_list) -> None:
     connection = Connection(alternates.split(";") if as_list else alternates)
     shown = {**connection.info(), "password": None}  # what `celery inspect stats` shows
     assert "secret" not in str(shown)
@@ -121,8 +121,8 @@ def test_alternates_of_several_nodes_each_survive_the_failover(alternates: str, 
         assert address.password == ("secret" if "secret" in alternates else "")
 
 
-def test_alternates_of_several_nodes_each_of_which_none_is_there() -> None:
-    """Kombu goes to the next alternate after each attempt that fails."""
+def test_connection_error_lists_nodes_of_all_alternates() -> None:
+    """Kombu switches to the next alternate after each failed attempt."""
     nodes = [f"127.0.0.1:{free_port()}" for _ in range(4)]
     url = f"raftmq://{nodes[0]},{nodes[1]}//;raftmq://{nodes[2]},{nodes[3]}//"
     with Connection(url, connect_timeout=0.1) as connection:
@@ -132,7 +132,7 @@ def test_alternates_of_several_nodes_each_of_which_none_is_there() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["raftmq://a:port", "raftmq://a:1,,b:2", "raftmq://a:1?x=1"])
-def test_a_wrong_url_is_named(wrong: str) -> None:
+def test_invalid_url_raises_config_error(wrong: str) -> None:
     with pytest.raises(ConfigError, match="URL"):
         url.address_of(Connection(wrong))
 
@@ -147,7 +147,9 @@ def test_a_wrong_url_is_named(wrong: str) -> None:
         ({"transport_options": {"ssl": True}}, ("", "", "")),
     ],
 )
-def test_ssl_is_tls_with_its_files(wish: dict[str, Any], files: tuple[str, str, str]) -> None:
+def test_ssl_option_enables_tls_with_given_files(
+    wish: dict[str, Any], files: tuple[str, str, str]
+) -> None:
     for given in ("raftmq://u:p@h//", "raftmqs://u:p@h//"):
         address = url.address_of(Connection(given, **wish))
         assert address.tls
@@ -156,9 +158,9 @@ def test_ssl_is_tls_with_its_files(wish: dict[str, Any], files: tuple[str, str, 
         assert parse_url(url.render(address)) == address
 
 
-def test_what_the_url_says_of_tls_wins() -> None:
+def test_tls_options_in_url_take_precedence() -> None:
     connection = Connection("raftmqs://h//?ca=/own,%3B.pem", ssl={"ca_certs": "/other"})
-    _ = connection.transport  # takes alternates apart, and hides the login
+    _ = connection.transport  # splits the alternates and hides the credentials
     assert url.address_of(connection).ca == "/own,;.pem"
     assert "ca=/own" in connection.as_uri()
 
@@ -172,18 +174,18 @@ def test_what_the_url_says_of_tls_wins() -> None:
         ({"ca_cert": "/a"}, "unknown key 'ca_cert'; use ca_certs"),
     ],
 )
-def test_certificates_are_always_checked(wish: dict[str, Any], named: str) -> None:
+def test_certificate_verification_cannot_be_disabled(wish: dict[str, Any], named: str) -> None:
     with pytest.raises(ConfigError, match=f"broker_use_ssl.*{named}"):
         Connection("raftmq://127.0.0.1", ssl=wish).connect()
 
 
-def test_alternates_are_all_with_tls_or_all_without() -> None:
+def test_alternates_cannot_mix_tls_and_plaintext() -> None:
     with pytest.raises(ConfigError, match="cannot be mixed"):
         url.address_of(Connection("raftmqs://h//;raftmq://i//"))
     assert url.joined(["raftmqs://h", "i"]).tls
 
 
-def test_locks_results_and_caches_of_an_application_have_its_tls() -> None:
+def test_locks_results_and_caches_inherit_broker_tls() -> None:
     app = Celery("encrypted", broker="raftmq://h", backend="raftmq://h", set_as_current=False)
     assert not address_of_app(app).tls
     app.conf.broker_use_ssl = {"ca_certs": "/a.pem"}
@@ -191,7 +193,7 @@ def test_locks_results_and_caches_of_an_application_have_its_tls() -> None:
     assert app.backend.link.address.ca == "/a.pem"
 
 
-def test_ssl_of_another_broker_says_nothing_about_the_results() -> None:
+def test_result_backend_ignores_ssl_settings_of_other_broker() -> None:
     app = Celery("other", broker="redis://h", backend="raftmq://h", set_as_current=False)
     app.conf.broker_use_ssl = {"ssl_cert_reqs": ssl.CERT_NONE}
     assert not app.backend.link.address.tls
@@ -201,7 +203,7 @@ def test_ssl_of_another_broker_says_nothing_about_the_results() -> None:
 
 
 @pytest.mark.parametrize("wish", [False, None, {}])
-def test_who_asks_for_no_encryption_gets_as_far_as_the_node(wish: Any) -> None:
+def test_falsy_ssl_option_is_accepted(wish: Any) -> None:
     with pytest.raises(BrokerUnavailable):
         Connection(f"raftmq://127.0.0.1:{free_port()}", ssl=wish, connect_timeout=0.2).connect()
 
@@ -216,9 +218,7 @@ def test_who_asks_for_no_encryption_gets_as_far_as_the_node(wish: Any) -> None:
         ("h:1,[::1]:2", 99, ("h:1", "[::1]:2")),
     ],
 )
-def test_a_host_alone_may_be_an_address_of_ipv6(
-    host: str, port: int | None, nodes: tuple[str, ...]
-) -> None:
+def test_hostname_may_be_ipv6_address(host: str, port: int | None, nodes: tuple[str, ...]) -> None:
     connection = Connection(transport="raftmq", hostname=host, port=port)
     assert url.address_of(connection).nodes == nodes
 
@@ -227,7 +227,7 @@ def test_a_host_alone_may_be_an_address_of_ipv6(
     ("path", "text"),
     [("/0", "no numbered databases"), ("//,raftmq://b//", "Several nodes"), ("/shop", "")],
 )
-def test_a_virtual_host_that_is_probably_none(
+def test_suspicious_virtual_host_logs_warning(
     path: str, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     url.warn_of_vhost.cache_clear()
@@ -239,13 +239,13 @@ def test_a_virtual_host_that_is_probably_none(
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-def test_the_url_for_http_is_not_for_brokers(scheme: str) -> None:
+def test_http_url_is_rejected_as_broker_url(scheme: str) -> None:
     with pytest.raises(ConfigError, match="For RaftMQ write raftmq://"):
         Connection(f"{scheme}://127.0.0.1:7652")
 
 
-def test_a_worker_says_that_its_url_lacks_a_slash(caplog: pytest.LogCaptureFixture) -> None:
-    """For Kombu that is no URL, but the name of a host with RabbitMQ."""
+def test_url_with_single_slash_logs_hint(caplog: pytest.LogCaptureFixture) -> None:
+    """Kombu treats such a string as the host name of a RabbitMQ server, not as a URL."""
     for broker in "raftmq:/me:s3cret@h1//", "raftmq", "memory://":
         app = Celery(broker=broker, set_as_current=False)
         is_raftmq_app(app)

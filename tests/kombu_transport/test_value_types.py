@@ -1,4 +1,4 @@
-"""Enum members, subclasses and lone surrogates count as the values that they stand for."""
+"""Tests that enum members, subclasses and lone surrogates are handled like plain values."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def encoded(headers: dict[str, Any], **properties: Any) -> tuple[int, Any, bytes
 
 @variants
 @pytest.mark.parametrize("name", [*HEADERS, *PROPERTIES])
-def test_message_is_encoded_like_the_plain_one(variant: Variant, name: str) -> None:
+def test_variant_is_encoded_like_plain_value(variant: Variant, name: str) -> None:
     headers, properties = (
         {key: variant(value) if key == name else value for key, value in table.items()}
         for table in (HEADERS, PROPERTIES)
@@ -50,12 +50,12 @@ def test_message_is_encoded_like_the_plain_one(variant: Variant, name: str) -> N
     assert encoded(headers, **properties) == encoded(HEADERS, **PROPERTIES)
 
 
-def test_uuid_is_a_deduplication_id() -> None:
+def test_uuid_is_accepted_as_deduplication_id() -> None:
     id = uuid.uuid4()
     assert encoded({"x-deduplication-id": id})[1] == {"dedup_id": str(id)}
 
 
-def test_headers_accept_what_kombus_json_reduces() -> None:
+def test_headers_accept_lazy_strings_and_json_protocol() -> None:
     class Money:
         def __json__(self) -> dict[str, int]:
             return {"cents": 5}

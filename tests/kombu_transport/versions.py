@@ -1,4 +1,4 @@
-"""What not all Kombu versions have that setup.cfg allows."""
+"""Skip marks for features that some supported Kombu versions lack."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Load on a running cluster, with Locust."""
+"""Locust load tests for a running cluster."""

@@ -1,8 +1,8 @@
-"""For the test: Locust ends when enough messages have been published and received.
+"""Stops a Locust test run once enough messages have been published and received.
 
     locust -f tests/load/locustfile.py,tests/load/enough.py --headless ...
 
-How soon the first one comes is up to the machine: the users have to import and connect.
+A fixed duration would be unreliable, because startup time depends on the machine.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from locust import events
 from locust.env import Environment
 
 ENOUGH = 100
-"""Of each kind, failures too."""
+"""Number of publish and of consume events to wait for, including failures."""
 
 
 @events.test_start.add_listener
@@ -26,6 +26,7 @@ def _count(environment: Environment, **_: Any) -> None:
         seen[request_type] += 1
         if seen[request_type] == ENOUGH and min(seen["publish"], seen["consume"]) >= ENOUGH:
             assert environment.runner is not None
-            gevent.spawn(environment.runner.quit)  # which ends the user that calls this, too
+            # Quit from a new greenlet, because quitting also stops the calling user.
+            gevent.spawn(environment.runner.quit)
 
     environment.events.request.add_listener(on_request)

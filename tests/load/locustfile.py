@@ -1,21 +1,23 @@
-"""Load for Locust: users that publish, and users that consume what was published.
+"""Locust load test with publishing and consuming users.
 
-    locust -f tests/load/locustfile.py --host raftmq://127.0.0.1:7650//     its page, port 8089
-    locust -f tests/load/locustfile.py --host ... --headless -u 4 -r 4 -t 10s   no page
-    locust ... --through client          past Kombu, by the client it is made of
-    locust ... --rate 100                messages per second and publisher; as many as go without
-    locust ... Publisher                 publishers alone: a backlog grows, and
-    locust ... Receiver --keep           consumers take it
-    locust ... --host redis://127.0.0.1  another broker that Kombu knows
-    locust -f ...,tests/load/steps.py    more and more users
+    locust -f tests/load/locustfile.py --host raftmq://127.0.0.1:7650//     web UI on port 8089
+    locust -f tests/load/locustfile.py --host ... --headless -u 4 -r 4 -t 10s   no web UI
+    locust ... --through client          use the RaftMQ client directly, bypassing Kombu
+    locust ... --rate 100                messages per second per publisher (default: unlimited)
+    locust ... Publisher                 only publishers, to build a backlog
+    locust ... Receiver --keep           only consumers, to drain that backlog
+    locust ... --host redis://127.0.0.1  another broker that Kombu supports
+    locust -f ...,tests/load/steps.py    increase the number of users in steps
 
-What Locust shows, in ms:
-    publish     confirmed   from the call until the message is safe on a majority
-    consume     end to end  from just before the publish until a consumer has the message
+Locust reports these latencies, in ms:
 
-All in one file, for Locust sends this one alone to its workers. Publishers and consumers are
-equally many. The moment of sending is in the message, so the machines that take part must
-agree on the time. Locust runs users as greenlets: this also loads the transport under gevent.
+    publish     confirmed   from the call until the message is stored on a majority
+    consume     end to end  from just before the publish until a consumer receives the message
+
+Everything is in one file because Locust sends only this file to its workers. There are as many
+publishers as consumers. Each message carries its send time, so the clocks of all participating
+machines must be synchronized. Locust runs users as greenlets, so this also exercises the transport
+under gevent.
 """
 
 from __future__ import annotations
@@ -43,16 +45,16 @@ OnBody = Callable[[bytes], None]
 
 
 class Link(Protocol):
-    """One connection to the cluster, of one user."""
+    """One Locust user's connection to the cluster."""
 
     def publish(self, body: bytes) -> None:
-        """Returns when the message is confirmed."""
+        """Publish a message and wait for its confirmation."""
 
     def consume(self, on_body: OnBody, prefetch: int) -> None:
-        """Begin to consume: `on_body` is called from `wait`, then the message acknowledged."""
+        """Start consuming. `wait` calls `on_body` for each message and then acknowledges it."""
 
     def wait(self) -> None:
-        """Take what comes; return after `WAIT_S` at the latest when nothing does."""
+        """Process incoming messages, or return after `WAIT_S` seconds if none arrive."""
 
     def purge(self) -> None: ...
 
@@ -60,7 +62,7 @@ class Link(Protocol):
 
 
 class KombuLink:
-    """By Kombu's public API, as Celery goes."""
+    """A connection through Kombu's public API, as Celery uses it."""
 
     def __init__(self, url: str, name: str) -> None:
         self._connection = Connection(url)
@@ -98,7 +100,7 @@ class KombuLink:
 
 
 class ClientLink:
-    """By the client inside the transport; the difference is what Kombu costs."""
+    """A connection through the RaftMQ client, to measure Kombu's overhead by comparison."""
 
     def __init__(self, url: str, name: str) -> None:
         self._client = Client(url).open()
@@ -145,7 +147,7 @@ def _options(parser: argparse.ArgumentParser) -> None:
 
 @events.test_start.add_listener
 def _empty_queue(environment: Environment, **_: Any) -> None:
-    """Messages of an earlier run would count as very late ones of this run."""
+    """Purge the queue, because messages left from an earlier run would inflate the latency."""
     given = environment.parsed_options
     if isinstance(environment.runner, WorkerRunner) or (given is not None and given.keep):
         return
@@ -163,7 +165,7 @@ def _connect(environment: Environment) -> Link:
 
 
 class ClusterUser(User):
-    """What publishers and consumers share: a link, and how to tell Locust what happened."""
+    """Base class for publishers and consumers, with a connection and event reporting."""
 
     abstract = True
     host = "raftmq://127.0.0.1:7650//"
@@ -189,7 +191,7 @@ class ClusterUser(User):
 
 
 class Publisher(ClusterUser):
-    """Publishes one message after the other, each confirmed before the next."""
+    """Publishes messages sequentially, waiting for each confirmation."""
 
     def on_start(self) -> None:
         super().on_start()
@@ -207,13 +209,13 @@ class Publisher(ClusterUser):
         began = time.monotonic()
         try:
             self.link.publish(body)
-        except Exception as raised:  # noqa: BLE001  whatever it is, it is a failure to be shown
+        except Exception as raised:  # noqa: BLE001  any error is reported as a failure
             error = raised
         self.report("publish", "confirmed", time.monotonic() - began, len(body), error)
 
 
 class Receiver(ClusterUser):
-    """Consumes and acknowledges whatever publishers send, its own or another's."""
+    """Consumes and acknowledges messages from any publisher."""
 
     def on_start(self) -> None:
         super().on_start()
@@ -231,5 +233,5 @@ class Receiver(ClusterUser):
         began = time.monotonic()
         try:
             self.link.wait()
-        except Exception as error:  # noqa: BLE001  whatever it is, it is a failure to be shown
+        except Exception as error:  # noqa: BLE001  any error is reported as a failure
             self.report("consume", "end to end", time.monotonic() - began, 0, error)

@@ -1,8 +1,8 @@
-"""For Locust: twice as many users every 20 s, up to 64. Shows where the times begin to grow.
+"""Locust load shape that doubles the users every 20 s, up to 64, to find where latency rises.
 
     locust -f tests/load/locustfile.py,tests/load/steps.py --headless --host ...
 
-Prints a line at the end of each step; Locust's page draws the same.
+Prints a summary line after each step. Locust's web UI charts the same data.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ SHOWN = {"publish": "confirmed", "consume": "end to end"}
 
 
 class Doubling(LoadTestShape):
-    """Half of the users publish, half of them consume."""
+    """A load shape that doubles the users in each step. Half publish and half consume."""
 
     users = 2
 
     def tick(self) -> tuple[int, float] | None:
-        """How many users there are to be; None ends the run."""
+        """Return the user count and spawn rate, or None to end the run."""
         if self.get_run_time() < STEP_S:
             return self.users, self.users
         self._show()

@@ -1,4 +1,4 @@
-"""Locust, headless and for a few hundred messages, against a real cluster."""
+"""Smoke test that runs Locust headless against a real cluster for a few hundred messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.cluster import ROOT, Cluster, python_environment
 
 FILES = [str(Path(__file__).with_name(name)) for name in ("locustfile.py", "enough.py")]
 RUN_S = 180
-"""At most, on a machine that does much else."""
+"""Upper limit on the run time, generous enough for a busy machine."""
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def run_locust(cluster: Cluster, *arguments: str) -> dict[str, dict[str, Any]]:
-    """Locust's figures by the kind of event, of four users."""
+    """Run Locust with four users and return its statistics by event type."""
     command = [sys.executable, "-m", "locust", "--locustfile", ",".join(FILES)]
     command += ["--host", cluster.url, "--headless", "--json", "--loglevel", "WARNING"]
     command += ["--users", "4", "--spawn-rate", "4", "--run-time", f"{RUN_S}s", *arguments]
@@ -46,11 +46,11 @@ def run_locust(cluster: Cluster, *arguments: str) -> dict[str, dict[str, Any]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("through", ["kombu", "client"])
-def test_users_publish_and_receive_without_a_failure(cluster: Cluster, through: str) -> None:
+def test_users_publish_and_receive_without_failures(cluster: Cluster, through: str) -> None:
     seen = run_locust(cluster, "--through", through, "--queue", f"load-{through}")
     assert set(seen) == {"publish", "consume"}
     for kind, entry in seen.items():
         assert entry["num_failures"] == 0, f"{kind}: {entry}"
         assert entry["num_requests"] > 0, f"{kind}: {entry}"
-    # What is in flight when the users are stopped stays in the queue; nothing comes twice.
+    # Messages in flight when the users stop stay in the queue, and none is delivered twice.
     assert seen["consume"]["num_requests"] <= seen["publish"]["num_requests"] + 4

@@ -1,4 +1,4 @@
-"""Runs Python programs as on another system: with what that lacks hidden from our code."""
+"""Runs Python with a simulated Windows or macOS, by hiding the APIs that those systems lack."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ for sent in [add.apply_async((2, 3), queue=queue) for queue in sys.argv[1:]]:
 
 
 def environment(system: str, **more: str) -> dict[str, str]:
-    """For `windows` or `mac`: also the children of a program with it are disguised."""
+    """Return an environment that simulates `windows` or `mac`, also in child processes."""
     return python_environment(PYTHONPATH=f"{_FOLDER / system}:{ROOT}", **more)
 
 
 def run(system: str, *words: object, **more: str) -> subprocess.CompletedProcess[str]:
-    """`python WORDS` there, to its end."""
+    """Run `python <words>` on the simulated system and wait for it to exit."""
     return subprocess.run(
         [sys.executable, *map(str, words)],
         env=environment(system, **more),
@@ -42,7 +42,7 @@ def run(system: str, *words: object, **more: str) -> subprocess.CompletedProcess
 
 @contextmanager
 def started(system: str, log: Path, *words: object, **more: str) -> Iterator[subprocess.Popen[str]]:
-    """`python WORDS` there, until the block ends."""
+    """Run `python <words>` on the simulated system for the duration of the block."""
     with log.open("w") as output:
         process = subprocess.Popen(
             [sys.executable, *map(str, words)],
@@ -60,7 +60,7 @@ def started(system: str, log: Path, *words: object, **more: str) -> Iterator[sub
 
 
 def assert_workers_run_tasks(system: str, folder: Path, url: str, *pools: str) -> None:
-    """Workers there run what a program there sends, which gets the results, and end well."""
+    """Assert that workers on the simulated system run a client's tasks and exit cleanly."""
     told = {URL: url, CONFIGURATION: json.dumps({"result_backend": url})}
     with ExitStack() as stack:
         workers = {}

@@ -1,4 +1,4 @@
-"""Nodes, programs and workers without what a Mac lacks."""
+"""Tests of nodes, clients and workers on a simulated macOS."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ print(sitecustomize.full_syncs)
 """
 
 
-def test_a_turn_reaches_the_disk(tmp_path: Path) -> None:
+def test_journal_uses_full_fsync(tmp_path: Path) -> None:
     done = run("mac", "-c", JOURNAL, tmp_path)
-    assert done.stdout == "2\n3\n", done.stderr  # the new file and its name, then the turn
+    assert done.stdout == "2\n3\n", done.stderr  # the new file, its directory, then the append
 
 
-def test_a_cluster_runs_tasks_and_ends_with_its_terminal(tmp_path: Path) -> None:
+def test_dev_cluster_runs_tasks_and_exits_with_parent(tmp_path: Path) -> None:
     port, log = free_ports(1), tmp_path / "dev.log"
     words = ("-m", "broker.cli", "dev", "--nodes", 1, "--port", port, "--data-dir", tmp_path / "d")
     with started("mac", log, *words) as dev:
         eventually(lambda: "web page" in log.read_text(), LIMIT_S, f"the node:\n{log.read_text()}")
         status = status_of(f"http://127.0.0.1:{port + 200}")
         assert status is not None
-        assert status.signs.files_max == 10_240  # it has asked for more than the 256 of the start
+        assert status.signs.files_max == 10_240  # raised from the initial limit of 256
         assert_workers_run_tasks("mac", tmp_path, f"raftmq://127.0.0.1:{port}//", "prefork")
         dev.kill()
         eventually(lambda: port_is_free("127.0.0.1", port), LIMIT_S, "the node to end too")

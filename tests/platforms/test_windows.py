@@ -1,4 +1,4 @@
-"""Programs, workers and commands without what Windows lacks. The node is an ordinary one."""
+"""Tests of clients, workers and commands on a simulated Windows, against a normal node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 
-# All in one process: it takes two seconds to start.
+# All commands run in one process, because startup takes two seconds.
 COMMANDS = """
 import json, sys
 from broker.cli import cli
@@ -36,7 +36,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_commands_run_and_nodes_say_where(cluster: Cluster, tmp_path: Path) -> None:
+def test_client_commands_work_and_node_commands_suggest_wsl(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     url, file = ["--url", cluster.nodes[0].http_url], str(tmp_path / "cluster.backup")
     commands = [
         ["--version"],
@@ -57,5 +59,5 @@ def test_commands_run_and_nodes_say_where(cluster: Cluster, tmp_path: Path) -> N
     assert all("nodes do not run on Windows: use WSL" in line for line in refused)
 
 
-def test_programs_and_workers(cluster: Cluster, tmp_path: Path) -> None:
+def test_solo_and_threads_workers_run_tasks(cluster: Cluster, tmp_path: Path) -> None:
     assert_workers_run_tasks("windows", tmp_path, cluster.url, "solo", "threads")

@@ -1,4 +1,4 @@
-"""A failed test fails the build, and nothing is published without the tests."""
+"""Tests that a failed test fails the build, and that releases require the tests to pass."""
 
 from __future__ import annotations
 
@@ -52,9 +52,7 @@ def test_make_test_passes_without_timing_tests(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("failing", "runs"), [("parallel", ["parallel"]), ("serial", ["parallel", "serial"])]
 )
-def test_make_test_fails_if_a_test_fails_once(
-    tmp_path: Path, failing: str, runs: list[str]
-) -> None:
+def test_make_test_fails_if_test_fails_once(tmp_path: Path, failing: str, runs: list[str]) -> None:
     (tmp_path / "test_flaky.py").write_text(FAILS_ONCE.format(failing=failing))
     done = make_test(tmp_path)
     assert done.returncode != 0 and "1 failed" in done.stdout, done.stdout + done.stderr

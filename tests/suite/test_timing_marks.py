@@ -1,7 +1,7 @@
-"""A test that limits how long something takes must have the `timing` mark.
+"""Checks that tests with an upper bound on elapsed time have the `timing` mark.
 
-This finds explicit upper bounds on elapsed time. It cannot find a test that relies on a short lease
-or timeout, so mark those yourself.
+Only explicit bounds are detected. A test that relies on a short lease or timeout must be marked
+manually.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def test_every_timed_test_is_marked() -> None:
         ("assert time.monotonic() < deadline", False),
     ],
 )
-def test_only_short_upper_bounds_need_the_mark(body: str, is_timed: bool) -> None:
+def test_only_short_upper_bounds_need_mark(body: str, is_timed: bool) -> None:
     test = f"def test_x():\n    {body}\nLIMIT_S = 30\n"
     assert unmarked_tests(test) == (["test_x"] if is_timed else [])
     assert unmarked_tests(f"@pytest.mark.timing\n{test}") == []

@@ -1,4 +1,4 @@
-"""A forked program sees the same modules as a new one, whichever test has started the server."""
+"""Tests that a process from the fork server sees the same modules as a new interpreter."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def output_of(starter, code, folder):
     return done.stdout.strip()
 
 
-def test_program_imports_its_own_version_of_a_preloaded_module(tmp_path):
+def test_process_imports_its_own_version_of_preloaded_module(tmp_path):
     (tmp_path / "own").mkdir()
     (tmp_path / "own" / "kombu.py").write_text("")
     starter, code = Starter("kombu"), "import kombu; print(hasattr(kombu, 'Connection'))"
@@ -22,7 +22,7 @@ def test_program_imports_its_own_version_of_a_preloaded_module(tmp_path):
     assert [output_of(starter, code, each) for each in folders] == ["True", "False", "True"]
 
 
-def test_program_does_not_inherit_the_import_path_of_an_earlier_one(tmp_path):
+def test_process_does_not_inherit_earlier_import_path(tmp_path):
     starter, code = Starter(), f"import sys; print({str(tmp_path)!r} in sys.path)"
     folders = [tmp_path, tmp_path / "other"]
     assert [output_of(starter, code, each) for each in folders] == ["True", "False"]

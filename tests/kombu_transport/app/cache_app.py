@@ -1,4 +1,4 @@
-"""Tasks of the tests that share a cache: each writes down who ran it, and what it read."""
+"""Tasks that share a cache and record which process ran them and what they read."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from kombu_transport import app_cache
 from tests.support.celery_app import app, append
 
 LEASE_S = 60.0
-"""A writer that has to wait for one shows."""
+"""Long enough that a write that waits for a lease to expire fails the test."""
 
 cache = app_cache(app, "tasks", lease=LEASE_S)
 
 
 @app.task  # type: ignore[untyped-decorator]
 def read(path: str, number: int, key: str) -> None:
-    """A line: number, process, session, value, hits so far."""
+    """Read a cache key and append a line: number, pid, session, value, hit count."""
     value: Any = cache.get(key)
     hits = cache.stats().hits
     append(path, number, os.getpid(), cache.client.session, value, hits)
@@ -32,5 +32,5 @@ def slow(path: str) -> int:
 
 @app.task  # type: ignore[untyped-decorator]
 def compute(path: str) -> None:
-    """A line of its own for who computes, and one with the result."""
+    """Append the memoized result. The process that computes it also appends "computes"."""
     append(path, slow(path))

@@ -1,4 +1,4 @@
-"""Singleton tasks of the tests: each writes down when it ran, and under which token."""
+"""Singleton tasks that record when they ran and with which fencing token."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ QUICK: dict[str, Any] = {"ttl": TTL_S, "countdown": 0.2, "countdown_max": 0.4, "
 
 
 def stay(task: Any, path: str, number: int, until: str, seconds: float = 60.0) -> None:
-    """Until the file is there. Lines: number, "begins" or "ends", token of the lock."""
+    """Run until the file `until` exists or `seconds` have passed.
+
+    Appends a line at the start and at the end: number, "begins" or "ends", fencing token.
+    """
     append(path, number, "begins", task.lock_token)
     give_up = time.monotonic() + seconds
     while not Path(until).exists() and time.monotonic() < give_up:
@@ -70,7 +73,7 @@ def reject(self: Any, path: str, number: int, key: str, until: str) -> int:
 
 @singleton(app.task, key="key", max_retries=1, autoretry_for=(KeyError,), **QUICK)
 def ends(self: Any, path: str, number: int, key: str, how: str) -> None:
-    """In one way or another."""
+    """Finish the first attempt as `how` specifies: return, retry, fail, time out or crash."""
     append(path, number, "begins", self.lock_token)
     if self.request.retries == 0:
         if how == "retries":
@@ -79,7 +82,8 @@ def ends(self: Any, path: str, number: int, key: str, how: str) -> None:
             raise ValueError("as it was told to")
         if how in ("soft", "hard"):
             time.sleep(60)
-        # Once: a run that was put back, for the dead one's lease, is no redelivery.
+        # Count the runs to crash only once: a task that was rescheduled to wait for the dead
+        # process's lease is not marked as redelivered.
         if how == "is killed" and Path(path).read_text().count("begins") == 1:
             os.kill(os.getpid(), signal.SIGKILL)
     append(path, number, "ends", self.lock_token)
@@ -87,7 +91,7 @@ def ends(self: Any, path: str, number: int, key: str, how: str) -> None:
 
 @app.task(bind=True, base=SingletonTask, singleton_key="key", singleton_ttl=TTL_S)
 def loses(self: Any, path: str, key: str) -> None:
-    """Runs until somebody breaks its lock."""
+    """Run until the task's lock is broken."""
     append(path, 1, "begins", self.lock_token)
     while True:
         self.check_lock()

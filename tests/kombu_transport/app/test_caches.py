@@ -1,4 +1,4 @@
-"""A cache that Celery tasks share, in each kind of pool."""
+"""Tests of a cache shared by Celery tasks, in each worker pool."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ SOON_S = 30.0
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
-def test_tasks_read_from_memory_what_is_true(triple: Cluster, tmp_path: Path, pool: str) -> None:
+def test_tasks_read_current_values_from_local_copies(
+    triple: Cluster, tmp_path: Path, pool: str
+) -> None:
     seen, computed = tmp_path / "seen", tmp_path / "computed"
     worker = Worker(
         triple.url,
@@ -45,7 +47,7 @@ def test_tasks_read_from_memory_what_is_true(triple: Cluster, tmp_path: Path, po
         assert [value for _, _, _, value, _ in lines] == [n // 10 * 10 for n in range(40)]
         sessions = {(process, session) for _, process, session, _, _ in lines}
         assert len(sessions) == len(dict(sessions)) <= (2 if pool == "prefork" else 1)
-        # Each process asks once for each value, and reads the others from its memory.
+        # Each process fetches a value once and serves later reads from its cached copy.
         assert sum({process: hits for _, process, _, _, hits in lines}.values()) >= 32
 
         for _ in range(4):
@@ -55,11 +57,11 @@ def test_tasks_read_from_memory_what_is_true(triple: Cluster, tmp_path: Path, po
 
         assert worker.stop() == 0
         begun = time.monotonic()
-        cache.put("a", 0)  # nobody has a copy any more, nor a lease to wait for
+        cache.put("a", 0)  # no cached copies or leases remain to wait for
         assert time.monotonic() - begun < SOON_S < LEASE_S
 
 
-def test_one_session_for_an_application_that_is_configured_later() -> None:
+def test_caches_share_one_client_when_app_is_configured_later() -> None:
     app = Celery()
     cache = app_cache(app, "one", policy="lfu")
     assert cache is app_cache(app, "one", policy="lfu") is not app_cache(app, "two")
@@ -69,7 +71,7 @@ def test_one_session_for_an_application_that_is_configured_later() -> None:
         app_cache(app, "one").get("a")
 
 
-def test_wrong_options_and_another_broker() -> None:
+def test_app_cache_rejects_invalid_options_and_other_brokers() -> None:
     app = Celery(broker="memory://")
     with pytest.raises(ConfigError, match="policy is 'random'"):
         app_cache(app, "one", policy="random")

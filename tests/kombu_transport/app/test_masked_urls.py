@@ -1,4 +1,4 @@
-"""What `celery report` shows of the result backend's URL."""
+"""Tests of password masking in the result backend URL that `celery report` prints."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ URLS = {
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_a_url_is_shown_without_its_passwords(url: str) -> None:
+def test_url_passwords_are_masked(url: str) -> None:
     sanitize = masking_all_nodes(lambda url, mask: "of others", None)
     assert sanitize(url, mask="****") == URLS[url].format("****")
 
 
 @pytest.mark.parametrize("url", list(URLS)[:2])
-def test_the_report_of_this_celery_names_all_nodes_and_no_password(url: str) -> None:
+def test_bugreport_lists_all_nodes_without_password(url: str) -> None:
     with Celery("report", backend=url, set_as_current=False) as app:
         report = app.bugreport()
     assert "s3cret" not in report

@@ -1,4 +1,4 @@
-"""Singleton tasks with real workers: never two at a time, whatever becomes of them."""
+"""Tests of mutual exclusion between singleton tasks, with real workers and failures."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ slow = pytest.mark.slow
 LONG_LEASES = {
     f"{tasks.__name__}.{name}": {"singleton_ttl": 30.0} for name in ("one", "two", "reject")
 }
-"""A short pause of a worker or an election must not cost these tasks their locks."""
+"""Long leases, so that a brief worker pause or an election doesn't release the locks."""
 
 
 @pytest.fixture(scope="module")
 def app(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
-    """The application of the worker's tasks, in this process."""
+    """The worker's Celery application, configured to send tasks from this process."""
     app = tasks.app
     with found_in_this_process(tmp_path_factory.mktemp("installed")):
         app.conf.update(broker_url=triple.url, result_backend=triple.url)
@@ -79,12 +79,12 @@ def worker(
 
 
 def lines(path: Path, word: str) -> list[int]:
-    """The numbers of the lines with this word."""
+    """Return the task numbers of the lines that record the event `word`."""
     return [int(number) for number, what, *_ in lines_of(path) if what == word]
 
 
 def tokens(path: Path) -> list[int]:
-    """In the order in which they began."""
+    """Return the fencing tokens of the runs, in start order."""
     return [int(token) for _, what, token in lines_of(path) if what == "begins"]
 
 
@@ -98,7 +98,9 @@ def most_at_a_time(path: Path) -> int:
 
 @slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
-def test_no_two_run_for_one_key(triple: Cluster, app: Celery, tmp_path: Path, pool: str) -> None:
+def test_concurrent_runs_per_key_stay_within_limit(
+    triple: Cluster, app: Celery, tmp_path: Path, pool: str
+) -> None:
     queue = f"singleton-{uuid.uuid4().hex}"
     ones, twos, gate = tmp_path / "ones", tmp_path / "twos", tmp_path / "gate"
     with worker_of(triple, tmp_path, app, f"no-two-{pool}", pool=pool, queue=queue) as worker:
@@ -124,7 +126,9 @@ def test_no_two_run_for_one_key(triple: Cluster, app: Celery, tmp_path: Path, po
 
 
 @slow
-def test_it_is_skipped_while_another_runs(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_skip_mode_revokes_task_while_lock_is_held(
+    app: Celery, worker: Worker, tmp_path: Path
+) -> None:
     path, gate = tmp_path / "lines", tmp_path / "gate"
     first = tasks.skip.delay(str(path), 1, "k", str(gate))
     eventually(lambda: lines(path, "begins") == [1], SOON_S, "the first to run")
@@ -133,7 +137,7 @@ def test_it_is_skipped_while_another_runs(app: Celery, worker: Worker, tmp_path:
     with pytest.raises(TaskRevokedError, match="skipped"):
         second.get(timeout=SOON_S)
     assert second.state == states.REVOKED
-    # A chord that it is part of fails, and does not wait for ever.
+    # A chord that contains a skipped task fails instead of hanging.
     whole = chord([tasks.skip.s(str(path), 4, "k", str(gate))], tasks.total.s()).apply_async()
     with pytest.raises((ChordError, TaskRevokedError)):
         whole.get(timeout=SOON_S)
@@ -145,7 +149,9 @@ def test_it_is_skipped_while_another_runs(app: Celery, worker: Worker, tmp_path:
 
 
 @slow
-def test_it_is_rejected_while_another_runs(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_reject_mode_dead_letters_task_while_lock_is_held(
+    app: Celery, worker: Worker, tmp_path: Path
+) -> None:
     path, gate = tmp_path / "lines", tmp_path / "gate"
     dead = f"dead-{uuid.uuid4().hex}"
     first = tasks.reject.delay(str(path), 1, "k", str(gate))
@@ -172,7 +178,7 @@ def test_it_is_rejected_while_another_runs(app: Celery, worker: Worker, tmp_path
 @pytest.mark.parametrize(
     "how", ["fails", *(pytest.param(how, marks=pytest.mark.timing) for how in ("retries", "soft"))]
 )
-def test_it_is_released_however_it_ends(
+def test_lock_is_released_after_failure_retry_or_soft_time_limit(
     app: Celery, worker: Worker, tmp_path: Path, how: str
 ) -> None:
     path = tmp_path / "lines"
@@ -191,10 +197,9 @@ def test_it_is_released_however_it_ends(
 
 @slow
 @pytest.mark.timing
-def test_a_child_that_is_ended_leaves_it_to_the_next(
+def test_lock_is_released_after_hard_time_limit_or_termination(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
-    """By a hard time limit, and by a revocation that terminates it."""
     path = tmp_path / "lines"
     tasks.ends.apply_async([str(path), 1, "hard", "hard"], time_limit=1)
     eventually(lambda: lines(path, "begins") == [1], SOON_S, "the first to run")
@@ -207,7 +212,7 @@ def test_a_child_that_is_ended_leaves_it_to_the_next(
 
 
 @slow
-def test_a_child_that_is_killed_has_its_task_done_again(
+def test_task_of_killed_pool_process_reruns_with_higher_token(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
     path = tmp_path / "lines"
@@ -217,7 +222,7 @@ def test_a_child_that_is_killed_has_its_task_done_again(
 
 
 @slow
-def test_a_task_whose_worker_dies_is_not_skipped_because_of_itself(
+def test_redelivered_task_waits_for_its_own_stale_lock(
     triple: Cluster, app: Celery, tmp_path: Path
 ) -> None:
     path, gate = tmp_path / "lines", tmp_path / "gate"
@@ -243,8 +248,8 @@ def test_a_task_whose_worker_dies_is_not_skipped_because_of_itself(
 
 
 @slow
-def test_a_stopped_holder_finds_that_it_lost(triple: Cluster, app: Celery, tmp_path: Path) -> None:
-    """It is stopped for longer than its lease; another one runs meanwhile, with a higher token."""
+def test_suspended_lock_holder_gets_lock_lost(triple: Cluster, app: Celery, tmp_path: Path) -> None:
+    """The worker is suspended beyond its lease, and another client gets a higher token."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
     queue = f"singleton-{uuid.uuid4().hex}"
     short_lease: dict[str, Any] = {"configuration": {"task_annotations": None}}
@@ -268,10 +273,10 @@ def test_a_stopped_holder_finds_that_it_lost(triple: Cluster, app: Celery, tmp_p
 
 
 @slow
-def test_another_limit_is_waited_for(
+def test_task_waits_for_semaphore_with_different_limit(
     triple: Cluster, app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
-    """As while an older version of the task still runs: it is not skipped."""
+    """The task is not skipped, because an older version of it may hold the semaphore."""
     path = tmp_path / "lines"
     with Client(triple.url) as client:
         with client.semaphore('(key="limit")', 2, domain=tasks.skip.name):
@@ -283,9 +288,9 @@ def test_another_limit_is_waited_for(
 
 
 @slow
-def test_a_lock_that_was_lost_fails_the_task(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_lost_lock_fails_task(app: Celery, worker: Worker, tmp_path: Path) -> None:
     result = tasks.loses.delay(str(tmp_path / "lines"), "mine")
-    # A lock that is broken before the task begins is asked for again.
+    # Wait for the start: a lock that is broken earlier is simply acquired again.
     eventually(lambda: lines(tmp_path / "lines", "begins") == [1], SOON_S, "it to run")
     locks = locks_of(app).locks
     eventually(lambda: locks.break_('(key="mine")', tasks.loses.name), SOON_S, "the lock")
@@ -294,7 +299,7 @@ def test_a_lock_that_was_lost_fails_the_task(app: Celery, worker: Worker, tmp_pa
 
 
 @slow
-def test_it_runs_for_longer_than_its_lease(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_lease_is_renewed_during_long_task(app: Celery, worker: Worker, tmp_path: Path) -> None:
     path = tmp_path / "lines"
     sent = [tasks.wait_then_skip.delay(str(path), n, "long", 1.5 * tasks.TTL_S) for n in range(2)]
     assert [each.get(timeout=60) for each in sent] == [0, 1]
@@ -302,8 +307,9 @@ def test_it_runs_for_longer_than_its_lease(app: Celery, worker: Worker, tmp_path
 
 
 @slow
-def test_it_may_wait_in_its_slot_first(app: Celery, worker: Worker, tmp_path: Path) -> None:
-    """Then it is not skipped."""
+def test_wait_option_blocks_for_lock_instead_of_skipping(
+    app: Celery, worker: Worker, tmp_path: Path
+) -> None:
     path = tmp_path / "lines"
     sent = [tasks.wait_then_skip.delay(str(path), number, "k", 0.5) for number in range(3)]
     assert [each.get(timeout=SOON_S) for each in sent] == [0, 1, 2]
@@ -312,7 +318,7 @@ def test_it_may_wait_in_its_slot_first(app: Celery, worker: Worker, tmp_path: Pa
 
 
 @slow
-def test_what_waits_keeps_its_chain_and_expires(
+def test_rescheduled_task_keeps_its_chain_and_expiry(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
     path, gate = tmp_path / "lines", tmp_path / "gate"
@@ -332,8 +338,7 @@ def test_what_waits_keeps_its_chain_and_expires(
 
 
 @slow
-def test_the_cluster_is_away_when_it_begins(app: Celery, tmp_path: Path) -> None:
-    """It is not lost, and has not failed: it runs when the cluster is back."""
+def test_task_started_during_outage_runs_after_recovery(app: Celery, tmp_path: Path) -> None:
     path, gate = tmp_path / "lines", tmp_path / "gate"
     queue = f"singleton-{uuid.uuid4().hex}"
     options = {"request_timeout": 1.0, "connect_timeout": 1.0}
@@ -362,13 +367,15 @@ def test_the_cluster_is_away_when_it_begins(app: Celery, tmp_path: Path) -> None
 
 
 @slow
-def test_what_waits_is_no_duplicate_of_itself(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_rescheduled_task_is_not_deduplicated_against_itself(
+    app: Celery, worker: Worker, tmp_path: Path
+) -> None:
     path, gate = tmp_path / "lines", tmp_path / "gate"
     headers = {"x-deduplication-id": uuid.uuid4().hex}
     tasks.one.delay(str(path), 1, "dedup", 60, str(gate))
     eventually(lambda: lines(path, "begins") == [1], SOON_S, "the first to run")
     second = tasks.one.apply_async([str(path), 2, "dedup", 0.0], headers=headers)
-    tasks.one.apply_async([str(path), 3, "dedup", 0.0], headers=headers)  # is one
+    tasks.one.apply_async([str(path), 3, "dedup", 0.0], headers=headers)  # a duplicate
     eventually(lambda: f"[{second.id}] tries again" in worker.log(), SOON_S, "the second to wait")
     gate.touch()
     assert second.get(timeout=SOON_S) == 2
@@ -376,7 +383,7 @@ def test_what_waits_is_no_duplicate_of_itself(app: Celery, worker: Worker, tmp_p
     assert lines(path, "begins") == [1, 2, 4]
 
 
-def test_called_or_eager_it_takes_no_lock(tmp_path: Path) -> None:
+def test_direct_and_eager_calls_take_no_lock(tmp_path: Path) -> None:
     app = Celery("none", broker="raftmq://127.0.0.1:1//", set_as_current=False)
 
     @singleton(app.task, bind=True, shared=False)
@@ -387,11 +394,11 @@ def test_called_or_eager_it_takes_no_lock(tmp_path: Path) -> None:
     assert task.apply([8]).get() == (8, 0, 0)
 
 
-def test_what_is_wrong_is_named() -> None:
+def test_invalid_option_raises_error_that_names_it() -> None:
     app = Celery("none", set_as_current=False)
 
     def nothing() -> None:
-        """A task."""
+        """Do nothing."""
 
     for option, value in (
         ("singleton_key", 7),

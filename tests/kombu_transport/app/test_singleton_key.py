@@ -1,4 +1,4 @@
-"""The names of the locks of singleton tasks."""
+"""Tests of the lock names derived from the arguments of singleton tasks."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ from kombu_transport.app.singleton import BYTES_MAX, key_of
 
 
 def run(user: Any, force: Any = False, *more: Any, **named: Any) -> None:
-    """Stands for a task."""
+    """Stand in for a task function."""
 
 
 @pytest.mark.parametrize(
     ("args", "kwargs"),
     [((17,), {}), ((), {"user": 17}), ((), {"force": False, "user": 17}), ((17, False), {})],
 )
-def test_the_same_call_has_the_same_name(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+def test_equivalent_calls_have_same_key(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     assert key_of(None, run, args, kwargs) == "(force=false,more=[],user=17)"
     assert key_of("user", run, args, kwargs) == "(user=17)"
     assert key_of(["user", "force"], run, args, kwargs) == "(force=false,user=17)"
     assert key_of((), run, args, kwargs) == "()"
 
 
-def test_other_calls_have_other_names() -> None:
+def test_different_arguments_have_different_keys() -> None:
     values: list[Any] = [1, "1", 1.0, True, None, [1], {"a": 1}, b"1", "a,force=1"]
     names = {key_of(None, run, (value,), {}) for value in values}
     assert len(names) == len(values)
 
 
-def test_values_that_json_does_not_know() -> None:
+def test_key_supports_dates_uuids_and_sets() -> None:
     day = datetime.date(2027, 1, 1)
     number = uuid.UUID(int=1)
     assert key_of("user", run, (day,), {}) == "(user=date(2027-01-01))"
@@ -66,11 +66,11 @@ def test_values_that_json_does_not_know() -> None:
         ([{"a": {None: b""}}], [{"a": {"null": ""}}]),
     ],
 )
-def test_values_of_different_types_differ(one: Any, other: Any) -> None:
+def test_values_of_different_types_have_different_keys(one: Any, other: Any) -> None:
     assert key_of("user", run, (one,), {}) != key_of("user", run, (other,), {})
 
 
-def test_named_arguments_are_none_of_the_others() -> None:
+def test_extra_keyword_arguments_do_not_collide_with_positional() -> None:
     def run(user: int, /, **named: int) -> None: ...
 
     assert key_of(None, run, (1,), {}) == "(user=1)"
@@ -79,14 +79,14 @@ def test_named_arguments_are_none_of_the_others() -> None:
     assert key_of("user", run, (5,), {"user": 1}) == "(user=5)"
 
 
-def test_a_function_names_it() -> None:
+def test_key_function_must_return_nonempty_string() -> None:
     assert key_of(lambda user, **_: user["region"], run, ({"region": "eu"},), {"x": 1}) == "eu"
     for wrong in (7, "", None):
         with pytest.raises(InvalidArgument, match="singleton_key"):
             key_of(lambda *_, value=wrong: value, run, (1,), {})
 
 
-def test_what_cannot_be_called_is_an_error() -> None:
+def test_missing_or_unknown_argument_raises() -> None:
     with pytest.raises(TypeError):
         key_of(None, run, (), {})
     with pytest.raises(InvalidArgument, match="'nobody'"):
@@ -94,13 +94,13 @@ def test_what_cannot_be_called_is_an_error() -> None:
 
 
 @given(st.text(), st.text())
-def test_names_are_short_and_differ(one: str, other: str) -> None:
+def test_long_keys_are_bounded_and_distinct(one: str, other: str) -> None:
     first, second = (key_of("user", run, (text * 40,), {}) for text in (one, other))
     assert len(first.encode("utf-8", "surrogatepass")) <= BYTES_MAX
     assert (first == second) == (json.dumps(one * 40) == json.dumps(other * 40))
 
 
-def test_half_of_a_surrogate_pair_has_a_name_too() -> None:
+def test_lone_surrogates_have_distinct_keys() -> None:
     def run(user: str) -> None: ...
 
     names = {key_of(None, run, [json.loads(text)], {}) for text in ('"\\ud800"', '"\\udc00"')}

@@ -1,4 +1,4 @@
-"""Where a task really is, from before it is sent until it is done."""
+"""Tests of `task_state()` at each stage of a task's lifecycle."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.entry_points import found_in_this_process
 pytestmark = pytest.mark.slow
 
 
-def test_where_a_task_is(triple: Cluster, tmp_path: Path) -> None:
+def test_task_state_follows_task_lifecycle(triple: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "lines"
     with found_in_this_process(tmp_path / "installed"), at(triple.url) as app:
         queue = app.conf.task_default_queue

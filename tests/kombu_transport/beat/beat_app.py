@@ -1,4 +1,4 @@
-"""The application of the tests with several schedulers: what is fired says for when it was due."""
+"""Celery application for tests with several schedulers. Its task records its due time."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
 
 @app.task(bind=True, name="note")
 def note(self: Any, entry: str) -> None:
-    """A line: the entry, when it was due, and the task's id."""
+    """Append a line: entry name, due time, task id."""
     append(os.environ[LINES], entry, self.request.beat_due, self.request.id)

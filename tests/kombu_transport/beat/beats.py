@@ -1,4 +1,4 @@
-"""`celery beat` processes under test, of which one is active."""
+"""Helper for running `celery beat` processes in tests."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.support.entry_points import python_path
 
 
 class BeatProcess:
-    """One of them; started at once."""
+    """A `celery beat` process, started on construction."""
 
     def __init__(
         self, url: str, folder: Path, name: str, queue: str, schedule: dict[str, Any], **beat: Any
     ) -> None:
-        """schedule, beat: plain values of `beat_schedule` and `raftmq_beat`."""
+        """Start the process. `schedule` sets `beat_schedule` and `beat` sets `raftmq_beat`."""
         self.name = name
         self.log_path = folder / f"beat-{name}.log"
         configuration = {
@@ -50,7 +50,7 @@ class BeatProcess:
         return self.log_path.read_text(errors="replace")
 
     def terms(self) -> int:
-        """How often it was elected."""
+        """Return the number of times this scheduler became active."""
         return self.log().count("beat: active")
 
     def signal(self, number: signal.Signals) -> None:
@@ -61,7 +61,7 @@ class BeatProcess:
         self.process.wait(10)
 
     def stop(self) -> int:
-        """SIGTERM; the exit code."""
+        """Send SIGTERM and return the exit code."""
         self.process.terminate()
         return self.process.wait(20)
 

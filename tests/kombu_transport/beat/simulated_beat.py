@@ -13,7 +13,7 @@ from kombu_transport.beat import RaftMQScheduler
 
 
 class SimulatedBeat:
-    """One application in its own virtual host. The task of each entry has the entry's name."""
+    """An application in its own virtual host. Each entry's task is named after the entry."""
 
     def __init__(self, url: str, now: datetime, schedules: dict[str, Any], **settings: Any) -> None:
         self.now, self.url = now, f"{url.rstrip('/')}/beat-{uuid.uuid4().hex}"
@@ -25,7 +25,7 @@ class SimulatedBeat:
         self._schedulers: list[RaftMQScheduler] = []
 
     def start(self, kind: type[RaftMQScheduler] = RaftMQScheduler) -> RaftMQScheduler:
-        """Replace the scheduler by a new one."""
+        """Start a new scheduler, closing the previous one."""
         beat = self
 
         class Recording(kind):  # type: ignore[misc, valid-type]
@@ -40,7 +40,7 @@ class SimulatedBeat:
         return self._schedulers[0]
 
     def run_until(self, end: datetime) -> None:
-        """Send all that is due up to and including this time."""
+        """Advance the clock to `end`, sending every task due up to and including that time."""
         for _ in range(100_000):
             wait = timedelta(seconds=self._schedulers[0].tick())
             if wait and self.now >= end:

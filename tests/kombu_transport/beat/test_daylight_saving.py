@@ -1,4 +1,4 @@
-"""The whole scheduler across both daylight saving changes of four zones."""
+"""Tests of the scheduler across both daylight saving transitions in four time zones."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_scheduler_keeps_time_across_change(
     with SimulatedBeat(single.url, start, schedules, timezone=zone) as beat:
         beat.start()
         beat.run_until(change + 10 * MINUTE)
-        beat.start()  # a takeover in the repeated hour
+        beat.start()  # a failover during the repeated hour
         beat.run_until(end)
         queued = beat.queued()
     assert beat.sent == {
@@ -80,7 +80,7 @@ def test_scheduler_keeps_time_across_change(
         "affected": [change + minutes * MINUTE],
         "afterwards": [end],
     }
-    for name, times in beat.sent.items():  # the broker has dropped none as a duplicate
+    for name, times in beat.sent.items():  # no task was dropped as a duplicate
         due = [each["beat_due"] for each in queued if each["task"] == name]
         assert due == [each.astimezone(local).isoformat() for each in times]
 

@@ -1,4 +1,4 @@
-"""Due times of a schedule: the same whoever reckons, and what is made up for after a pause."""
+"""Tests that due times are deterministic, and of catching up on missed runs."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ def all_due(one: Any, last: datetime, until: datetime) -> list[datetime]:
     return found
 
 
-def test_an_interval_does_not_drift() -> None:
+def test_interval_does_not_drift() -> None:
     due = all_due(every(0.7), START, START + MINUTE)
     assert due == [START + n * timedelta(seconds=0.7) for n in range(1, 86)]
 
 
-def test_a_crontab_is_due_on_its_minutes() -> None:
+def test_crontab_is_due_at_its_configured_minutes() -> None:
     due = all_due(cron("*/20", "13"), START, START + timedelta(days=1))
     assert [time.isoformat() for time in due] == [
         f"2027-03-01T13:{minute}:00+00:00" for minute in ("00", "20", "40")
@@ -50,8 +50,7 @@ def test_a_crontab_is_due_on_its_minutes() -> None:
 
 
 @pytest.mark.parametrize(("day", "hours"), [("2027-03-28", 23), ("2027-10-31", 25)])
-def test_days_on_which_clocks_are_changed(day: str, hours: int) -> None:
-    """Each real hour counts once."""
+def test_each_elapsed_hour_counts_once_on_daylight_saving_days(day: str, hours: int) -> None:
     zone = ZoneInfo("Europe/Berlin")
     start = datetime.fromisoformat(day).replace(tzinfo=zone)
     end = (start + timedelta(days=1)).astimezone(UTC)
@@ -63,7 +62,7 @@ def test_days_on_which_clocks_are_changed(day: str, hours: int) -> None:
 
 
 @given(st.integers(0, 10**6), st.sampled_from(["interval", "crontab"]))
-def test_they_do_not_depend_on_the_clock(late: int, kind: str) -> None:
+def test_due_times_do_not_depend_on_current_time(late: int, kind: str) -> None:
     one: Any = every(61.5) if kind == "interval" else cron("*/7", "*/3")
     first = next_due(one, START)
     again = every(61.5) if kind == "interval" else cron("*/7", "*/3")
@@ -83,8 +82,9 @@ def test_they_do_not_depend_on_the_clock(late: int, kind: str) -> None:
     st.integers(0, 5 * 86_400),
     st.integers(0, 3600),
 )
-def test_what_is_made_up_for(one: Any, late_s: int, catch_up_s: int) -> None:
-    """The rule, spelled out: all that are not too old, else the latest."""
+def test_catch_up_sends_recent_missed_runs_or_else_latest(
+    one: Any, late_s: int, catch_up_s: int
+) -> None:
     now, catch_up = START + timedelta(seconds=late_s), timedelta(seconds=catch_up_s)
     missed = all_due(one, START, now) if late_s < 3600 or not isinstance(one, schedule) else None
     fired, last = [], START
@@ -118,20 +118,20 @@ def test_crontab_matches_celery_without_clock_changes(fields: tuple[str, ...], a
 
 
 @pytest.mark.parametrize("zone", ZONES)
-def test_relative_day_stays_at_local_midnight_after_a_pause(zone: str) -> None:
+def test_relative_day_stays_at_local_midnight_after_pause(zone: str) -> None:
     weekly = schedule(timedelta(days=7), relative=True, app=cron(zone=zone).app)
     monday = datetime(2027, 1, 4, tzinfo=ZoneInfo(zone))
     now = datetime(2027, 7, 8, tzinfo=UTC)
     assert due_after(weekly, monday, now, MINUTE) == monday.replace(month=7, day=5)
 
 
-def test_crontab_finds_the_rarest_date() -> None:
+def test_crontab_finds_leap_day_40_years_ahead() -> None:
     leap_monday = cron("0", "0", "mon", "29", "2")
     last = datetime(2072, 2, 29, tzinfo=UTC)
     assert next_due(leap_monday, last) == datetime(2112, 2, 29, tzinfo=UTC)
 
 
-def test_a_month_of_seconds_is_passed_over_at_once() -> None:
+def test_long_gap_is_skipped_in_one_step() -> None:
     now = START + timedelta(days=30)
     assert due_after(every(1), START, now, MINUTE) == now - MINUTE + timedelta(seconds=1)
     yearly = cron("0", "0", "1", "1")
@@ -139,5 +139,5 @@ def test_a_month_of_seconds_is_passed_over_at_once() -> None:
     assert due_after(yearly, START, later, MINUTE) == datetime(2029, 1, 1, tzinfo=UTC)
 
 
-def test_a_schedule_without_a_step_goes_on() -> None:
+def test_zero_interval_still_advances() -> None:
     assert next_due(every(0), START) > START

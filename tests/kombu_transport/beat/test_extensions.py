@@ -1,4 +1,4 @@
-"""The scheduler calls the hooks of Celery's scheduler, scales, and reports what it ignores."""
+"""Tests of the scheduler's support for Celery's hooks, its scaling and its warnings."""
 
 from __future__ import annotations
 
@@ -67,7 +67,9 @@ class WithoutEstimate(BaseSchedule):  # type: ignore[misc]
     ],
     ids=["schedule", "no estimate", "entry", "scheduler"],
 )
-def test_overridden_is_due_decides(single: Cluster, kind: Any, every: Any) -> None:
+def test_overridden_is_due_controls_when_task_is_sent(
+    single: Cluster, kind: Any, every: Any
+) -> None:
     with SimulatedBeat(single.url, START, {"job": every}) as beat, beat.client() as client:
         beat.start(kind)
         beat.run_until(*at(40))
@@ -78,7 +80,7 @@ def test_overridden_is_due_decides(single: Cluster, kind: Any, every: Any) -> No
 
 
 @pytest.mark.parametrize(("delay", "runs"), [(20, (0, 20, 40)), (float("inf"), (0,))])
-def test_is_due_is_not_called_before_the_delay_of_a_run(
+def test_is_due_is_not_polled_before_returned_delay(
     single: Cluster, delay: float, runs: tuple[int, ...]
 ) -> None:
     class AlwaysDue(BaseSchedule):  # type: ignore[misc]
@@ -91,7 +93,7 @@ def test_is_due_is_not_called_before_the_delay_of_a_run(
     assert beat.sent["job"] == at(*runs)
 
 
-def test_polled_run_is_queued_once_after_a_crash(
+def test_polled_run_is_queued_once_after_crash(
     single: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with SimulatedBeat(single.url, START, {"job": WithoutEstimate()}) as beat:
@@ -138,7 +140,7 @@ def test_apply_entry_wrapper_sees_each_run_and_adds_headers(
     assert entry.last is not None and entry.last.task_id == queued[-1]["id"]
 
 
-def test_run_is_retried_after_a_connection_error(single: Cluster) -> None:
+def test_run_is_retried_after_connection_error(single: Cluster) -> None:
     errors = [OperationalError("connection lost")]
 
     class Disconnected(RaftMQScheduler):

@@ -1,4 +1,4 @@
-"""Several `celery beat` processes: each due time is fired once, whichever of them live."""
+"""Tests that several `celery beat` processes send each run exactly once despite failures."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SCHEDULE: dict[str, Any] = {"often": {"task": "note", "schedule": STEP_S, "args"
 def beats_of(
     cluster: Cluster, folder: Path, count: int, **beat: Any
 ) -> Iterator[tuple[list[BeatProcess], str]]:
-    """They, and the name of their queue; a worker runs what they fire."""
+    """Start `count` schedulers and a worker, and yield the schedulers and the queue name."""
     queue = f"beat-{uuid.uuid4().hex}"
     beat.setdefault("ttl", TTL_S)
     started: list[BeatProcess] = []
@@ -41,7 +41,7 @@ def beats_of(
         cluster.url,
         folder,
         name="beaten",
-        concurrency=1,  # lines are in the order of the firings, so a gap is never temporary
+        concurrency=1,  # keeps the lines in send order, so a gap is never temporary
         pool="threads",
         queue=queue,
         application="tests.kombu_transport.beat.beat_app",
@@ -60,13 +60,13 @@ def beats_of(
 
 
 def fired(folder: Path, entry: str = "often") -> Counter[datetime]:
-    """How often for each due time. A task that is delivered twice was fired once."""
+    """Count the tasks sent for each due time. A redelivered task counts once."""
     tasks = {(due, id) for name, due, id in lines_of(folder / "lines") if name == entry}
     return Counter(datetime.fromisoformat(due) for due, _ in tasks)
 
 
 def exactly_once(times: Counter[datetime], step_s: float = STEP_S) -> None:
-    """None is missing between the first and the last one, and none came twice."""
+    """Assert that each due time between the first and the last was sent exactly once."""
     assert [time for time, count in times.items() if count > 1] == []
     first, last = min(times), max(times)
     step = timedelta(seconds=step_s)
@@ -76,13 +76,13 @@ def exactly_once(times: Counter[datetime], step_s: float = STEP_S) -> None:
 
 
 def goes_on(folder: Path, more: int = 4) -> None:
-    """So many firings more come."""
+    """Wait until `more` additional periodic tasks have run."""
     seen = len(fired(folder))
     eventually(lambda: len(fired(folder)) >= seen + more, SOON_S, "more firings")
 
 
 def active(beats: list[BeatProcess], cluster: Cluster, queue: str) -> BeatProcess:
-    """Who holds the lock."""
+    """Return the process that holds the scheduler lock."""
 
     def find() -> BeatProcess | None:
         with Client(cluster.url) as client:
@@ -95,7 +95,9 @@ def active(beats: list[BeatProcess], cluster: Cluster, queue: str) -> BeatProces
     return found
 
 
-def test_they_are_killed_and_stopped_again_and_again(triple: Cluster, tmp_path: Path) -> None:
+def test_each_run_is_sent_once_despite_killed_and_suspended_schedulers(
+    triple: Cluster, tmp_path: Path
+) -> None:
     with beats_of(triple, tmp_path, 3) as (beats, queue):
         eventually(lambda: len(fired(tmp_path)) > 3, SOON_S, "firings")
         for turn in range(4):
@@ -106,13 +108,13 @@ def test_they_are_killed_and_stopped_again_and_again(triple: Cluster, tmp_path: 
                 leader.start()
             elif turn % 3 == 1:
                 leader.signal(signal.SIGSTOP)
-                goes_on(tmp_path)  # by another one, once its lease has run out
-                eventually(  # the firings may have been a backlog of the worker
+                goes_on(tmp_path)  # a standby takes over when the lease expires
+                eventually(  # those runs may have come from the worker's backlog
                     lambda old=leader: active(beats, triple, queue) is not old, SOON_S, "another"
                 )
                 leader.signal(signal.SIGCONT)
             else:
-                # For about as long as its lease lasts: it may have lost it, or not.
+                # Suspend it for about one lease period, so it may or may not lose the lock.
                 leader.signal(signal.SIGSTOP)
                 time.sleep(TTL_S)
                 leader.signal(signal.SIGCONT)
@@ -121,14 +123,13 @@ def test_they_are_killed_and_stopped_again_and_again(triple: Cluster, tmp_path: 
         began = time.monotonic()
         assert last.stop() == 0
         goes_on(tmp_path, 2)
-        # It has resigned: nobody waited for its lease.
+        # It released the lock on shutdown, so the standby didn't wait for the lease to expire.
         assert time.monotonic() - began < SOON_S
         exactly_once(fired(tmp_path))
         assert sum(one.terms() for one in beats) >= 3
 
 
-def test_all_are_away_for_a_while(triple: Cluster, tmp_path: Path) -> None:
-    """What is older than `catch_up` is passed over, the rest is made up for."""
+def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_path: Path) -> None:
     catch_up, step = timedelta(seconds=1.5), timedelta(seconds=STEP_S)
     seen_at: dict[datetime, datetime] = {}
 
@@ -148,13 +149,13 @@ def test_all_are_away_for_a_while(triple: Cluster, tmp_path: Path) -> None:
         assert max(fired(tmp_path).values()) == 1
         assert min(set(seen_at) - before) - max(before) > catch_up
         for earlier, later in itertools.pairwise(sorted(seen_at)):
-            # On the beat, as if it had never been away.
+            # Due times stay aligned with the interval across the downtime.
             assert (later - earlier) % step == timedelta()
-            # A slow publish also lets due times grow too old, above all while it catches up.
+            # A slow publish can also push due times out of the window, especially in catch-up.
             assert later - earlier == step or seen_at[later] - (later - step) >= catch_up
 
 
-def test_nodes_are_killed_under_it(tmp_path: Path) -> None:
+def test_each_run_is_sent_once_despite_node_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()
         with beats_of(cluster, tmp_path, 2) as (_, queue):

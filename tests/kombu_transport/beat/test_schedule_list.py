@@ -1,4 +1,4 @@
-"""What a real scheduler tells the cluster, as `raftmq schedule list` shows it."""
+"""Tests of `raftmq schedule list` with the state that a real scheduler reports."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.entry_points import python_path
 
 @pytest.fixture
 def url(single: Cluster, tmp_path: Path) -> str:
-    """Of a virtual host for one test."""
+    """The URL of a virtual host that only this test uses."""
     return f"{single.url.rstrip('/')}/{tmp_path.name}"
 
 
@@ -59,7 +59,7 @@ def scheduler_of(url: str, name: str, **entries: Any) -> RaftMQScheduler:
 
 
 @pytest.mark.slow
-def test_entries_have_their_last_and_next_runs_until_the_scheduler_stops(
+def test_list_shows_last_and_next_runs_then_overdue_entries(
     single: Cluster, url: str, client: Client, tmp_path: Path
 ) -> None:
     entries = {
@@ -103,7 +103,7 @@ def test_entries_have_their_last_and_next_runs_until_the_scheduler_stops(
     assert answer["schedulers"] == msgspec.to_builtins(view.schedulers)
 
 
-def test_applications_keep_their_own_entries(url: str, client: Client) -> None:
+def test_entries_are_listed_per_application(url: str, client: Client) -> None:
     nightly = {"task": "clean", "schedule": crontab("30", "4")}
     shop = scheduler_of(url, "shop", nightly=nightly, old=nightly)
     mail = scheduler_of(url, "mail", nightly=nightly)
@@ -120,9 +120,7 @@ def test_applications_keep_their_own_entries(url: str, client: Client) -> None:
     assert (entry.schedule, f"{due:%H:%M}") == ("at 04:30 every day (Europe/Berlin)", "04:30")
 
 
-def test_the_last_task_is_known_after_a_takeover_and_so_is_a_fault(
-    url: str, client: Client
-) -> None:
+def test_last_task_and_send_error_survive_failover(url: str, client: Client) -> None:
     entries = {
         "sent": {"task": "count", "schedule": 0.01},
         "broken": {"task": "count", "schedule": 0.01, "args": [BeatLazyFunc(lambda: 1 / 0)]},
@@ -139,14 +137,14 @@ def test_the_last_task_is_known_after_a_takeover_and_so_is_a_fault(
     assert told["broken"].last is None and told["broken"].fault.startswith("ZeroDivisionError")
 
 
-def test_a_scheduler_of_an_earlier_version_takes_over(
+def test_list_handles_takeover_by_older_scheduler_version(
     url: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reading, "LATE_MS", -1)
     scheduler_of(url, "shop", hourly={"task": "count", "schedule": 3600}).close()
     due_us = int(time.time()) * 1_000_000
     with client.election("shop", ttl=10, domain=DOMAIN).campaign(10):
-        data = b'{"due_us":%d,"count":7}' % due_us  # all that it writes
+        data = b'{"due_us":%d,"count":7}' % due_us  # the only fields that version writes
         client.results.put(record_key("shop", "hourly"), data)
         view = seen(client)
     (entry,) = view.entries
@@ -154,7 +152,7 @@ def test_a_scheduler_of_an_earlier_version_takes_over(
     assert "may be of an earlier version" in view.gaps[0]
 
 
-def test_tasks_with_an_eta_come_from_all_queues_the_next_first(url: str, client: Client) -> None:
+def test_eta_tasks_from_all_queues_are_listed_soonest_first(url: str, client: Client) -> None:
     soon = datetime.now(timezone.utc).replace(microsecond=0) + timedelta(hours=1)
     with Celery("shop", broker=url, set_as_current=False) as app:
         for number in reversed(range(30)):
@@ -184,7 +182,7 @@ def test_tasks_with_an_eta_come_from_all_queues_the_next_first(url: str, client:
         (("0", "6", "mon", "1-7"), "at 06:00 on Monday if that is day 1 to 7 of the month (UTC)"),
     ],
 )
-def test_a_crontab_in_words(fields: tuple[str, ...], words: str) -> None:
+def test_schedule_text_describes_crontab(fields: tuple[str, ...], words: str) -> None:
     named = dict(
         zip(
             ("minute", "hour", "day_of_week", "day_of_month", "month_of_year"), fields, strict=False
@@ -193,6 +191,6 @@ def test_a_crontab_in_words(fields: tuple[str, ...], words: str) -> None:
     assert schedule_text(crontab(**named, app=Celery(set_as_current=False))) == words
 
 
-def test_an_interval_in_words() -> None:
+def test_schedule_text_describes_interval() -> None:
     words = [schedule_text(schedule(seconds)) for seconds in (0.5, 90, 300, 86_400)]
     assert words == ["every 0.5 seconds", "every 90 seconds", "every 5 minutes", "every day"]

@@ -1,4 +1,4 @@
-"""Schedulers of one application in this process, on a real node: who fires, and what is noted."""
+"""Tests of election and run records, with in-process schedulers and a real node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SOON_S = 20.0
 
 @pytest.fixture
 def app(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
-    """Nobody runs what it sends."""
+    """An application with a schedule and a queue, but no worker."""
     monkeypatch.setattr(beat_module, "STANDBY_S", 0.2)
     name = f"beat-{uuid.uuid4().hex}"
     app = Celery(name, broker=single.url, set_as_current=False)
@@ -49,7 +49,7 @@ def scheduler_of(app: Celery) -> RaftMQScheduler:
 
 
 def fire(scheduler: RaftMQScheduler, count: int) -> None:
-    """Tick until so many firings were sent, by whichever scheduler."""
+    """Tick until the entry "often" has been sent `count` times in total, by any scheduler."""
     ends = time.monotonic() + SOON_S
     while scheduler.schedule["often"].total_run_count < count:
         time.sleep(min(scheduler.tick(), 0.05))
@@ -57,7 +57,7 @@ def fire(scheduler: RaftMQScheduler, count: int) -> None:
 
 
 def sent(app: Celery) -> list[str]:
-    """For when what is on the queue was due."""
+    """Drain the queue and return the due time of each message."""
     found = []
     with app.connection() as connection:
         queue = Queue(app.main)(connection.default_channel)
@@ -72,12 +72,12 @@ def exactly_once(due: list[str]) -> None:
     assert steps == {timedelta(seconds=0.05)}
 
 
-def test_one_that_noted_nothing_is_repeated_and_counts_once(
+def test_unrecorded_runs_are_resent_and_deduplicated(
     app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = scheduler_of(app), scheduler_of(app)
     fire(first, 3)
-    # It dies after each of the next firings, before it is noted.
+    # Simulate a crash between sending each of the next runs and recording it.
     monkeypatch.setattr(first.records, "save", lambda *_: None)
     monkeypatch.setattr(first.records, "settle", lambda *_: None)
     fire(first, 6)
@@ -89,10 +89,10 @@ def test_one_that_noted_nothing_is_repeated_and_counts_once(
     assert len(due) == 9
 
 
-def test_a_successor_goes_on_where_the_last_one_was(app: Celery) -> None:
+def test_successor_resumes_from_last_recorded_run(app: Celery) -> None:
     first, second = scheduler_of(app), scheduler_of(app)
     fire(first, 3)
-    assert second.tick() == 0.0  # stands by
+    assert second.tick() == 0.0  # on standby
     assert second.schedule["often"].total_run_count == 0
     first.close()
     fire(second, 7)
@@ -102,7 +102,7 @@ def test_a_successor_goes_on_where_the_last_one_was(app: Celery) -> None:
     assert len(due) == 7
 
 
-def test_who_cannot_read_what_was_fired_fires_nothing(
+def test_scheduler_sends_nothing_until_run_records_load(
     app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = scheduler_of(app), scheduler_of(app)
@@ -125,12 +125,12 @@ def test_who_cannot_read_what_was_fired_fires_nothing(
     assert len(due) == 5
 
 
-def test_who_has_lost_its_lock_fires_no_more(app: Celery, single: Cluster) -> None:
+def test_scheduler_stops_sending_after_losing_lock(app: Celery, single: Cluster) -> None:
     first, second = scheduler_of(app), scheduler_of(app)
     fire(first, 2)
 
     class Lost:
-        """Is lost while the next firing connects."""
+        """A `producer` descriptor that breaks the lock while the scheduler connects."""
 
         def __get__(self, scheduler: Any, kind: Any) -> Any:
             with Client(single.url) as client:
@@ -151,7 +151,7 @@ def test_who_has_lost_its_lock_fires_no_more(app: Celery, single: Cluster) -> No
     exactly_once(before + sent(app))
 
 
-def test_what_cannot_be_sent_is_passed_over(app: Celery) -> None:
+def test_run_that_cannot_be_sent_is_skipped(app: Celery) -> None:
     def fails() -> None:
         raise ValueError("as it was told to")
 
@@ -167,7 +167,7 @@ def test_what_cannot_be_sent_is_passed_over(app: Celery) -> None:
     exactly_once(sent(app))
 
 
-def test_a_schedule_that_cannot_be_reckoned_stops_no_other(app: Celery) -> None:
+def test_schedule_that_raises_does_not_block_other_entries(app: Celery) -> None:
     class Broken(schedule):  # type: ignore[misc]
         def remaining_estimate(self, last_run_at: datetime) -> timedelta:
             raise ValueError("no such day")
@@ -179,7 +179,7 @@ def test_a_schedule_that_cannot_be_reckoned_stops_no_other(app: Celery) -> None:
     exactly_once(sent(app))
 
 
-def test_a_deadline_of_crontabs_counts(app: Celery, single: Cluster) -> None:
+def test_cron_starting_deadline_skips_late_runs(app: Celery, single: Cluster) -> None:
     app.conf.beat_schedule = {
         "hourly": {"task": "hourly", "schedule": crontab("0")},
         "often": {"task": "often", "schedule": 0.05},
@@ -198,7 +198,7 @@ def test_a_deadline_of_crontabs_counts(app: Celery, single: Cluster) -> None:
     exactly_once(sent(app))
 
 
-def test_entries_come_and_go_while_it_runs(app: Celery) -> None:
+def test_entries_can_be_added_and_removed_at_runtime(app: Celery) -> None:
     scheduler = scheduler_of(app)
     fire(scheduler, 2)
     scheduler.add(name="new", task="new", schedule=0.05)
@@ -212,7 +212,7 @@ def test_entries_come_and_go_while_it_runs(app: Celery) -> None:
     scheduler.close()
 
 
-def test_it_is_described_and_ends_without_a_cluster() -> None:
+def test_info_tick_and_close_work_without_cluster() -> None:
     app = Celery("nowhere", broker="raftmq://127.0.0.1:1//", set_as_current=False)
     app.conf.beat_schedule = {"often": {"task": "often", "schedule": 1}}
     app.conf.broker_transport_options = {"connect_timeout": 0.2}
@@ -223,7 +223,7 @@ def test_it_is_described_and_ends_without_a_cluster() -> None:
     scheduler.close()
 
 
-def test_what_is_wrong_is_named() -> None:
+def test_invalid_setting_raises_error_that_names_it() -> None:
     for key, value in (("ttl", "long"), ("ttl", 0), ("nmae", "x"), ("catch_up", -1)):
         app = Celery("wrong", broker="raftmq://127.0.0.1:1//", set_as_current=False)
         app.conf.raftmq_beat = {key: value}
@@ -234,7 +234,7 @@ def test_what_is_wrong_is_named() -> None:
         scheduler_of(other).tick()
 
 
-def test_texts_are_bounded() -> None:
+def test_bounded_truncates_long_strings_and_keeps_them_distinct() -> None:
     assert bounded("short", 100) == "short"
     one, two = bounded("é" * 400 + "1", 200), bounded("é" * 400 + "2", 200)
     assert one != two

@@ -1,4 +1,4 @@
-"""OpenTelemetry sees a message from the program that publishes it to the one that takes it."""
+"""Tests that OpenTelemetry traces follow a message from producer to consumer."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ assert process.attributes["messaging.operation.type"] == "process"
 
 
 @pytest.mark.slow
-def test_a_trace_goes_with_the_message(single: Cluster) -> None:
+def test_trace_context_propagates_with_message(single: Cluster) -> None:
     pytest.importorskip("opentelemetry.sdk")
     command = [sys.executable, "-c", PROGRAM, single.url, single.nodes[0].address]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
@@ -112,7 +112,7 @@ assert passed_on[2].startswith("00-")
 
 
 @pytest.mark.slow
-def test_program_without_provider_passes_on_context_until_it_sets_one(single: Cluster) -> None:
+def test_context_is_forwarded_unchanged_until_provider_is_set(single: Cluster) -> None:
     pytest.importorskip("opentelemetry.sdk")
     command = [sys.executable, "-c", WITHOUT_PROVIDER, single.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

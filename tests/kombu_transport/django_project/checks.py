@@ -1,4 +1,4 @@
-"""What Django promises of a backend for tasks, with a real node and real workers."""
+"""Checks of Django's task backend contract, with a real node and real workers."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def worker(raftmq_worker: Callable[..., Any]) -> None:
 
 @pytest.fixture
 def no_worker(raftmq_url: str) -> Iterator[None]:
-    """There is a broker, and no worker."""
+    """Connect the application to a broker without starting a worker."""
     with using(app, raftmq_url):
         yield
 
 
 @pytest.fixture
 def configure() -> Iterator[Callable[..., None]]:
-    """Changes settings of Celery for one test. Call it before the application connects."""
+    """A function that overrides Celery settings for one test. Call it before connecting."""
     before = dict(app.conf.changes)
     yield app.conf.update
     app.conf.changes.clear()
@@ -55,7 +55,7 @@ def configure() -> Iterator[Callable[..., None]]:
 
 
 def ended(result: Any) -> Any:
-    """The result when the task has ended."""
+    """Wait until the task has finished, and return its refreshed result."""
 
     def refreshed() -> bool:
         result.refresh()
@@ -65,7 +65,7 @@ def ended(result: Any) -> Any:
     return result
 
 
-def test_a_task_that_succeeds(worker: None) -> None:
+def test_successful_task_stores_return_value(worker: None) -> None:
     result = jobs.add.enqueue(2, y=3)
     assert (result.args, result.kwargs, result.backend) == ([2], {"y": 3}, "default")
     ended(result)
@@ -76,7 +76,7 @@ def test_a_task_that_succeeds(worker: None) -> None:
     assert (found.return_value, found.task, found.args) == (5, jobs.add, [2])
 
 
-def test_a_task_that_fails(worker: None) -> None:
+def test_failed_task_stores_error(worker: None) -> None:
     result = ended(jobs.order.enqueue("tea"))
     assert result.status == TaskResultStatus.FAILED
     (error,) = result.errors
@@ -86,20 +86,20 @@ def test_a_task_that_fails(worker: None) -> None:
         print(result.return_value)
 
 
-def test_the_value_must_be_plain_data(worker: None) -> None:
+def test_arguments_and_return_value_must_be_json_serializable(worker: None) -> None:
     (error,) = ended(jobs.give_back_a_set.enqueue()).errors
     assert error.exception_class is TypeError
     with pytest.raises(TypeError):
         jobs.note.enqueue({1, 2})
 
 
-def test_a_task_with_context_in_another_queue(worker: None) -> None:
+def test_task_in_named_queue_receives_context(worker: None) -> None:
     result = ended(jobs.describe.enqueue(to="you"))
     expected = {"to": "you", "id": result.id, "status": "RUNNING", "attempt": 1}
     assert result.return_value == expected
 
 
-def test_asynchronous_programs_and_tasks(worker: None) -> None:
+def test_async_api_runs_async_task(worker: None) -> None:
     async def call() -> Any:
         result = await jobs.add_later.aenqueue(1, 2)
         while not result.is_finished:
@@ -110,14 +110,16 @@ def test_asynchronous_programs_and_tasks(worker: None) -> None:
     assert asyncio.run(asyncio.wait_for(call(), SOON_S)) == 3
 
 
-def test_a_task_for_later(worker: None) -> None:
+def test_run_after_delays_task(worker: None) -> None:
     due = datetime.now(timezone.utc) + timedelta(seconds=1)
     result = ended(jobs.add.using(run_after=due).enqueue(1, 1))
     assert due <= result.started_at
     assert result.task.run_after == due
 
 
-def test_a_task_that_waits(no_worker: None, raftmq_url: str) -> None:
+def test_queued_task_is_ready_and_keeps_priority_and_queue(
+    no_worker: None, raftmq_url: str
+) -> None:
     result = jobs.add.using(priority=-5, queue_name="mail").enqueue(1, 1)
     found = jobs.add.get_result(result.id)
     assert (found.status, found.started_at, found.attempts) == (TaskResultStatus.READY, None, 0)
@@ -129,7 +131,7 @@ def test_a_task_that_waits(no_worker: None, raftmq_url: str) -> None:
     assert (message.task_id, message.priority) == (result.id, 3)
 
 
-def test_urgent_tasks_come_first(
+def test_higher_priority_tasks_run_first(
     no_worker: None, raftmq_url: str, raftmq_worker: Callable[..., Any]
 ) -> None:
     jobs.ran.clear()
@@ -141,7 +143,7 @@ def test_urgent_tasks_come_first(
     assert jobs.ran == ["now", "soon", "normal", "later"]
 
 
-def test_priorities_keep_their_order() -> None:
+def test_priority_mapping_preserves_order() -> None:
     levels = [broker_priority(priority) for priority in range(-100, 101)]
     assert levels == sorted(levels)
     assert (levels[0], levels[99], levels[100], levels[101], levels[-1]) == (0, 3, 4, 5, 9)
@@ -182,7 +184,7 @@ def test_results_do_not_depend_on_settings(
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_failure_stored_by_celery_has_its_class(
+def test_failure_stored_by_celery_keeps_exception_class(
     serializer: str, configure: Callable[..., None], raftmq_url: str
 ) -> None:
     configure(result_serializer=serializer, accept_content=["json", "pickle"])
@@ -210,7 +212,7 @@ def test_eager_task_is_finished_when_enqueue_returns(
     assert seen == signals
 
 
-def test_record_outlives_result_expires_until_the_task_finishes(
+def test_record_outlives_result_expires_until_task_finishes(
     configure: Callable[..., None],
     raftmq_worker: Callable[..., Any],
     monkeypatch: pytest.MonkeyPatch,
@@ -231,7 +233,7 @@ def test_record_outlives_result_expires_until_the_task_finishes(
         assert jobs.add.get_result(result.id).status == TaskResultStatus.READY
 
 
-def test_signals(worker: None) -> None:
+def test_enqueued_started_and_finished_signals_are_sent(worker: None) -> None:
     seen: list[tuple[str, str]] = []
 
     def hear(signal: Any, task_result: Any, **_: Any) -> None:
@@ -242,7 +244,7 @@ def test_signals(worker: None) -> None:
         signal.connect(hear)
     ended(jobs.add.enqueue(1, 1))
     eventually(lambda: len(seen) == 3, SOON_S, "three signals")
-    # The worker may begin before the program hears that the task is in its queue.
+    # The worker may start the task before the client receives the publish confirmation.
     assert sorted(seen) == [
         ("enqueued", "READY"),
         ("finished", "SUCCESSFUL"),
@@ -269,10 +271,10 @@ def test_task_finished_is_sent_for_lost_and_purged_tasks(
     assert seen == {purged.id: (failed, TaskRevokedError), lost.id: (failed, WorkerLostError)}
 
 
-def test_an_ordinary_worker_runs_them(
+def test_standard_celery_worker_runs_django_tasks(
     no_worker: None, raftmq_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It imports the Celery application, and no task of Django before one comes."""
+    """The worker imports only the Celery application, and loads Django tasks on demand."""
     monkeypatch.setenv(URL, raftmq_url)
     command = ["-m", "celery", "-A", "tests.kombu_transport.django_project.celery_app", "worker"]
     process = subprocess.Popen([sys.executable, *command, "--concurrency", "1"])

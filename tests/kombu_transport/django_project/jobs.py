@@ -1,4 +1,4 @@
-"""Tasks of Django. Celery does not look for them in a module of this name."""
+"""Django tasks, in a module whose name Celery's autodiscovery does not search."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ ran: list[object] = []
 
 
 class OutOfStock(Exception):
-    """With two arguments, as exceptions of applications have."""
+    """An exception with two arguments, as is common in applications."""
 
     def __init__(self, article: str, left: int) -> None:
         super().__init__(article, left)
 
 
 class Declined(Exception):
-    """Cannot be unpickled, because its arguments differ from those of its base."""
+    """An exception that can't be unpickled, because its arguments differ from its base's."""
 
     def __init__(self, card: str, code: int) -> None:
         super().__init__(f"{card}: {code}")
 
 
 class UnknownCard(KeyError):
-    """Cannot be unpickled either, but its base can."""
+    """An exception that can't be unpickled, although its base class can."""
 
     def __init__(self, card: str, code: int) -> None:
         super().__init__(card)

@@ -1,4 +1,4 @@
-"""The settings of the project."""
+"""Django settings for the test project."""
 
 from __future__ import annotations
 

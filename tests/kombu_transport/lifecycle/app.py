@@ -1,7 +1,7 @@
-"""The Celery application of the matrix, for its workers and its caller.
+"""Celery application of the conformance matrix, shared by its workers and its caller.
 
-The environment variable has the settings as JSON. Tasks append to a journal, one word for each
-event, so that the caller can count runs and callbacks without a result backend.
+The settings are read as JSON from an environment variable. Tasks append one word per event to a
+journal file, so that the caller can count runs and callbacks without a result backend.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if database := SETTINGS.pop("database", None):
     import django
 
     INSTALLED_APPS, DATABASES, USE_TZ = ["django_celery_results"], {"default": database}, True
-    os.environ["DJANGO_SETTINGS_MODULE"] = __name__  # with which Celery enables its Django support
+    os.environ["DJANGO_SETTINGS_MODULE"] = __name__  # enables Celery's Django support
     django.setup()
 
 app = Celery("lifecycle", include=["tests.kombu_transport.lifecycle.app"])
@@ -48,7 +48,7 @@ def events_in(journal: str) -> list[str]:
 
 
 def act(self, journal: str, outcome: str) -> int:
-    """Finish in this way in the first run, and succeed in any later one."""
+    """Produce `outcome` on the first run, and succeed on any later run."""
     note(journal, "run")
     if events_in(journal).count("run") > 1:
         return VALUE
@@ -95,7 +95,7 @@ def errback(request, error, traceback, journal: str) -> None:
 
 @signals.task_received.connect
 def intervene_while_prefetched(request, **_: object) -> None:
-    """The worker has the task and has not started it, however busy the machine is."""
+    """Expire or revoke a task after it is prefetched and before it starts, without a race."""
     if request.args[-1:] == ["expired_prefetched"]:
         time.sleep(max(0, (request.expires - datetime.now(timezone.utc)).total_seconds()) + 0.01)
     elif request.args[-1:] == ["revoked_prefetched"]:

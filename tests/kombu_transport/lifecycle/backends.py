@@ -21,7 +21,7 @@ from tests.third_party.libraries.redis_server import serving
 
 @contextmanager
 def backend_settings(backend: str, url: str, folder: Path) -> Iterator[dict[str, Any]]:
-    """Start a backend's server, and yield the settings of the application. url: of the broker."""
+    """Start the backend's server and yield application settings for the broker at `url`."""
     settings = {"broker_url": url}
     if backend == "redis":
         program = shutil.which("redis-server") or pytest.skip("needs redis-server")

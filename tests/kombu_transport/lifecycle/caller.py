@@ -1,6 +1,6 @@
-"""Runs the cells of one result backend, and reports what it observes.
+"""Client process that runs the matrix cells of one result backend and reports observations.
 
-This runs in a process of its own, because Django can be configured only once in a process.
+This is a separate process because Django can be configured only once per process.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Caller:
 
 
 class CellRun:
-    """Sends the task of one cell, makes it finish in the cell's way, and waits for the effects."""
+    """Sends the task of one cell, triggers the cell's outcome and waits for the effects."""
 
     def __init__(self, caller: Caller, cell: Cell) -> None:
         self.caller, self.cell = caller, cell
@@ -110,7 +110,7 @@ class CellRun:
         self.id = str(uuid.uuid4())
         self.journal = str(caller.folder / self.id)
         Path(self.journal).touch()
-        self.followers: dict[str, str] = {}  #: ids of the next task of the chain, and of the body
+        self.followers: dict[str, str] = {}  #: ids of the next chain task and the chord body
         self.problems: list[str] = []
         self.is_sent = False
 
@@ -135,7 +135,7 @@ class CellRun:
         if "body" in self.followers and expected.state != states.PENDING:
             self.wait(lambda: self.history(self.followers["body"]), "the history of the body")
         self.wait(lambda: not self.client.trace_task(self.id), "the message to be removed")
-        # It has the same fairness key, so it runs only if the task has released its slot.
+        # The probe shares the fairness key, so it runs only if the task has released its slot.
         self.run_probe("probe")
 
     # --- sending --------------------------------------------------------------------------
@@ -180,7 +180,7 @@ class CellRun:
             workflow = chord([sibling, workflow], self.follower("body"))
         return workflow
 
-    # --- making it finish -----------------------------------------------------------------
+    # --- triggering the outcome -----------------------------------------------------------
 
     def intervene(self) -> None:
         outcome, client, worker = self.cell.outcome, self.client, self.worker
@@ -218,7 +218,7 @@ class CellRun:
             worker.start()
 
     def is_running(self) -> bool:
-        """Whether the task has started, and with early acknowledgement, the broker knows that."""
+        """Return whether the task has started and, with early ack, the broker has recorded it."""
         if not self.count("run"):
             return False
         if self.cell.ack == "early":
@@ -268,7 +268,7 @@ class CellRun:
 
 
 def close_idle_database_connections() -> None:
-    """Close those of the worker, as a database's timeout or a connection pooler would."""
+    """Close the worker's database connections, as an idle timeout or a pooler would."""
     from django.db import connection
 
     with connection.cursor() as cursor:
@@ -286,7 +286,7 @@ def result_of(task_id: str) -> tuple[str, Any]:
 
 
 def serve(connection: Any, *arguments: Any) -> None:
-    """Answer each cell or setup that arrives on a pipe with observations, until it is closed."""
+    """Run each cell or setup received on a pipe and send back the observations, until EOF."""
     caller = Caller(*arguments)
     try:
         with suppress(EOFError):

@@ -1,4 +1,4 @@
-"""An application with a queue of its own, and a worker for it in a thread of the test."""
+"""Fixtures for an application in its own virtual host and an in-process worker."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from broker.testing.celery_worker import running_worker
 
 @pytest.fixture
 def url(single):
-    """A virtual host of the test's own."""
+    """The URL of a virtual host that only this test uses."""
     return f"raftmq://{single.nodes[0].address}/test-{uuid.uuid4().hex[:8]}"
 
 

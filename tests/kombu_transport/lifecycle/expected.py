@@ -1,4 +1,4 @@
-"""What a caller and an operator must observe for each way in which a task can finish."""
+"""Expected results, history and errback calls for each task outcome."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ PROCESS_POOLS = ("prefork", "spawn")
 
 
 class Expected(NamedTuple):
-    state: str  #: in the result backend; also that of the rest of its chain
+    state: str  #: result backend state of the task and of the rest of its chain
     error: str  #: the class of the stored exception
-    runs: int  #: how often the task's body starts
+    runs: int  #: number of times the task function starts
     history: tuple[str, ...]
-    status: str  #: in every interface, as the history spells it
+    status: str  #: task history status that every interface must report
     errbacks: int = 0
 
 
@@ -35,7 +35,7 @@ EXPECTED = {
     "exception": failed("KeyError"),
     "base_exception": LOST,
     "retry": succeeded("retry", runs=2),
-    # By raising Ignore, a task tells Celery to store nothing and to call nothing.
+    # By raising Ignore, a task prevents Celery from storing a state or running callbacks.
     "ignore": Expected("PENDING", "", 1, ("ignored",), "ignored"),
     "reject": failed("Reject", "rejected"),
     "replace": succeeded("ignored", runs=2),
@@ -63,12 +63,12 @@ WITH_LATE_ACK = {
     "worker_killed": succeeded(runs=2),
     "cold_shutdown": succeeded(runs=2),
 }
-"""The differences for a task with `acks_late` and `reject_on_worker_lost`."""
+"""Overrides for a task with `acks_late` and `reject_on_worker_lost`."""
 
 
 def expected_for(cell) -> Expected:
     outcome, ack = cell.outcome, cell.ack
     if outcome == "base_exception" and cell.pool in PROCESS_POOLS:
-        # Celery's other pools replace it with WorkerLostError, and only 5.7 can store it.
+        # Only Celery 5.7 can store it. Other pools replace it with WorkerLostError.
         return failed("CancelledError" if cell.celery == "5.7" else "WorkerLostError")
     return (WITH_LATE_ACK.get(outcome) if ack == "late" else None) or EXPECTED[outcome]

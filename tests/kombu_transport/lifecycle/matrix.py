@@ -12,7 +12,7 @@ from tests.kombu_transport.lifecycle.expected import EXPECTED, PROCESS_POOLS
 
 
 class Setup(NamedTuple):
-    """The dimensions that need a worker of their own."""
+    """The dimensions of a cell that require a separate worker."""
 
     backend: str
     celery: str

@@ -14,11 +14,14 @@ BODIES_OF_FAILED_CHORDS = (
     *("outer body", "body after inner chain", "body after inner step", "body after ignored"),
     "body after ignored step",
 )
-"""Celery calls the errbacks of these tasks, and of no other unsent one."""
+"""The only unsent tasks whose errbacks Celery calls."""
 
 
 def nested_workflows(failing: Callable[[], Any], running: Callable[[], Any], unsent: Step) -> list:
-    """The arguments return new signatures. Every task of `unsent` must fail without running."""
+    """Return the workflows, built from three signature factories.
+
+    Every task created by `unsent` must fail without running.
+    """
 
     def failing_chord(body: Any) -> Any:
         return chord([running(), failing()], body)

@@ -1,4 +1,4 @@
-"""Helpers for the tests of single lifecycle features."""
+"""Helpers for the tests of individual lifecycle features."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ WAIT_S = 30.0
 
 
 def lose_next_task(url: str, queue: str = "celery", **options) -> tuple[int, int]:
-    """Act as a worker that starts a task and is lost. Return the publish time and id of its
-    message. options: of the consumer."""
+    """Simulate a worker that starts the next task and then disconnects.
+
+    `options` are passed to the consumer. Returns the message's publish time and id.
+    """
     deliveries = []
     with Client(url) as client:
         channel = client.channel()
@@ -23,7 +25,7 @@ def lose_next_task(url: str, queue: str = "celery", **options) -> tuple[int, int
 
 
 def history_of(client: Client, task_id: str, count: int) -> list[str]:
-    """Wait for this many runs of a task, and return the outcomes of all, the oldest first."""
+    """Wait for `count` runs of a task, and return the states of all runs, oldest first."""
 
     def outcomes() -> list[str]:
         runs = client.tasks.runs(TaskFilter(task_id=task_id))

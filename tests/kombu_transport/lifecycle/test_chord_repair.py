@@ -1,4 +1,4 @@
-"""Retrying the failed parts of a failed chord completes it, once."""
+"""Tests that retrying the failed parts of a chord completes it exactly once."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Shop:
         return result
 
     def settle(self):
-        """Wait until the worker has run everything that was sent before, and what that sends."""
+        """Wait until the worker has run all tasks sent so far, and their follow-up tasks."""
         for _ in range(3):
             self.double.delay(0).get(timeout=WAIT_S)
 
@@ -71,7 +71,7 @@ def failures(client):
 
 
 @pytest.mark.parametrize("acks_late", [False, True])
-def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker, acks_late):
+def test_rerun_of_failed_parts_completes_chord(app, client, start_worker, acks_late):
     app.conf.task_acks_late = acks_late
     shop = Shop(app)
     start_worker()
@@ -99,7 +99,7 @@ def test_rerun_of_the_failed_parts_completes_the_chord(app, client, start_worker
     assert "Retries of the failed parts succeeded" in output_of(app, "story", result.parent.id)
 
 
-def test_repair_of_an_inner_chord_completes_the_enclosing_one(app, client, start_worker):
+def test_repair_of_inner_chord_completes_enclosing_one(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     inner = chord([shop.price.s(1), shop.price.s(2)], shop.total.s())
@@ -113,7 +113,7 @@ def test_repair_of_an_inner_chord_completes_the_enclosing_one(app, client, start
     assert shop.bodies == [[1, 2], [3, 3]]
 
 
-def test_dead_letters_complete_the_chord_once(app, client, start_worker):
+def test_dead_letters_complete_chord_once(app, client, start_worker):
     safe_defaults(app, keep_failed=True)
     shop = Shop(app)
     start_worker()
@@ -130,7 +130,7 @@ def test_dead_letters_complete_the_chord_once(app, client, start_worker):
     assert shop.bodies == [[1, 2, 3, 4]]
 
 
-def test_part_retried_before_the_chord_ends_prevents_its_failure(app, client, start_worker):
+def test_part_retried_before_chord_finishes_prevents_failure(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     slow = shop.price.s(1).set(countdown=600)
@@ -155,7 +155,7 @@ def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
     assert "FAILURE: it was never sent" in output_of(app, "show", result.id)
 
 
-def test_chord_with_a_group_as_its_body_stays_failed(app, client, start_worker):
+def test_chord_with_group_as_its_body_stays_failed(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     ids = ["first", "second"]
@@ -169,7 +169,7 @@ def test_chord_with_a_group_as_its_body_stays_failed(app, client, start_worker):
     assert [history_of(client, id, 0) for id in ids] == [["failure"], []]
 
 
-def test_timeline_does_not_count_a_group_body_as_parts(app, client, start_worker):
+def test_timeline_does_not_count_group_body_as_parts(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     body = group(shop.total.s(), shop.total.s(), shop.total.s() | shop.double.s())
@@ -179,7 +179,7 @@ def test_timeline_does_not_count_a_group_body_as_parts(app, client, start_worker
     assert output_of(app, "story", part.group_id).startswith("2 of 2 have ended. The body")
 
 
-def test_rerun_before_a_nested_chord_completes_the_enclosing_one(app, client, start_worker):
+def test_rerun_before_nested_chord_completes_enclosing_one(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     inner = chord([shop.double.s(), shop.double.s()], shop.total.s())

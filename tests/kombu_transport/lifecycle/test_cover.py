@@ -1,4 +1,4 @@
-"""The cells that CI runs are a pairwise cover, and the manual lists the impossible ones."""
+"""Tests that CI runs a pairwise cover and that the manual lists the impossible cells."""
 
 from tests.kombu_transport.lifecycle.matrix import IMPOSSIBLE, all_cells, pairs_in, pairwise_cover
 from tests.support.cluster import ROOT

@@ -1,4 +1,4 @@
-"""Poison tasks stop by default, and an early-acknowledged task runs at most once."""
+"""Tests of the poison task limit, and that early-acknowledged tasks run at most once."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def worker_for(url, folder, pool, crash_limit=LIMIT, environment=None, **setting
 
 
 def restart_until_ready(worker, results):
-    """Act as a supervisor, until all results are ready."""
+    """Restart the worker whenever it exits, until all results are ready."""
 
     def are_ready():
         if worker.process.poll() is not None:
@@ -47,7 +47,7 @@ def test_default_limit_is_twenty_crashes():
     assert Options().crash_limit == 20
 
 
-def test_task_that_crashes_its_process_becomes_a_dead_letter(app, url, client, tmp_path):
+def test_task_that_crashes_its_process_becomes_dead_letter(app, url, client, tmp_path):
     poison = app.send_task("crash", (str(tmp_path / "poison"),))
     exiting = app.send_task("exit", (str(tmp_path / "exiting"),))
     patient = app.send_task("requeue", (str(tmp_path / "patient"), 3 * LIMIT))
@@ -77,7 +77,7 @@ def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(app, url, c
 
 
 @pytest.mark.parametrize("override", ["delivery limit", "disabled"])
-def test_limit_can_be_overridden(app, url, client, tmp_path, override):
+def test_crash_limit_can_be_overridden(app, url, client, tmp_path, override):
     if override == "delivery limit":
         client.set_policy("patient", "", {"delivery-limit": 10})
     result = app.send_task("crash", (str(tmp_path / "runs"), 2))
@@ -104,7 +104,7 @@ def test_lost_task_fails_if_celery_lacks_retry_on_worker_lost(app, url, tmp_path
         assert isinstance(result.get(timeout=60, propagate=False), WorkerLostError)
 
 
-def test_spawned_process_sees_a_revocation(app, url, tmp_path):
+def test_spawned_process_sees_revocation(app, url, tmp_path):
     if not app.conf.get("worker_pool_start_method"):
         pytest.skip("needs Celery 5.7")
     path = tmp_path / "lines"

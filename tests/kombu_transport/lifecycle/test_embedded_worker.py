@@ -1,4 +1,4 @@
-"""A worker in this process has the whole lifecycle. The worker's mutants run against this."""
+"""Tests of the task lifecycle in an in-process worker. The worker mutants use these tests."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.support.cluster import eventually
 pytestmark = pytest.mark.slow
 
 KNOWN_S = 15.0
-"""The broker must know by then that a task runs."""
+"""Maximum time for the broker to mark a started task as running."""
 
 
 def is_known_to_run(url: str) -> bool:
-    """A task that waits until the broker knows that it is running."""
+    """Wait, as a task, until the broker marks a task as running. Return False on timeout."""
     end = time.monotonic() + KNOWN_S
     with Client(url) as client:
         while time.monotonic() < end:
@@ -39,7 +39,7 @@ def test_embedded_worker_tracks_and_finalizes_tasks(app, url, client, start_work
     lose_next_task(url)
     revoked: list[str] = []
 
-    @signals.task_revoked.connect  # by a weak reference, so it ends with the test
+    @signals.task_revoked.connect  # a weak reference, so it is disconnected after the test
     def note(request: Any, **_: object) -> None:
         revoked.append(request.id)
 
@@ -52,7 +52,7 @@ def test_embedded_worker_tracks_and_finalizes_tasks(app, url, client, start_work
     eventually(lambda: not client.browse("celery", "checked_out").messages, WAIT_S, "no task left")
 
 
-def test_active_queues_show_only_the_arguments_of_the_application(app, start_worker) -> None:
+def test_active_queues_hides_internal_consumer_arguments(app, start_worker) -> None:
     start_worker()
     (queues,) = app.control.inspect(timeout=WAIT_S, limit=1).active_queues().values()
     assert [(queue["name"], queue["consumer_arguments"]) for queue in queues] == [("celery", None)]

@@ -1,4 +1,4 @@
-"""The finalizer trusts only evidence about the run, calls user code once, and never blocks."""
+"""Tests that the finalizer ignores other runs' results, calls hooks once and never blocks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def alert(app, alerts):
 
 
 @pytest.mark.parametrize("backend", ["raftmq", "file"])
-def test_lost_run_is_not_credited_with_an_earlier_result(
+def test_lost_run_is_not_credited_with_earlier_result(
     app, url, client, start_worker, alert, alerts, backend, tmp_path
 ):
     if backend == "file":
@@ -56,7 +56,7 @@ def test_lost_run_is_not_credited_with_an_earlier_result(
     if backend == "raftmq":
         earlier = type("Run", (), {"id": "nightly", "properties": {"raftmq_run": (1, 1)}})
         app.backend.store_result("nightly", 1, "SUCCESS", request=earlier)
-    else:  # other backends do not name the run, so only an older result is ignored
+    else:  # other backends don't identify the run, so only an older result is ignored
         meta = {"task_id": "nightly", "status": "SUCCESS", "result": 1, "date_done": "2020-01-01"}
         app.backend.set(app.backend.get_key_for_task("nightly"), app.backend.encode(meta))
     work.apply_async(task_id="nightly", link_error=alert)
@@ -78,7 +78,7 @@ def test_run_that_stored_its_result_completes_its_chord(app, url, client, start_
     assert history_of(client, first.id, 1) == ["success"]
 
 
-def test_lost_worker_is_handled_like_a_lost_process(app, url, start_worker):
+def test_lost_worker_is_handled_like_lost_process(app, url, start_worker):
     calls = []
 
     class OwnRequest(Request):
@@ -108,7 +108,7 @@ def test_lost_worker_is_handled_like_a_lost_process(app, url, start_worker):
 
 
 @pytest.mark.skipif(not hasattr(Task, "retry_on_worker_lost"), reason="needs Celery 5.7")
-def test_retry_on_worker_lost_applies_to_a_lost_worker(app, url, client, start_worker):
+def test_retry_on_worker_lost_applies_to_lost_worker(app, url, client, start_worker):
     result = define(app, retry_on_worker_lost=True, default_retry_delay=0).delay("again")
     lose_next_task(url)
     start_worker()
@@ -116,7 +116,7 @@ def test_retry_on_worker_lost_applies_to_a_lost_worker(app, url, client, start_w
     assert history_of(client, result.id, 2) == ["crashed", "success"]
 
 
-def test_errback_that_raises_repeats_nothing(app, start_worker, alert, alerts):
+def test_errback_that_raises_does_not_repeat_finalization(app, start_worker, alert, alerts):
     def broken(request, error, traceback):
         alerts.append("broken")
         raise LookupError
@@ -158,7 +158,7 @@ def test_failing_backend_does_not_block_other_tasks(
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_backend_outage_does_not_fail_a_task_whose_retry_was_sent(
+def test_backend_outage_does_not_fail_task_whose_retry_was_sent(
     app, client, start_worker, alert, alerts, tmp_path
 ):
     (store := tmp_path / "results").mkdir()
@@ -174,7 +174,7 @@ def test_backend_outage_does_not_fail_a_task_whose_retry_was_sent(
     assert alerts == []
 
 
-def test_broker_url_may_be_set_when_the_worker_initializes(app, url):
+def test_broker_url_may_be_set_when_worker_initializes(app, url):
     app.conf.broker_url = "memory://"
 
     @signals.worker_init.connect
@@ -202,7 +202,7 @@ def test_unpicklable_exception_is_recorded_under_its_own_class(app, client, star
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_exception_too_large_to_store_still_fails_the_task(app, client, start_worker):
+def test_exception_too_large_to_store_still_fails_task(app, client, start_worker):
     def fail():
         raise KeyError("x" * (17 << 20))
 
@@ -213,7 +213,7 @@ def test_exception_too_large_to_store_still_fails_the_task(app, client, start_wo
     assert history_of(client, result.id, 1) == ["failure"]
 
 
-def test_task_registered_after_the_start_is_tracked(app, client, start_worker):
+def test_task_registered_after_start_is_tracked(app, client, start_worker):
     worker = start_worker()
     work = define(app)
     worker.consumer.update_strategies()
@@ -222,11 +222,11 @@ def test_task_registered_after_the_start_is_tracked(app, client, start_worker):
     assert history_of(client, result.id, 1) == ["success"]
 
 
-def test_custom_strategy_gets_no_removed_tasks_and_has_its_runs_recorded(app, client, start_worker):
+def test_custom_strategy_skips_removed_tasks_and_records_runs(app, client, start_worker):
     received = []
 
     def strategy(task, app, consumer):
-        """Like that of celery-batches: it bypasses Celery's pool callbacks."""
+        """Bypass Celery's pool callbacks, as the strategy of celery-batches does."""
 
         def handle(message, body, ack, reject, callbacks):
             request = task.Request(message, on_ack=ack, app=app, task=task)
@@ -246,7 +246,7 @@ def test_custom_strategy_gets_no_removed_tasks_and_has_its_runs_recorded(app, cl
     assert received == [result.id]
 
 
-def test_lost_task_is_shown_to_a_user_who_may_not_read_messages(app, url, client, monkeypatch):
+def test_lost_task_is_shown_without_permission_to_read_messages(app, url, client, monkeypatch):
     def refuse(*_, **__):
         raise AccessRefused("the role monitor may not read messages")
 
@@ -257,7 +257,9 @@ def test_lost_task_is_shown_to_a_user_who_may_not_read_messages(app, url, client
     assert show_task(client, result.id).lost.worker == "w1@web1"
 
 
-def test_unknown_celery_gets_a_plain_broker_and_one_warning(app, client, start_worker, monkeypatch):
+def test_unsupported_celery_disables_extensions_with_one_warning(
+    app, client, start_worker, monkeypatch
+):
     name = "celery.worker.request:Request._renamed"
     monkeypatch.setattr(install, "PRIVATE_NAMES", (*install.PRIVATE_NAMES, name))
     warnings = []

@@ -1,4 +1,4 @@
-"""Every cell of the conformance matrix holds the same invariants.
+"""Tests that every cell of the conformance matrix satisfies the same invariants.
 
 `make test` runs a pairwise cover. `make matrix` runs all cells, or those with the values in CELLS.
 """
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 VALUE = 21
 STORED_AS = {"lost": "FAILURE", "rejected": "FAILURE", "merged": "SUCCESS"}
-"""Celery has no such states. Where an interface can read the result, it shows the stored state."""
+"""Stored state for each status that Celery lacks. Interfaces that read results show this."""
 
 
 def selected_cells():
@@ -85,7 +85,7 @@ def observe(single, tmp_path_factory):
 
 
 @pytest.mark.parametrize("cell", selected_cells(), ids=str)
-def test_cell_holds_the_invariants(observe, cell):
+def test_cell_satisfies_invariants(observe, cell):
     if python_path_for(cell.celery) is None:
         pytest.skip(f"needs Celery {cell.celery}, which `make venv` installs")
     expected, observed = expected_for(cell), observe(cell)
@@ -123,7 +123,7 @@ def test_cell_holds_the_invariants(observe, cell):
 @pytest.mark.parametrize(
     ("backend", "celery"), [("django", "5.6"), ("redis", "5.5"), ("raftmq", "5.7")]
 )
-def test_failure_reaches_the_unsent_tasks_of_nested_workflows(observe, backend, celery):
+def test_failure_reaches_unsent_tasks_of_nested_workflows(observe, backend, celery):
     if python_path_for(celery) is None:
         pytest.skip(f"needs Celery {celery}, which `make venv` installs")
     observed = observe(Setup(backend, celery, "solo", "cli"))

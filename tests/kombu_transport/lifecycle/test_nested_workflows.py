@@ -1,4 +1,4 @@
-"""A failure inside a nested workflow reaches the enclosing chord once, and at the right time."""
+"""Tests that a nested failure reaches the enclosing chord once and at the right time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.cluster import eventually
 pytestmark = pytest.mark.slow
 
 
-def test_errback_of_an_enclosing_chord_runs_once(app, start_worker):
+def test_errback_of_enclosing_chord_runs_once(app, start_worker):
     shop, calls = Shop(app), []
 
     def note(request, error, traceback):
@@ -31,7 +31,7 @@ def test_errback_of_an_enclosing_chord_runs_once(app, start_worker):
     assert calls == [result.id]
 
 
-def test_group_after_a_failure_counts_once_for_each_member(app, client, start_worker):
+def test_group_after_failure_counts_once_for_each_member(app, client, start_worker):
     shop = Shop(app)
     start_worker()
     broken = chain(shop.price.s(2), group(shop.double.s(), shop.double.s()))
@@ -45,7 +45,7 @@ def test_group_after_a_failure_counts_once_for_each_member(app, client, start_wo
 
 
 @pytest.mark.parametrize(("options", "state"), [({}, "FAILURE"), ({"expires": 0.001}, "REVOKED")])
-def test_followers_of_an_ignored_result_use_their_own_setting(app, start_worker, options, state):
+def test_tasks_after_ignored_result_use_their_own_ignore_result(app, start_worker, options, state):
     shop = Shop(app)
     silent = app.task(shop.double.run, name="lifecycle.silent", ignore_result=True, shared=False)
     first = shop.price.s(2).set(ignore_result=True, **options)
@@ -61,7 +61,7 @@ def test_followers_of_an_ignored_result_use_their_own_setting(app, start_worker,
 
 
 @pytest.mark.parametrize("followers", [FEW_FOLLOWERS, FEW_FOLLOWERS + 1])
-def test_task_with_many_followers_is_finalized_in_the_background(app, start_worker, followers):
+def test_task_with_many_followers_is_finalized_in_background(app, start_worker, followers):
     shop, threads = Shop(app), []
 
     def note_thread(**_):

@@ -1,4 +1,4 @@
-"""Removed tasks free their disk space without a worker, and are still finalized."""
+"""Tests that removed tasks free their disk space without a worker and are still finalized."""
 
 from __future__ import annotations
 
@@ -28,9 +28,7 @@ def single(tmp_path):
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_purge_frees_the_disk_and_tasks_are_finalized(
-    single, app, client, start_worker, serializer
-):
+def test_purge_frees_disk_and_tasks_are_finalized(single, app, client, start_worker, serializer):
     app.conf.update(task_serializer=serializer, accept_content=["json", "pickle"])
     app.conf.result_extended = True
     shop, node = Shop(app), single.nodes[0]
@@ -51,7 +49,7 @@ def test_purge_frees_the_disk_and_tasks_are_finalized(
     eventually(lambda: all(each.ready() for each in fillers), WAIT_S, "final states")
     assert {each.state for each in fillers} == {"REVOKED"}
     assert all("purged by" in str(each.result) for each in fillers)
-    if serializer == "json":  # a pickled workflow depends on the budget
+    if serializer == "json":  # a pickled workflow may not survive trimming
         eventually(lambda: all(each.ready() for each in workflows), WAIT_S, "the workflows")
         assert [each.state for each in workflows] == ["REVOKED", "FAILURE"]
     with pytest.raises(Refused, match="no name and arguments"):

@@ -1,4 +1,4 @@
-"""With RaftMQ's result backend, `get()` raises for a removed task even if no worker runs."""
+"""Tests that `get()` raises for a removed task even if no worker is running."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_get_raises_for_removed_tasks(app):
     assert purged.state == "REVOKED"
 
 
-def test_tasks_that_can_still_run_are_not_reported(app, client):
+def test_runnable_tasks_are_not_reported_as_removed(app, client):
     same = {"headers": {"x-deduplication-id": "once"}}
     waiting = [
         app.send_task(WORK),
@@ -61,7 +61,7 @@ def test_tasks_that_can_still_run_are_not_reported(app, client):
     assert removed_among(client, [*ids, "never sent"]) == {expired.id: "expired"}
 
 
-def test_queue_show_asks_for_a_worker_to_finalize_removed_tasks(app, client):
+def test_queue_show_reports_that_finalization_needs_worker(app, client):
     app.send_task(WORK)
     client.purge_queue("celery")
 

@@ -1,4 +1,4 @@
-"""Starts the worker of the matrix with `app.Worker()`. The argument has its options as JSON."""
+"""Starts a matrix worker with `app.Worker()`, reading its options as JSON from `argv[1]`."""
 
 import json
 import sys

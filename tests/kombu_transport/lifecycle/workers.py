@@ -31,7 +31,7 @@ def python_path_for(celery: str) -> str | None:
 
 
 class MatrixWorker:
-    """Consumes from `queue`, for the task under test, and from `side_queue`, for all others."""
+    """A worker process that consumes the task under test from `queue`, others from `side_queue`."""
 
     def __init__(self, setup: Setup, settings: dict[str, object], folder: Path) -> None:
         self.setup, self._settings = setup, dict(settings)

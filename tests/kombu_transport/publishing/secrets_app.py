@@ -1,4 +1,4 @@
-"""Tasks that are sent again in each way that Celery and RaftMQ have."""
+"""Tasks that exercise every retry mechanism of Celery and RaftMQ."""
 
 from __future__ import annotations
 

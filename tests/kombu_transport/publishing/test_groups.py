@@ -1,4 +1,4 @@
-"""A group's tasks are published together, however many they are."""
+"""Tests that the tasks of a group are published in a batch."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def commits(cluster: Cluster) -> float:
 
 
 def published(cluster: Cluster, **transport_options: bool) -> tuple[int, float]:
-    """How many tasks of a group came into their queue, and in how many commits."""
+    """Publish a group and return the number of queued tasks and of commits it took."""
     queue = f"group-{uuid.uuid4().hex}"
     app = Celery("groups", broker=cluster.url, set_as_current=False)
     app.conf.update(
@@ -46,13 +46,13 @@ def published(cluster: Cluster, **transport_options: bool) -> tuple[int, float]:
     return count, taken
 
 
-def test_a_group_is_published_in_few_commits(single: Cluster) -> None:
+def test_group_is_published_in_few_commits(single: Cluster) -> None:
     count, taken = published(single)
     assert count == TASKS
     assert taken < 0.8 * TASKS, "how many share a commit depends on how fast the node is"
 
 
-def test_one_by_one_when_that_is_wished(single: Cluster) -> None:
+def test_batch_groups_false_publishes_tasks_individually(single: Cluster) -> None:
     count, taken = published(single, batch_groups=False)
     assert count == TASKS
     assert taken >= TASKS
@@ -75,8 +75,8 @@ print("done", flush=True)
 """
 
 
-def test_a_process_that_was_frozen_publishes_a_group_in_its_next_session(single: Cluster) -> None:
-    """As it would any other task. It begins before its client knows that the session is over."""
+def test_resumed_process_publishes_group_in_new_session(single: Cluster) -> None:
+    """Publishing starts before the client detects that its session has expired."""
     queue = f"group-{uuid.uuid4().hex}"
     children = [
         subprocess.Popen(
@@ -100,14 +100,14 @@ def test_a_process_that_was_frozen_publishes_a_group_in_its_next_session(single:
     )
     for child in children:
         assert child.stdin is not None
-        child.stdin.write("go on\n")  # it is there when the process wakes
+        child.stdin.write("go on\n")  # already buffered when the process resumes
         child.stdin.flush()
         child.send_signal(signal.SIGCONT)
     assert [child.communicate(timeout=60)[0] for child in children] == ["done\n"] * len(children)
     assert single.queue(queue).ready == 6 * len(children)
 
 
-def test_a_group_that_cannot_be_published_says_so(single: Cluster) -> None:
+def test_oversized_group_raises_operational_error(single: Cluster) -> None:
     app = Celery("groups", broker=single.url, set_as_current=False)
     app.conf.update(task_default_queue=f"group-{uuid.uuid4().hex}", task_ignore_result=True)
 

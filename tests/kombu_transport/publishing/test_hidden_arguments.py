@@ -1,4 +1,4 @@
-"""With a real worker: hidden arguments stay hidden, and unusual strings arrive and are shown."""
+"""Tests of hidden task arguments and unusual strings, with a real worker."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def store_without_reprs(client: Client, id: str, new_id: str) -> None:
     client.results.put(RESULT_KEY + new_id, json.dumps(result).encode(), unless_final=False)
 
 
-def test_chord_unlock_does_not_show_the_chord_body() -> None:
+def test_chord_unlock_does_not_show_chord_body() -> None:
     with Celery(set_as_current=False) as app:
         body = app.signature("pay", (SECRET,), **HIDDEN)
         headers = app.amqp.as_task_v2("id", "celery.chord_unlock", ("g1", body)).headers

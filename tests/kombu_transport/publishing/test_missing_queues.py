@@ -1,4 +1,4 @@
-"""A task whose queue was deleted after its program had declared it."""
+"""Tests of sending a task to a queue that was deleted after the client declared it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HEADERS = {"task": "a.task", "id": "1"}
 
 
 class Program:
-    """An application that has sent a task, and lost its queue."""
+    """An application that has sent one task and whose queue was then deleted."""
 
     def __init__(self, cluster: Cluster, **transport_options: bool) -> None:
         self.queue = f"missing-{uuid.uuid4().hex}"
@@ -39,7 +39,7 @@ class Program:
         self.delete_queue()
 
     def delete_queue(self) -> int:
-        """How many tasks were in it."""
+        """Delete the queue and return the number of tasks it held."""
         with self.app.connection_for_write() as connection:
             return int(connection.default_channel.queue_delete(self.queue))
 
@@ -58,7 +58,7 @@ def program(single: Cluster) -> Iterator[Callable[..., Program]]:
         each.app.close()
 
 
-def test_the_queue_is_declared_again_and_the_task_sent(program: Callable[..., Program]) -> None:
+def test_deleted_queue_is_redeclared_and_task_is_sent(program: Callable[..., Program]) -> None:
     one = program()
     for _ in range(2):
         one.task.delay()
@@ -67,13 +67,15 @@ def test_the_queue_is_declared_again_and_the_task_sent(program: Callable[..., Pr
 
 
 @pytest.mark.parametrize("retry", [True, False])
-def test_the_tasks_of_a_group_are_sent_again(program: Callable[..., Program], retry: bool) -> None:
+def test_group_tasks_are_resent_after_queue_deletion(
+    program: Callable[..., Program], retry: bool
+) -> None:
     one = program()
     group(one.task.s() for _ in range(20)).apply_async(retry=retry)
     assert one.delete_queue() == 20
 
 
-def test_who_does_not_retry_is_told(program: Callable[..., Program]) -> None:
+def test_publish_without_retry_raises_for_deleted_queue(program: Callable[..., Program]) -> None:
     one = program()
     with pytest.raises(OperationalError, match=f"no queue takes .*{one.queue}"):
         one.task.apply_async(retry=False)
@@ -81,12 +83,14 @@ def test_who_does_not_retry_is_told(program: Callable[..., Program]) -> None:
     assert one.delete_queue() == 1
 
 
-def test_who_does_not_wait_is_told_with_the_next_message(program: Callable[..., Program]) -> None:
+def test_asynchronous_publish_reports_deleted_queue_on_flush(
+    program: Callable[..., Program],
+) -> None:
     one = program(confirm_publish=False)
     with one.app.connection_for_write() as connection:
         producer = one.app.amqp.Producer(connection)
         one.task.apply_async(producer=producer)
-        producer.channel.flush()  # or the deletion may overtake this task
+        producer.channel.flush()  # otherwise the deletion may overtake this task
         one.delete_queue()
         one.task.apply_async(producer=producer)
         with pytest.raises(PublishFailed, match="no queue takes"):
@@ -96,7 +100,7 @@ def test_who_does_not_wait_is_told_with_the_next_message(program: Callable[..., 
     assert one.delete_queue() == 1
 
 
-def test_who_declares_no_queue_is_refused_and_not_repeated_for_ever(
+def test_task_for_undeclared_queue_is_rejected_without_endless_retries(
     connection: Connection,
 ) -> None:
     producer = Producer(connection)
@@ -108,7 +112,7 @@ def test_who_declares_no_queue_is_refused_and_not_repeated_for_ever(
         producer.publish("", routing_key="nowhere", headers=HEADERS)
 
 
-def test_what_is_no_task_or_goes_to_an_exchange_is_still_dropped(connection: Connection) -> None:
+def test_unroutable_non_task_and_exchange_messages_are_dropped(connection: Connection) -> None:
     producer = Producer(connection)
     producer.publish("a reply", routing_key="nowhere")
     producer.publish("", exchange="amq.topic", routing_key="nowhere", headers=HEADERS)

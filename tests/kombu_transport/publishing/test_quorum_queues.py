@@ -1,4 +1,4 @@
-"""An application with RabbitMQ's quorum queues has its delays from the broker alone."""
+"""Tests that Celery's native delayed delivery for quorum queues is disabled on RaftMQ."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def app(triple: Cluster) -> Celery:
 
 
 @pytest.mark.timing
-def test_a_countdown_is_not_delayed_twice(app: Celery) -> None:
+def test_countdown_is_not_applied_twice(app: Celery) -> None:
     name = app.conf.task_default_queue
     began = time.monotonic()
     app.send_task("anything", countdown=COUNTDOWN_S)
@@ -56,11 +56,11 @@ def test_a_countdown_is_not_delayed_twice(app: Celery) -> None:
     assert message.delivery_info["exchange"] == name
 
 
-def test_a_worker_makes_no_queues_for_delays(app: Celery) -> None:
+def test_worker_declares_no_delay_queues(app: Celery) -> None:
     assert not DelayedDelivery.include_if(None, SimpleNamespace(app=app))
 
 
-def test_other_brokers_keep_theirs(app: Celery) -> None:
+def test_other_brokers_keep_quorum_queue_detection(app: Celery) -> None:
     assert app.connection_for_read().transport.driver_type == "amqp"
     found, name = quorum_queues.detect_quorum_queues(app, "amqp")
     assert found and name == app.conf.task_default_queue

@@ -1,4 +1,4 @@
-"""Each message that follows a task is sent once, or the task comes back."""
+"""Tests that each follow-up message is sent once, or else its task is requeued."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def app_at(broker: str) -> Celery:
     return app
 
 
-def test_the_confirmed_part_of_a_group_is_not_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_confirmed_group_tasks_are_not_resent(monkeypatch: pytest.MonkeyPatch) -> None:
     calls, sent, publish = [], [], Channel.basic_publish
 
     def away_once(self: Any, message: Any, *args: Any, **options: Any) -> Any:
@@ -43,10 +43,10 @@ def test_the_confirmed_part_of_a_group_is_not_sent_again(monkeypatch: pytest.Mon
     assert sent == [task.id for task in result.results]
 
 
-def test_nor_if_it_is_published_in_one_batch(
+def test_confirmed_tasks_of_batched_group_are_not_resent(
     single: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The tasks without a confirm are published one by one."""
+    """Unconfirmed tasks are republished individually."""
     calls, publish = [], Client.publish
 
     def away_once(self: Any, *args: Any, **options: Any) -> Any:
@@ -64,7 +64,7 @@ def test_nor_if_it_is_published_in_one_batch(
 
 
 @pytest.mark.parametrize("acks_late", [True, False])
-def test_a_task_whose_retry_is_not_sent_goes_back_to_its_queue(
+def test_late_ack_task_is_requeued_if_retry_cannot_be_sent(
     monkeypatch: pytest.MonkeyPatch, acks_late: bool
 ) -> None:
     def away(*_: Any, **__: Any) -> None:

@@ -1,4 +1,4 @@
-"""Which control messages revoke tasks: read from what Celery really sends."""
+"""Tests of extracting revoked task ids from the control messages that Celery sends."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kombu_transport.publishing.revocation import is_control, revoked_tasks
 
 
 class Recorder(memory.Transport):  # type: ignore[misc]
-    """Kombu's own transport in memory, with messages in the shape of ours."""
+    """Kombu's in-memory transport, modified to build messages in RaftMQ's format."""
 
     class Channel(memory.Channel):  # type: ignore[misc]
         def prepare_message(self, *args: Any, **kwargs: Any) -> Content:
@@ -29,7 +29,7 @@ found: list[str] = []
 
 
 def sent(command: str, *args: Any, serializer: str = "json", **kwargs: Any) -> list[str]:
-    """The ids that are read from the message of `app.control.<command>(...)`."""
+    """Call `app.control.<command>(...)` and return the revoked ids found in its message."""
     found.clear()
     with Celery("tests", set_as_current=False, broker="memory://localhost") as app:
         app.conf.update(task_serializer=serializer, broker_transport=Recorder)
@@ -38,18 +38,18 @@ def sent(command: str, *args: Any, serializer: str = "json", **kwargs: Any) -> l
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_revoking_one_or_many(serializer: str) -> None:
+def test_revoke_yields_single_id_or_list(serializer: str) -> None:
     assert sent("revoke", "t1", serializer=serializer) == ["t1"]
     assert sent("revoke", ["t1", "t2"], serializer=serializer) == ["t1", "t2"]
 
 
-def test_revoking_and_terminating() -> None:
+def test_terminate_yields_task_ids() -> None:
     assert sent("revoke", "t1", terminate=True, signal="SIGKILL") == ["t1"]
     assert sent("terminate", "t1") == ["t1"]
     assert sent("broadcast", "terminate", arguments={"signal": "TERM", "task_id": ["t1"]}) == ["t1"]
 
 
-def test_what_is_for_certain_workers_only_is_theirs() -> None:
+def test_revoke_addressed_to_specific_workers_is_ignored() -> None:
     assert sent("revoke", "t1", destination=["w1@host"]) == []
     assert sent("broadcast", "revoke", {"task_id": "t1"}, pattern="w*", matcher="glob") == []
 
@@ -61,7 +61,7 @@ def test_other_commands_revoke_nothing() -> None:
 
 
 @pytest.mark.parametrize("named", [None, "", 7, [7, None, ""], {}])
-def test_ids_that_are_none(named: Any) -> None:
+def test_invalid_task_ids_are_ignored(named: Any) -> None:
     assert sent("broadcast", "revoke", {"task_id": named}) == []
 
 
@@ -77,7 +77,7 @@ def test_ids_that_are_none(named: Any) -> None:
         (b"rubbish", "application/x-python-serialize"),
     ],
 )
-def test_what_cannot_be_read_revokes_nothing(body: bytes, kind: str | None) -> None:
+def test_undecodable_control_message_revokes_nothing(body: bytes, kind: str | None) -> None:
     assert (
         revoked_tasks(Content({"content_type": kind, "content_encoding": "utf-8"}, {}, body)) == []
     )
@@ -94,5 +94,5 @@ def test_what_cannot_be_read_revokes_nothing(body: bytes, kind: str | None) -> N
         ("pidbox", False),
     ],
 )
-def test_the_exchanges_of_mailboxes(exchange: str, control: bool) -> None:
+def test_is_control_matches_only_pidbox_exchanges(exchange: str, control: bool) -> None:
     assert is_control(exchange) == control

@@ -1,4 +1,4 @@
-"""A program ends while something in it still waits for results: it has nothing to say of that."""
+"""Tests that a process exits without errors while it is still waiting for results."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ consuming.wait()
 """
 
 
-def test_a_thread_that_listens_to_a_queue_ends_in_silence() -> None:
-    """python-socketio has one, which would log an error and connect anew."""
+def test_daemon_consumer_thread_exits_silently() -> None:
+    """python-socketio runs such a thread, and it would log an error and reconnect."""
     with Loopback() as node:
         done = subprocess.run(
             [sys.executable, "-c", LISTENER, node.url],
@@ -60,7 +60,7 @@ def test_a_thread_that_listens_to_a_queue_ends_in_silence() -> None:
 @pytest.mark.parametrize(
     ("begin", "threads"), [("", 2), ("from gevent import monkey; monkey.patch_all()", 0)]
 )
-def test_it_ends_in_silence(begin: str, threads: int) -> None:
+def test_process_waiting_for_results_exits_silently(begin: str, threads: int) -> None:
     with Loopback() as node:
         done = subprocess.run(
             [sys.executable, "-c", begin + PROGRAM, node.url, str(threads)],

@@ -1,4 +1,4 @@
-"""The result backend with real workers on real nodes."""
+"""Tests of the result backend with real workers and real nodes."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ SOON_S = 20.0
 
 @pytest.fixture(scope="module")
 def app(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
-    """The application of the worker's tasks, in this process."""
+    """The worker's Celery application, configured to send tasks from this process."""
     with found_in_this_process(tmp_path_factory.mktemp("installed")), at(triple.url) as app:
         yield app
 
 
 class at:
-    """The tasks' application at this cluster."""
+    """Context manager that points the test application at the cluster at `url`."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -55,7 +55,7 @@ class at:
         return app
 
     def __exit__(self, *_: object) -> None:
-        reset()  # Kombu's pools are global, and one that was closed stays there, closed
+        reset()  # Kombu's pools are global, and a closed pool would be reused
         tasks.app._pool = None
         tasks.app.backend.client.close()
         tasks.app._backend_cache = None
@@ -65,7 +65,7 @@ class at:
 def worker(
     triple: Cluster, app: Celery, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Worker]:
-    """Two processes, for all tests of this module that do not kill theirs."""
+    """A two-process worker, shared by the tests that don't kill their worker."""
     folder = tmp_path_factory.mktemp("worker")
     with worker_of(triple.url, folder, app.conf.task_default_queue, concurrency=2) as worker:
         worker.wait_ready()
@@ -85,7 +85,7 @@ def worker_of(url: str, folder: Path, queue: str, **more: Any) -> Worker:
 
 
 def backend_of(app: Celery, url: str, **options: Any) -> RaftMQBackend:
-    """A backend of its own, with a client of its own."""
+    """Return a new backend that doesn't share its client with any other backend."""
     other = Celery("other", broker=url, backend=url, set_as_current=False)
     other.conf.update(options)
     transport = dict(options.get("result_backend_transport_options") or {})
@@ -99,7 +99,7 @@ def backend_of(app: Celery, url: str, **options: Any) -> RaftMQBackend:
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 @pytest.mark.parametrize("compression", [None, "gzip"])
-def test_values_and_failures_come_back(
+def test_results_failures_and_groups_round_trip(
     app: Celery, triple: Cluster, serializer: str, compression: str | None
 ) -> None:
     backend = backend_of(
@@ -126,7 +126,7 @@ def test_values_and_failures_come_back(
     backend.client.close()
 
 
-def test_nothing_overwrites_a_success(app: Celery) -> None:
+def test_success_is_never_overwritten(app: Celery) -> None:
     backend, id = app.backend, uuid.uuid4().hex
     stored = []
     error = {states.RETRY: OSError("x"), states.FAILURE: OSError("x"), states.REVOKED: OSError("x")}
@@ -140,7 +140,7 @@ def test_nothing_overwrites_a_success(app: Celery) -> None:
 
 
 @pytest.mark.timing
-def test_what_is_forgotten_or_expired_is_gone(app: Celery, triple: Cluster) -> None:
+def test_forgotten_and_expired_results_are_removed(app: Celery, triple: Cluster) -> None:
     backend = backend_of(app, triple.url, result_expires=1)
     ids = [uuid.uuid4().hex for _ in range(3)]
     for id in ids:
@@ -160,8 +160,8 @@ def test_what_is_forgotten_or_expired_is_gone(app: Celery, triple: Cluster) -> N
 
 
 @pytest.mark.parametrize(("task_id", "text"), [("x" * 600, "617 bytes"), (7, "of type int")])
-def test_an_id_that_no_result_can_have_is_named(app: Celery, task_id: Any, text: str) -> None:
-    """A worker that meets one goes on: nobody is told that the task is done."""
+def test_invalid_task_id_is_rejected(app: Celery, task_id: Any, text: str) -> None:
+    """Storing a result under such an id doesn't raise, so that a worker keeps running."""
     with pytest.raises(InvalidArgument, match=f"task_id is .*{text}"):
         tasks.add.apply_async((1, 1), task_id=task_id)
     result = AsyncResult(task_id, app=app)
@@ -175,7 +175,7 @@ def test_an_id_that_no_result_can_have_is_named(app: Celery, task_id: Any, text:
     assert AsyncResult(fine, app=app).get(timeout=SOON_S) == 1
 
 
-def test_the_password_is_masked_and_wrong_options_are_named(app: Celery) -> None:
+def test_uri_masks_password_and_invalid_options_are_rejected(app: Celery) -> None:
     backend = backend_of(app, "raftmq://me:se%40cret@h1,h2:7000/shop")
     assert backend.as_uri() == "raftmq://me:**@h1:7650,h2:7000/shop"
     assert backend.as_uri(include_password=True) == "raftmq://me:se%40cret@h1:7650,h2:7000/shop"
@@ -190,7 +190,7 @@ def test_the_password_is_masked_and_wrong_options_are_named(app: Celery) -> None
 # --- waiting ------------------------------------------------------------------------------
 
 
-def test_a_task_and_one_that_fails(app: Celery, worker: Worker) -> None:
+def test_get_returns_value_or_raises_task_exception(app: Celery, worker: Worker) -> None:
     result = tasks.add.delay(1, 2)
     assert result.get(timeout=SOON_S) == 3
     assert (result.name, result.args) == (tasks.add.name, [1, 2])
@@ -203,7 +203,7 @@ def test_a_task_and_one_that_fails(app: Celery, worker: Worker) -> None:
 
 
 def shortest(call: Callable[[], None]) -> float:
-    """Seconds that a call takes, by the best of some: a busy machine delays one, seldom all."""
+    """Return the shortest of several durations of `call`, in seconds, to filter out noise."""
     took = []
     for _ in range(4):
         began = time.monotonic()
@@ -212,7 +212,7 @@ def shortest(call: Callable[[], None]) -> float:
     return min(took)
 
 
-def test_a_wait_ends_in_time(app: Celery, worker: Worker) -> None:
+def test_get_honors_timeout(app: Celery, worker: Worker) -> None:
     def wait() -> None:
         with pytest.raises(CeleryTimeoutError):
             app.AsyncResult(uuid.uuid4().hex).get(timeout=0.2)
@@ -220,7 +220,7 @@ def test_a_wait_ends_in_time(app: Celery, worker: Worker) -> None:
     assert 0.2 <= shortest(wait) < 0.7
 
 
-def test_a_group_that_is_done_does_not_wait(app: Celery) -> None:
+def test_finished_group_returns_immediately(app: Celery) -> None:
     ids = [uuid.uuid4().hex for _ in range(20)]
     for n, id in enumerate(ids):
         app.backend.mark_as_done(id, n)
@@ -235,7 +235,9 @@ def test_a_group_that_is_done_does_not_wait(app: Celery) -> None:
     assert sorted(met) == sorted(ids)
 
 
-def test_groups_retries_and_children(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_get_supports_groups_retries_and_children(
+    app: Celery, worker: Worker, tmp_path: Path
+) -> None:
     assert group(tasks.add.s(n, n) for n in range(20))().get(timeout=SOON_S)[7] == 14
     seen: list[Any] = []
     result = tasks.flaky.delay(str(tmp_path / "lines"))
@@ -255,17 +257,18 @@ def test_many_threads_share_one_session(app: Celery, worker: Worker) -> None:
     with ThreadPoolExecutor(12) as pool:
         assert list(pool.map(run, range(12))) == [[n + i for i in range(5)] for n in range(12)]
     assert app.backend.client.session == before
-    # Sent by one thread, waited for by others, and by two at once.
+    # A group sent by one thread can be awaited by two other threads at the same time.
     sent = group(tasks.slow.s(0.3, n) for n in range(4))()
     with ThreadPoolExecutor(2) as pool:
         joined = [pool.submit(sent.get, timeout=SOON_S) for _ in range(2)]
         assert [one.result() for one in joined] == [list(range(4))] * 2
 
 
-def test_results_that_nobody_wants_leave_nothing_behind(app: Celery, worker: Worker) -> None:
+def test_garbage_collected_results_are_unwatched(app: Celery, worker: Worker) -> None:
     backend = app.backend
     gc.collect()  # other tests' results
-    # Celery keeps a result whose `get` timed out until the task is done: another test's.
+    # Celery keeps a result whose `get` timed out until its task finishes, so results of other tests
+    # may remain.
     kept = dict(backend.result_consumer._watched)
     waiting = [app.AsyncResult(uuid.uuid4().hex) for _ in range(50)]
     for result in waiting:
@@ -274,7 +277,7 @@ def test_results_that_nobody_wants_leave_nothing_behind(app: Celery, worker: Wor
         GroupResult(uuid.uuid4().hex, waiting).get(timeout=0.1)
     assert len(backend.result_consumer._watched) >= 50
     circle: list[Any] = [waiting]
-    circle.append(circle)  # so that the collector finds them, in whatever thread it runs
+    circle.append(circle)  # a cycle, so the garbage collector frees them in any thread
     del waiting, result, circle
     gc.collect()
     assert backend.result_consumer._watched == kept
@@ -284,9 +287,7 @@ def test_results_that_nobody_wants_leave_nothing_behind(app: Celery, worker: Wor
     assert not backend._pending_results.weak
 
 
-def test_a_program_that_sends_chords_and_waits_for_none_grows_not(
-    app: Celery, worker: Worker
-) -> None:
+def test_chords_that_are_never_awaited_leak_no_results(app: Celery, worker: Worker) -> None:
     backend = app.backend
     gc.collect()  # other tests' results
     kept = dict(backend.result_consumer._watched)
@@ -298,7 +299,7 @@ def test_a_program_that_sends_chords_and_waits_for_none_grows_not(
     assert not backend._pending_results.weak
 
 
-def test_a_result_is_kept_for_its_callback_and_not_for_a_wait_that_ended(
+def test_pending_result_is_kept_for_callback_but_not_after_timeout(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
     concrete = app.backend._pending_results.concrete
@@ -324,7 +325,7 @@ def test_a_result_is_kept_for_its_callback_and_not_for_a_wait_that_ended(
 
 
 @pytest.mark.timing
-def test_a_wait_ends_in_time_though_no_node_says_a_word(app: Celery) -> None:
+def test_get_honors_timeout_when_node_is_unresponsive(app: Celery) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         away = backend_of(
             app,
@@ -337,7 +338,7 @@ def test_a_wait_ends_in_time_though_no_node_says_a_word(app: Celery) -> None:
         assert time.monotonic() - began < 5
 
 
-def test_a_forked_child_has_a_session_of_its_own(app: Celery, worker: Worker) -> None:
+def test_forked_child_opens_separate_session(app: Celery, worker: Worker) -> None:
     waiting = tasks.slow.delay(1.0, "for the parent")
     session = app.backend.client.session
     read, write = os.pipe()
@@ -359,7 +360,7 @@ def test_a_forked_child_has_a_session_of_its_own(app: Celery, worker: Worker) ->
     os.close(write)
 
 
-def test_an_id_may_be_a_uuid(app: Celery, worker: Worker) -> None:
+def test_task_id_may_be_uuid(app: Celery, worker: Worker) -> None:
     id = uuid.uuid4()
     assert tasks.add.apply_async((1, 2), task_id=id).get(timeout=SOON_S) == 3
     assert app.AsyncResult(str(id)).get(timeout=SOON_S) == 3
@@ -368,7 +369,7 @@ def test_an_id_may_be_a_uuid(app: Celery, worker: Worker) -> None:
 # --- chords -------------------------------------------------------------------------------
 
 
-def test_chords(app: Celery, worker: Worker) -> None:
+def test_flat_nested_and_replaced_chords_complete(app: Celery, worker: Worker) -> None:
     grown = chord([tasks.grown.s(5), tasks.add.s(1, 1)], tasks.total.s())()
     one = chord([tasks.add.s(n, n) for n in range(10)], tasks.total.s())()
     inner = group(tasks.add.s(n, 0) for n in range(3))
@@ -391,7 +392,7 @@ def test_chords(app: Celery, worker: Worker) -> None:
     assert swapped.get(timeout=SOON_S) == 10
 
 
-def test_resent_chord_runs_again_if_a_part_finishes_before_the_size_is_set(
+def test_resent_chord_reruns_if_part_finishes_before_size_is_set(
     app: Celery, worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "lines"
@@ -414,14 +415,14 @@ def test_resent_chord_runs_again_if_a_part_finishes_before_the_size_is_set(
         eventually(lambda: progress().ended, SOON_S, "the chord to end")
 
 
-def test_a_header_that_is_made_slowly_runs_meanwhile(
+def test_chord_parts_run_while_header_is_still_generated(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
     path = tmp_path / "lines"
 
     def header() -> Iterator[Any]:
         for number in range(4):
-            # Celery takes two from a generator before it sends the first.
+            # Celery reads two items from a generator before it sends the first.
             if number == 3:
                 eventually(lambda: lines_of(path), SOON_S, "the first part to run")
             yield chain(tasks.note.si(str(path), number), tasks.add.si(number, 0))
@@ -429,12 +430,14 @@ def test_a_header_that_is_made_slowly_runs_meanwhile(
     assert chord(header(), tasks.total.s())().get(timeout=SOON_S) == 6
 
 
-def test_a_chord_of_200(app: Celery, worker: Worker) -> None:
+def test_chord_with_200_parts_completes(app: Celery, worker: Worker) -> None:
     result = chord([tasks.add.s(n, 0) for n in range(200)], tasks.total.s())()
     assert result.get(timeout=60) == sum(range(200))
 
 
-def test_a_part_that_fails_fails_the_chord(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_failed_part_fails_chord_and_calls_errback(
+    app: Celery, worker: Worker, tmp_path: Path
+) -> None:
     path = tmp_path / "lines"
     body = tasks.total.s().on_error(tasks.note_failure.s(str(path)))
     result = chord([tasks.add.s(1, 1), tasks.fail.s("why"), tasks.add.s(2, 2)], body)()
@@ -444,8 +447,8 @@ def test_a_part_that_fails_fails_the_chord(app: Celery, worker: Worker, tmp_path
     assert lines_of(path)[0][0] == "ChordError"
 
 
-def test_who_waits_for_a_chord_hears_of_the_part_that_failed(app: Celery, worker: Worker) -> None:
-    """And not of the body, which failed because of it."""
+def test_chord_get_raises_error_of_failed_part(app: Celery, worker: Worker) -> None:
+    """The part's error takes precedence over the ChordError that it causes in the body."""
     header = [tasks.add.s(1, 1), tasks.fail.s("why"), tasks.add.s(2, 2)]
     with pytest.raises(tasks.OwnError, match="why"):
         chord(header, tasks.total.s())().get(timeout=SOON_S)
@@ -455,14 +458,14 @@ def test_who_waits_for_a_chord_hears_of_the_part_that_failed(app: Celery, worker
 
 
 class Request:
-    """What the backend needs to know of a chord's part."""
+    """A task request with only the attributes that the backend reads for a chord part."""
 
     def __init__(self, group_id: str, index: int, body: Any) -> None:
         self.id, self.group, self.group_index = f"part-{index}", group_id, index
         self.chord = body
 
 
-def test_a_part_that_comes_twice_counts_once(app: Celery, worker: Worker, tmp_path: Path) -> None:
+def test_duplicate_chord_part_counts_once(app: Celery, worker: Worker, tmp_path: Path) -> None:
     path, id = tmp_path / "lines", uuid.uuid4().hex
     body = tasks.note.si(str(path), "body")
     body.freeze()
@@ -474,25 +477,27 @@ def test_a_part_that_comes_twice_counts_once(app: Celery, worker: Worker, tmp_pa
     assert len(lines_of(path)) == 1
 
 
-def test_the_claim_of_a_dead_worker_is_taken_over(
+def test_chord_claim_of_dead_worker_is_taken_over(
     app: Celery, worker: Worker, triple: Cluster, tmp_path: Path
 ) -> None:
     path, id = tmp_path / "lines", uuid.uuid4().hex
     body = tasks.note.si(str(path), "body")
     body.freeze()
     dying = backend_of(app, triple.url, result_backend_transport_options={"session_grace": 1})
-    dying._finish = lambda *_: None  # type: ignore[method-assign]  # it dies before it sends it
+    dying._finish = lambda *_: None  # type: ignore[method-assign]  # crashes before sending
     dying.set_chord_size(id, 2)
     for index in (0, 1):
         dying.on_chord_part_return(Request(id, index, body), states.SUCCESS, index)
     dying.client.collect()
     assert not lines_of(path)
-    # The broker gives its last task to another worker, before it knows that the session is over.
+    # The broker redelivers the last part to another worker before the session has expired.
     app.backend.on_chord_part_return(Request(id, 1, body), states.SUCCESS, 1)
     eventually(lambda: lines_of(path), SOON_S, "the body to run")
 
 
-def test_a_worker_that_dies_in_the_header(app: Celery, triple: Cluster, tmp_path: Path) -> None:
+def test_chord_completes_after_worker_dies_in_header(
+    app: Celery, triple: Cluster, tmp_path: Path
+) -> None:
     path, queue = tmp_path / "lines", f"dies-{uuid.uuid4().hex}"
     header = [tasks.add.s(1, 1).set(queue=queue), tasks.hang_once.s(str(path), 40).set(queue=queue)]
     result = chord(header, tasks.total.s().set(queue=queue))()
@@ -505,10 +510,8 @@ def test_a_worker_that_dies_in_the_header(app: Celery, triple: Cluster, tmp_path
     assert [line[1] for line in lines_of(path)] == ["first", "again"]
 
 
-def test_a_part_that_is_revoked_while_it_waits_fails_its_chord(
-    app: Celery, triple: Cluster, tmp_path: Path
-) -> None:
-    """No worker runs when it is: the next one has to hear of it, and not in an hour."""
+def test_revoking_queued_part_fails_chord(app: Celery, triple: Cluster, tmp_path: Path) -> None:
+    """The part is revoked while no worker runs. The next worker must not wait for its ETA."""
     path, queue = tmp_path / "lines", f"revoked-{uuid.uuid4().hex}"
     header = [
         tasks.add.s(1, 1).set(queue=queue, countdown=3600),
@@ -526,9 +529,7 @@ def test_a_part_that_is_revoked_while_it_waits_fails_its_chord(
     assert triple.queue(queue).ready == 0
 
 
-def test_who_waits_for_a_task_that_expires_hears_of_it(
-    app: Celery, triple: Cluster, tmp_path: Path
-) -> None:
+def test_get_raises_for_expired_task(app: Celery, triple: Cluster, tmp_path: Path) -> None:
     queue = f"expired-{uuid.uuid4().hex}"
     alone = tasks.add.apply_async((1, 1), expires=0.1, queue=queue)
     part = tasks.add.s(1, 1).set(queue=queue, expires=0.1)
@@ -537,12 +538,10 @@ def test_who_waits_for_a_task_that_expires_hears_of_it(
         with pytest.raises(TaskRevokedError, match="expired"):
             alone.get(timeout=30)
         with pytest.raises(ChordError, match="expired"):
-            app.AsyncResult(body.id).get(timeout=30)  # else the part's own error comes first
+            app.AsyncResult(body.id).get(timeout=30)  # bypasses the part's error
 
 
-def test_the_states_of_a_group_are_read_together(
-    app: Celery, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "kombu_transport.results.backend.GLANCE_S", 60.0
     )  # a slow read is not repeated

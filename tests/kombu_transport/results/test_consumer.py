@@ -1,4 +1,4 @@
-"""Parts of the result consumer that need no cluster."""
+"""Tests of the result consumer that need no cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.broker.client.loopback import Loopback
 
 
 class Member:
-    """A result; `meanwhile` is what another thread does while this one is looked at."""
+    """A fake result. `meanwhile` simulates another thread acting while the cache is read."""
 
     def __init__(self, meta: dict[str, Any] | None) -> None:
         self.meta = meta
@@ -27,7 +27,7 @@ class Member:
         return self.meta
 
 
-def test_a_group_is_ready_with_its_last_member_though_two_threads_look() -> None:
+def test_group_is_ready_only_after_last_member_despite_concurrent_checks() -> None:
     for done in ([1, 2], [0, 1], [0, 2]):
         members = [Member({} if number in done else None) for number in range(3)]
         group = _Ready(list(members))
@@ -40,8 +40,8 @@ def test_a_group_is_ready_with_its_last_member_though_two_threads_look() -> None
         assert group.ready
 
 
-def test_what_the_cluster_refuses_to_watch_is_asked_for_again() -> None:
-    """Others may have had their results meanwhile. Nothing would come of it by itself."""
+def test_rejected_watch_is_retried() -> None:
+    """Capacity may have been freed since, and without a retry the result would never arrive."""
     with Loopback() as node:
         node.refused_watches = 2
         url = f"kombu_transport.results:RaftMQBackend+{node.url}"

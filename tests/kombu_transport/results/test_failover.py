@@ -1,4 +1,4 @@
-"""Results while nodes die under who stores them and who waits for them; and under greenlets."""
+"""Tests of the result backend during node failures, and with gevent and eventlet."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.entry_points import found_in_this_process, python_path
 pytestmark = pytest.mark.slow
 
 
-def test_nodes_are_killed_under_a_get_and_a_chord(tmp_path: Path) -> None:
+def test_get_and_chord_survive_node_failures(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "cluster") as cluster,
         found_in_this_process(tmp_path / "installed"),
@@ -41,7 +41,7 @@ def test_nodes_are_killed_under_a_get_and_a_chord(tmp_path: Path) -> None:
                 leader = cluster.leader_of(1)
                 cluster.kill(leader)
                 assert result.get(timeout=60) == sum(range(20))
-                # The session is over, and the backend takes another one.
+                # End the session. The backend must open a new one.
                 app.backend.client.collect()
                 assert tasks.add.delay(1, 2).get(timeout=60) == 3
 
@@ -96,10 +96,10 @@ print("fine")
 
 
 @pytest.mark.parametrize(("pool", "script"), [("gevent", GEVENT), ("eventlet", EVENTLET)])
-def test_greenlets_in_the_worker_and_in_the_program(
+def test_results_work_with_greenlets_in_worker_and_client(
     triple: Cluster, tmp_path: Path, pool: str, script: str
 ) -> None:
-    if find_spec(pool) is None:  # not imported here: it would watch over this process's forks
+    if find_spec(pool) is None:  # not imported, because it would hook this process's forks
         pytest.skip(f"{pool} is not installed")
     queue = f"green-{uuid.uuid4().hex}"
     with worker_of(triple.url, tmp_path, queue, pool=pool, concurrency=10) as worker:

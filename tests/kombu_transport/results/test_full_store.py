@@ -1,4 +1,4 @@
-"""Tasks reach their final states although the result store is at its limit."""
+"""Tests that tasks reach their final states when the result store is full."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def total(numbers):
     return sum(numbers)
 
 
-def test_new_results_replace_the_oldest_ones(tmp_path):
+def test_new_results_evict_oldest_results(tmp_path):
     with Cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
         words = ("cluster", "limits", "--set", f"results_per_shard_max={LIMIT}")

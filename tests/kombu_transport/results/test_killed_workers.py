@@ -1,7 +1,7 @@
-"""Workers that acknowledge early and are stopped or killed: what their tasks have returned stays.
+"""Tests that results survive when an early-acknowledging worker is stopped or killed.
 
-A worker takes its next task before the result of the last one is confirmed. So when a task begins,
-the results of the tasks before it in the same process must be safe from a `kill -9`.
+A worker starts its next task before the previous result is confirmed. When a task starts, the
+results of earlier tasks in the same process must therefore be safe from a `kill -9`.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ def early(cluster: Cluster, folder: Path, app: Celery, queue: str, **more: Any) 
 
 
 @pytest.mark.parametrize(("pool", "size"), POOLS)
-def test_a_warm_shutdown_waits_for_results(
+def test_warm_shutdown_waits_for_unconfirmed_results(
     single: Cluster, app: Celery, tmp_path: Path, pool: str, size: int
 ) -> None:
-    """The worker is told to stop, and then the node dies with the results that it has not read."""
+    """The worker gets SIGTERM, and then the node dies before it has read the results."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
     with early(single, tmp_path, app, f"warm-{pool}", pool=pool, concurrency=size) as worker:
         worker.wait_ready()
@@ -58,7 +58,7 @@ def test_a_warm_shutdown_waits_for_results(
         gate.touch()
         eventually(lambda: len(lines_of(path)) == 2 * size, 10, "ended tasks")
         worker.process.terminate()
-        time.sleep(1.5)  # longer than the client waits at the end of any program
+        time.sleep(1.5)  # longer than the client's normal wait at process exit
         single.kill("n1")
         single.restart("n1")
         single.wait_ready()
@@ -67,10 +67,10 @@ def test_a_warm_shutdown_waits_for_results(
 
 
 @pytest.mark.parametrize("pool", ["solo", "prefork"])
-def test_what_a_killed_process_has_done_before_is_stored(
+def test_results_sent_before_process_is_killed_are_stored(
     single: Cluster, app: Celery, tmp_path: Path, pool: str
 ) -> None:
-    """The next task kills its process at once."""
+    """The last task kills its process immediately."""
     with early(single, tmp_path, app, f"kill-{pool}", pool=pool) as worker:
         worker.wait_ready()
         signatures = [*(tasks.add.si(n, n) for n in range(5)), tasks.die.si()]
@@ -78,14 +78,14 @@ def test_what_a_killed_process_has_done_before_is_stored(
         assert [one.get(timeout=10) for one in results] == [2 * n for n in range(5)]
 
 
-def test_a_task_fails_if_its_result_is_lost_with_process_and_node(
+def test_task_fails_if_result_is_lost_with_process_and_node(
     single: Cluster, app: Celery, tmp_path: Path
 ) -> None:
-    """The pool has reported the success, and the worker's main process lives."""
+    """The pool has already reported success, and the worker's main process survives."""
     path, gate = tmp_path / "lines", tmp_path / "gate"
     with early(single, tmp_path, app, "unstored", pool="prefork") as worker:
         worker.wait_ready()
-        assert tasks.add.delay(1, 1).get(timeout=30) == 2  # the process has its session
+        assert tasks.add.delay(1, 1).get(timeout=30) == 2  # opens the process's session
         held = tasks.hold.delay(str(path), 1, str(gate))
         eventually(lambda: lines_of(path), 20, "a running task")
         single.pause("n1")
@@ -102,8 +102,10 @@ def test_a_task_fails_if_its_result_is_lost_with_process_and_node(
         eventually(lambda: single.queue("unstored").checked_out == 0, 10, "no task left")
 
 
-def test_a_large_value_is_not_sent_before_the_last_byte(single: Cluster, app: Celery) -> None:
-    """The kernels take only the beginning from a node that does not read."""
+def test_wait_until_sent_blocks_until_large_value_is_fully_written(
+    single: Cluster, app: Celery
+) -> None:
+    """While the node is suspended, the socket buffers accept only the start of the value."""
     results = app.backend.client.results
     results.put("first", b"opens the session")
     single.pause("n1")
@@ -120,7 +122,7 @@ def test_a_large_value_is_not_sent_before_the_last_byte(single: Cluster, app: Ce
     assert asked.wait(20)
 
 
-def test_children_that_are_replaced_leave_no_result_behind(
+def test_recycled_pool_processes_lose_no_results(
     single: Cluster, app: Celery, tmp_path: Path
 ) -> None:
     arguments = ("--max-tasks-per-child", "3")
@@ -133,7 +135,7 @@ def test_children_that_are_replaced_leave_no_result_behind(
         assert worker.stop() == 0
 
 
-def test_a_killed_node_loses_no_result(app: Celery, tmp_path: Path) -> None:
+def test_node_failure_loses_no_results(app: Celery, tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster, at(cluster.url) as app:
         cluster.wait_ready()
         path = tmp_path / "lines"

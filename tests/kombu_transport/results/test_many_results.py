@@ -1,4 +1,4 @@
-"""More results than each limit on what is handled at a time, with threads and with greenlets."""
+"""Tests with more results than any batch limit, with threads and with greenlets."""
 
 from __future__ import annotations
 
@@ -75,7 +75,9 @@ print("fine")
         ("eventlet", "import eventlet; eventlet.monkey_patch()"),
     ],
 )
-def test_results_that_are_there_all_arrive(single: Cluster, pool: str, begin: str) -> None:
+def test_all_stored_results_arrive_beyond_batch_limits(
+    single: Cluster, pool: str, begin: str
+) -> None:
     if find_spec(pool) is None:
         pytest.skip(f"{pool} is not installed")
     limits = map(str, (EVENTS_PER_READ, KEYS_PER_OPERATION, GLANCE_MAX))
@@ -91,10 +93,8 @@ def test_results_that_are_there_all_arrive(single: Cluster, pool: str, begin: st
     assert done.stdout == "fine\n", done.stderr
 
 
-def test_a_worker_gets_and_stores_more_than_it_handles_at_a_time(
-    single: Cluster, tmp_path: Path
-) -> None:
-    """The worker starts last, so that all messages wait for it."""
+def test_worker_handles_backlog_larger_than_batch_limits(single: Cluster, tmp_path: Path) -> None:
+    """The worker starts last, so that all messages are already queued."""
     count = 1 + max(WINDOW, UNCONFIRMED_MAX, EVENTS_PER_TURN, EVENTS_PER_READ)
     with found_in_this_process(tmp_path / "installed"), at(single.url) as app:
         queue = app.conf.task_default_queue = f"many-{uuid.uuid4().hex}"

@@ -1,4 +1,4 @@
-"""The result backend while no node can be reached: reading fails soon, storing goes on trying."""
+"""Tests of the result backend during an outage: reads fail fast and writes are retried."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 
 SOON_S = 8.0
-"""The default patience, of 20 more attempts, took above 40 s."""
+"""Well below the more than 40 s that the default policy of 20 retries would take."""
 
 
 def app_at(port: int, **options: Any) -> Celery:
@@ -33,7 +33,7 @@ def app_at(port: int, **options: Any) -> Celery:
 
 @contextmanager
 def running(task: Any) -> Iterator[None]:
-    """As if a worker ran the task."""
+    """Make `task` the current task, as if a worker were running it."""
     task.push_request(called_directly=False)
     _task_stack.push(task)
     try:
@@ -44,7 +44,7 @@ def running(task: Any) -> Iterator[None]:
 
 
 @pytest.mark.timing
-def test_reading_a_state_fails_soon() -> None:
+def test_reading_state_fails_fast() -> None:
     app = app_at(free_port())
     began = time.monotonic()
     with pytest.raises(ResultsUnavailable, match="cannot read"):
@@ -53,7 +53,7 @@ def test_reading_a_state_fails_soon() -> None:
 
 
 @pytest.mark.timing
-def test_forgetting_a_result_fails_soon() -> None:
+def test_forgetting_result_fails_fast() -> None:
     app = app_at(free_port())
     began = time.monotonic()
     with pytest.raises(ResultsUnavailable):
@@ -62,7 +62,7 @@ def test_forgetting_a_result_fails_soon() -> None:
 
 
 @pytest.mark.timing
-def test_reading_fails_soon_where_somebody_listens_and_says_nothing() -> None:
+def test_reading_fails_fast_when_server_is_unresponsive() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         app = app_at(silent.getsockname()[1], connect_timeout=0.5)
         began = time.monotonic()
@@ -71,7 +71,7 @@ def test_reading_fails_soon_where_somebody_listens_and_says_nothing() -> None:
         assert time.monotonic() - began < SOON_S
 
 
-def test_storing_goes_on_as_the_policy_says() -> None:
+def test_storing_follows_retry_policy() -> None:
     policy = {"max_retries": 2, "interval_step": 0}
     app = app_at(free_port(), connect_timeout=0.2, retry_policy=policy)
     with pytest.raises(
@@ -80,7 +80,7 @@ def test_storing_goes_on_as_the_policy_says() -> None:
         app.backend.mark_as_done("some", 1)
 
 
-def test_a_task_of_a_worker_reads_as_patiently_as_it_stores() -> None:
+def test_reading_inside_task_follows_retry_policy() -> None:
     policy = {"max_retries": 1, "interval_step": 0}
     app = app_at(free_port(), connect_timeout=0.2, retry_policy=policy)
 
@@ -96,7 +96,7 @@ def test_a_task_of_a_worker_reads_as_patiently_as_it_stores() -> None:
 
 
 class Away:
-    """Fails so many times, and then stores."""
+    """An operation that fails `times` times and then succeeds."""
 
     def __init__(self, times: int) -> None:
         self.left = times
@@ -118,19 +118,19 @@ def patient_app(single: Cluster, *, acks_late: bool = False) -> tuple[Celery, An
     return app, one
 
 
-def test_a_task_waits_until_its_result_is_stored(single: Cluster) -> None:
+def test_task_retries_until_result_is_stored(single: Cluster) -> None:
     app, one = patient_app(single)
     with running(one):
         assert app.backend.ensured(Away(100)) == "stored"
-    with pytest.raises(ResultsUnavailable):  # nobody else waits for ever
+    with pytest.raises(ResultsUnavailable):  # outside a task, retries are limited
         app.backend.ensured(Away(100))
 
 
 @pytest.mark.parametrize(("acks_late", "error"), [(False, ResultsUnavailable), (True, Reject)])
-def test_a_task_gives_up_when_its_worker_is_to_end(
+def test_task_stops_retrying_on_worker_shutdown(
     single: Cluster, monkeypatch: pytest.MonkeyPatch, acks_late: bool, error: type[Exception]
 ) -> None:
-    """With late acknowledgement the task returns to its queue, for it has not failed."""
+    """With late acknowledgement the task is requeued, because it has not failed."""
     app, one = patient_app(single, acks_late=acks_late)
     monkeypatch.setattr(shared_memory, "current", None)
     shared_memory.create()

@@ -1,4 +1,4 @@
-"""Messages in a task queue may have any id. A worker must survive that."""
+"""Tests that a worker survives task messages with invalid ids."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tests.support.ports import free_port
 
 
 @pytest.mark.parametrize("id", [None, "", 7, ["a"], "x" * 600])
-def test_the_result_of_an_id_that_nobody_can_ask_for_is_not_stored(
+def test_result_with_invalid_task_id_is_logged_and_not_stored(
     id: object, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """No node is there, so this would fail if the backend tried to store it."""
+    """No node is running, so an attempt to store the result would raise."""
     backend = app_at(free_port(), connect_timeout=0.1, retry_policy={"max_retries": 0}).backend
     with caplog.at_level(logging.ERROR):
         backend.mark_as_failure(id, ValueError("no task"))

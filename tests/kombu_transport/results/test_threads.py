@@ -1,4 +1,4 @@
-"""Several readers of one result in a process: threads, sets of results, other backend objects."""
+"""Tests of concurrent result readers: threads, result sets and several backend objects."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MakeApp = Callable[..., Celery]
 
 @pytest.fixture
 def make_app(single: Cluster) -> MakeApp:
-    """A function that makes an application; it has no backend until somebody asks for it."""
+    """A factory for applications whose backend is created on first access."""
 
     def make(**settings: Any) -> Celery:
         app = Celery(uuid.uuid4().hex, broker=single.url, set_as_current=False)
@@ -47,7 +47,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 def stored(app: Celery, value: Any, state: str = states.SUCCESS) -> str:
-    """The id of a task with this result."""
+    """Store a result under a new task id and return the id."""
     id = uuid.uuid4().hex
     app.backend.store_result(id, value, state)
     return id
@@ -56,7 +56,7 @@ def stored(app: Celery, value: Any, state: str = states.SUCCESS) -> str:
 # --- threads ------------------------------------------------------------------------------
 
 
-def test_who_comes_while_another_is_told_gets_the_result(
+def test_reader_arriving_during_notification_gets_result(
     app: Celery, pool: ThreadPoolExecutor
 ) -> None:
     id = stored(app, 7)
@@ -79,7 +79,7 @@ def test_who_comes_while_another_is_told_gets_the_result(
     assert heard == [7]
 
 
-def test_a_group_that_begins_to_wait_while_another_is_told_gets_the_result(
+def test_group_waiting_during_notification_gets_result(
     app: Celery, pool: ThreadPoolExecutor
 ) -> None:
     id = stored(app, 7)
@@ -98,9 +98,7 @@ def test_a_group_that_begins_to_wait_while_another_is_told_gets_the_result(
     assert [one.result() for one in groups] == [[7]]
 
 
-def test_threads_that_read_one_result_as_fast_as_they_can(
-    app: Celery, pool: ThreadPoolExecutor
-) -> None:
+def test_threads_repeatedly_read_same_result(app: Celery, pool: ThreadPoolExecutor) -> None:
     id, ends = stored(app, 7), time.monotonic() + 1.0
 
     def read() -> int:
@@ -113,7 +111,7 @@ def test_threads_that_read_one_result_as_fast_as_they_can(
     assert all(one.result() for one in [pool.submit(read) for _ in range(4)])
 
 
-def test_each_who_waits_hears_of_all_states_once(app: Celery, pool: ThreadPoolExecutor) -> None:
+def test_each_waiter_receives_every_state_once(app: Celery, pool: ThreadPoolExecutor) -> None:
     id = stored(app, None, states.STARTED)
     heard: list[list[str]] = [[], []]
     waiting = []
@@ -133,7 +131,7 @@ def test_each_who_waits_hears_of_all_states_once(app: Celery, pool: ThreadPoolEx
 # --- several backend objects --------------------------------------------------------------
 
 
-def test_threads_that_need_the_first_backend_at_once(
+def test_threads_racing_to_create_backend_all_get_results(
     make_app: MakeApp, pool: ThreadPoolExecutor
 ) -> None:
     ids = [stored(make_app(), n) for n in range(3)]
@@ -141,7 +139,7 @@ def test_threads_that_need_the_first_backend_at_once(
     make_backend = app._get_backend
 
     def make_together() -> Any:
-        """Each thread has one of its own, and Celery keeps that of the last."""
+        """Let each thread create its own backend. Celery keeps the last one."""
         made = make_backend()
         time.sleep(together.wait(SOON_S) * 0.1)
         return made
@@ -156,10 +154,10 @@ def test_threads_that_need_the_first_backend_at_once(
     assert [one.result() for one in [pool.submit(wait) for _ in range(4)]] == [[0, 1, 2]] * 4
 
 
-def test_results_of_another_backend_object_are_told(
+def test_results_bound_to_another_backend_object_are_notified(
     app: Celery, make_app: MakeApp, pool: ThreadPoolExecutor
 ) -> None:
-    """Celery's threads that race for the first backend leave such results."""
+    """Such results occur when threads race to create an application's backend."""
     early = app._get_backend()
     assert early is not app.backend
     one, other = (app.AsyncResult(stored(app, n), backend=early) for n in (1, 2))
@@ -169,7 +167,7 @@ def test_results_of_another_backend_object_are_told(
     assert heard == [1]
 
 
-def test_a_set_may_have_results_of_several_applications(app: Celery, make_app: MakeApp) -> None:
+def test_result_set_may_span_applications(app: Celery, make_app: MakeApp) -> None:
     pickling = make_app(result_serializer="pickle", accept_content=["pickle"])
     distant = make_app(result_backend_transport_options={"connection_name": "of its own"})
     apps = (app, pickling, distant)
@@ -179,7 +177,7 @@ def test_a_set_may_have_results_of_several_applications(app: Celery, make_app: M
     assert not app.backend.result_consumer._watched
 
 
-def test_a_set_may_get_its_results_later(app: Celery) -> None:
+def test_result_set_accepts_results_added_later(app: Celery) -> None:
     results = ResultSet([], app=app)
     results.update([app.AsyncResult(stored(app, n)) for n in range(2)])
     assert results.get(timeout=SOON_S) == [0, 1]

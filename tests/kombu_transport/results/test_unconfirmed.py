@@ -1,4 +1,4 @@
-"""A worker's task ends before its result is confirmed, and the result is not lost."""
+"""Tests that a task can finish before its result is confirmed, without losing the result."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.broker.client.loopback import Loopback
 from tests.support.cluster import eventually
 
 BLOCKED_S = 0.3
-"""A thread that has not ended by then waits."""
+"""A thread that is still alive after this time is considered blocked."""
 
 
 @pytest.fixture
@@ -64,10 +64,10 @@ def application(node: Loopback, **options: Any) -> Celery:
 
 
 class Followed(Task):
-    """A task with code that runs after it."""
+    """A task with an `on_success` handler."""
 
     def on_success(self, *_: Any) -> None:
-        """Somebody is told to read the result."""
+        """Stand in for a handler that notifies a reader of the result."""
 
 
 def run(app: Celery, name: str, x: int, **request: Any) -> str:
@@ -79,13 +79,13 @@ def run(app: Celery, name: str, x: int, **request: Any) -> str:
 
 
 def meta(node: Loopback, id: str) -> dict[str, Any]:
-    """The stored state of a task."""
+    """Return the stored result metadata of a task."""
     stored: dict[str, Any] = json.loads(node.stored[f"celery-task-meta-{id}"][-1])
     return stored
 
 
 def blocks(app: Celery, name: str, node: Loopback, wait_s: float = BLOCKED_S) -> bool:
-    """Whether a task's run ends only when the node answers."""
+    """Return whether running the task blocks until the node responds."""
     node.still = True
     thread = threading.Thread(target=run, args=(app, name, 1))
     thread.start()
@@ -97,7 +97,7 @@ def blocks(app: Celery, name: str, node: Loopback, wait_s: float = BLOCKED_S) ->
     return waited
 
 
-def test_a_task_ends_before_its_result_is_confirmed(app: Celery, node: Loopback) -> None:
+def test_task_finishes_before_result_is_confirmed(app: Celery, node: Loopback) -> None:
     node.still = True
     ids = [run(app, "double", x) for x in range(20)]
     assert not node.stored
@@ -107,14 +107,15 @@ def test_a_task_ends_before_its_result_is_confirmed(app: Celery, node: Loopback)
 
 
 @pytest.mark.parametrize("name", ["late", "wrong", "followed"])
-def test_some_tasks_wait(app: Celery, node: Loopback, name: str) -> None:
-    """One whose message must stay until then, a failure, and one with code that runs after it."""
+def test_late_ack_failure_and_success_handler_wait_for_confirm(
+    app: Celery, node: Loopback, name: str
+) -> None:
     assert blocks(app, name, node)
 
 
-def test_receivers_of_task_success_come_after_the_result(app: Celery, node: Loopback) -> None:
+def test_task_success_receivers_run_after_result_is_confirmed(app: Celery, node: Loopback) -> None:
     def receive(**_: Any) -> None:
-        """Somebody is told to read the result."""
+        """Stand in for a receiver that notifies a reader of the result."""
 
     task_success.connect(receive)
     try:
@@ -123,13 +124,13 @@ def test_receivers_of_task_success_come_after_the_result(app: Celery, node: Loop
         task_success.disconnect(receive)
 
 
-def test_an_option_brings_the_wait_back(node: Loopback) -> None:
+def test_confirm_results_option_makes_task_wait(node: Loopback) -> None:
     app = application(node, confirm_results=True)
     assert blocks(app, "double", node)
     app.backend.client.close()
 
 
-def test_a_process_of_a_pool_ends_after_its_results(app: Celery, node: Loopback) -> None:
+def test_pool_process_shutdown_waits_for_unconfirmed_results(app: Celery, node: Loopback) -> None:
     node.still = True
     id = run(app, "double", 4)
     end = threading.Thread(target=worker_process_shutdown.send, args=("test",))
@@ -142,25 +143,25 @@ def test_a_process_of_a_pool_ends_after_its_results(app: Celery, node: Loopback)
     assert meta(node, id)["result"] == 8
 
 
-def test_the_process_reads_what_it_has_sent(app: Celery, node: Loopback) -> None:
+def test_process_reads_its_own_unconfirmed_result(app: Celery, node: Loopback) -> None:
     node.still = True
     id = run(app, "double", 4)
     threading.Timer(BLOCKED_S, setattr, (node, "still", False)).start()
     assert app.AsyncResult(id).result == 8
 
 
-def test_a_lost_session_loses_no_result(app: Celery, node: Loopback) -> None:
+def test_results_are_resent_after_session_loss(app: Celery, node: Loopback) -> None:
     node.still = True
     ids = [run(app, "double", x) for x in range(5)]
     sessions = node.sessions
-    app.backend.client.collect()  # as if no node had answered for `reconnect_timeout`
+    app.backend.client.collect()  # as if `reconnect_timeout` had expired
     node.still = False
     app.backend.unconfirmed.settle()
     assert node.sessions == sessions + 1
     assert [meta(node, id)["result"] for id in ids] == [2 * x for x in range(5)]
 
 
-def test_without_a_thread_who_waits_sends_again(
+def test_waiter_resends_results_if_thread_cannot_start(
     app: Celery, node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start(_: threading.Thread) -> None:
@@ -183,7 +184,7 @@ def test_without_a_thread_who_waits_sends_again(
     assert meta(node, id)["result"] == 8
 
 
-def test_a_session_that_has_ended_is_replaced_in_silence(
+def test_expired_session_is_replaced_without_logging(
     app: Celery, caplog: pytest.LogCaptureFixture
 ) -> None:
     ended = [SessionExpired("there is no such session")]
@@ -197,7 +198,7 @@ def test_a_session_that_has_ended_is_replaced_in_silence(
     assert caplog.text == ""
 
 
-def test_a_refused_result_becomes_a_failure(
+def test_rejected_result_is_stored_as_failure(
     app: Celery, node: Loopback, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.refused_puts = 1
@@ -210,7 +211,7 @@ def test_a_refused_result_becomes_a_failure(
 
 
 @pytest.mark.timing
-def test_results_that_cannot_be_stored_are_given_up_together(
+def test_unstorable_results_are_abandoned_together(
     node: Loopback, caplog: pytest.LogCaptureFixture
 ) -> None:
     policy = {"max_retries": 1, "interval_step": 0}
@@ -235,5 +236,5 @@ def test_unconfirmed_results_are_limited(
     monkeypatch.undo()
     app.backend.unconfirmed.settle()
     monkeypatch.setattr(results_unconfirmed, "UNCONFIRMED_BYTES_MAX", 10)
-    assert not blocks(app, "double", node, wait_s=4)  # a large one is sent alone
+    assert not blocks(app, "double", node, wait_s=4)  # an oversized result is sent alone
     eventually(lambda: len(app.backend.unconfirmed) == 0, 10, "an answer")

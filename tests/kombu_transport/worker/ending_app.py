@@ -1,4 +1,4 @@
-"""A Celery application with a task for each way in which a run can end."""
+"""Celery application with a task that can produce every run outcome."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.results_app import app
 
 
 class ApiError(Exception):
-    """Offers the fields of an answer as its attributes, as the errors of some libraries do."""
+    """An error that exposes response fields as attributes, as some client libraries do."""
 
     def __getattr__(self, name: str) -> object:
         if name.startswith("_"):

@@ -1,4 +1,4 @@
-"""A Celery application that keeps its failed tasks, for `test_dead_letters`."""
+"""Celery application that dead-letters failed tasks, for `test_dead_letters`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ safe_defaults(app, keep_failed=True)
 
 @app.task
 def fail(repaired: str) -> str:
-    """Fail until there is a file with this name."""
+    """Fail until the file `repaired` exists."""
     if not Path(repaired).exists():
         raise ValueError("not repaired")
     return "repaired"
@@ -37,7 +37,7 @@ def fail_without_result() -> None:
 
 @app.task(bind=True, autoretry_for=(KeyError,), max_retries=2, default_retry_delay=0)
 def fail_each_time(self: Any, path: str) -> None:
-    """A line for each attempt."""
+    """Append the retry count and fail, on every attempt."""
     append(path, self.request.retries)
     raise KeyError("again")
 
@@ -54,14 +54,14 @@ def die() -> None:
 
 @app.task(acks_late=False)
 def wait(path: str) -> None:
-    """A line, and then nothing for a long time."""
+    """Append a line and sleep for ten minutes."""
     append(path, "begins")
     time.sleep(600)
 
 
 @app.task(acks_late=False)
 def fail_then_wait(path: str) -> None:
-    """Fail in the first run. The next one does nothing for a long time."""
+    """Fail on the first run, and sleep for ten minutes on later runs."""
     is_first = not Path(path).exists()
     append(path, "begins")
     if is_first:
@@ -88,5 +88,5 @@ def echo(value: Any) -> Any:
 
 @app.task
 def note(request: Any, error: Any, traceback: Any, path: str) -> None:
-    """A callback for errors: a line with the task's id."""
+    """Append the failed task's id. Used as an errback."""
     append(path, request.id)

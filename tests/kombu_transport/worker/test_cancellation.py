@@ -1,4 +1,4 @@
-"""A running task sees that it was revoked, whatever runs it."""
+"""Tests that a running task can detect its revocation, in every worker pool."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
-def test_it_ends_when_it_was_revoked(
+def test_running_task_detects_revocation(
     single: Cluster, app: Celery, tmp_path: Path, pool: str
 ) -> None:
     path = tmp_path / "lines"
@@ -53,7 +53,7 @@ def test_it_ends_when_it_was_revoked(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["solo", "prefork"])
-def test_it_hears_from_the_broker_without_a_control_message(
+def test_broker_notifies_task_without_control_message(
     single: Cluster, app: Celery, tmp_path: Path, pool: str
 ) -> None:
     path = tmp_path / "lines"
@@ -72,7 +72,7 @@ def test_it_hears_from_the_broker_without_a_control_message(
         eventually(lambda: states() == ["revoked", "revoked"], 20, "two records")
 
 
-def test_a_bound_task_asks_itself() -> None:
+def test_bound_task_has_is_cancelled_method() -> None:
     app = Celery("tests", set_as_current=False)
     safe_defaults(app)
 
@@ -86,7 +86,7 @@ def test_a_bound_task_asks_itself() -> None:
     assert ask.apply(task_id="bound").get() and not ask.apply(task_id="other").get()
 
 
-def test_a_worker_remembers_the_last_ones() -> None:
+def test_worker_remembers_only_recent_revocations() -> None:
     app = Celery("tests", set_as_current=False)
     ask = app.task(is_cancelled, name="ask")
     assert not ask.apply(task_id="first").get()
@@ -101,8 +101,8 @@ def test_a_worker_remembers_the_last_ones() -> None:
     assert not is_cancelled()
 
 
-def test_a_task_that_runs_is_not_pushed_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a large group that is revoked, the first tasks run."""
+def test_revocation_of_running_task_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When a large group is revoked, the running tasks come first in the list."""
     app = Celery("tests", set_as_current=False)
     ask = app.task(is_cancelled, name="ask")
     headers = {"id": "runs", "task": "ask"}

@@ -1,4 +1,4 @@
-"""Workers keep each task that failed for good, and no other one, until somebody decides."""
+"""Tests that workers dead-letter a task after its final failure, and only then."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def letters(client: Client) -> list[MessageView]:
 
 
 def letter(client: Client) -> MessageView:
-    """The only one."""
+    """Wait for exactly one dead letter and return it."""
     eventually(lambda: letters(client), SOON_S, "a dead letter")
     (found,) = letters(client)
     return found
@@ -62,13 +62,14 @@ def letter(client: Client) -> MessageView:
 
 def wait_for_success(task_id: str) -> None:
     def succeeded() -> bool:
-        return tasks.app.AsyncResult(task_id).state == states.SUCCESS  # each keeps what it has seen
+        # Use a new AsyncResult each time, because it caches a final state.
+        return tasks.app.AsyncResult(task_id).state == states.SUCCESS
 
     eventually(succeeded, SOON_S, "it succeeds")
 
 
 @slow
-def test_a_failed_task_is_kept_and_runs_again(client: Client, tmp_path: Path) -> None:
+def test_failed_task_is_dead_lettered_and_can_be_redriven(client: Client, tmp_path: Path) -> None:
     repaired, noted = tmp_path / "repaired", tmp_path / "noted"
     result = tasks.fail.apply_async([str(repaired)], link_error=tasks.note.s(str(noted)))
     with pytest.raises(ValueError, match="not repaired"):
@@ -78,7 +79,7 @@ def test_a_failed_task_is_kept_and_runs_again(client: Client, tmp_path: Path) ->
     assert kept.deaths[0]["queue"] == "celery"
     eventually(lambda: lines_of(noted) == [[result.id]], SOON_S, "the callback")
 
-    redrive(client, FAILED_TASKS)([kept])  # in vain
+    redrive(client, FAILED_TASKS)([kept])  # fails again
     eventually(lambda: [each.deaths[0]["count"] for each in letters(client)] == [2], SOON_S, "two")
     repaired.touch()
     redrive(client, FAILED_TASKS)(letters(client))
@@ -88,29 +89,29 @@ def test_a_failed_task_is_kept_and_runs_again(client: Client, tmp_path: Path) ->
 
 @slow
 @pytest.mark.parametrize("name", ["fail_early", "fail_without_result", "take_too_long", "die"])
-def test_it_is_kept_however_it_fails(client: Client, name: str) -> None:
+def test_every_kind_of_failure_is_dead_lettered(client: Client, name: str) -> None:
     result = getattr(tasks, name).delay()
     assert letter(client).task_id == result.id
 
 
 @slow
-def test_only_the_last_attempt_is_kept(client: Client, tmp_path: Path) -> None:
+def test_task_is_dead_lettered_only_after_last_retry(client: Client, tmp_path: Path) -> None:
     path = tmp_path / "attempts"
     with pytest.raises(KeyError):
         tasks.fail_each_time.delay(str(path)).get(timeout=SOON_S)
     assert lines_of(path) == [["0"], ["1"], ["2"]]
-    assert letter(client).headers["retries"] == 0  # it has all its attempts again
+    assert letter(client).headers["retries"] == 0  # the retry count is reset
 
 
 @slow
-def test_what_succeeds_is_not_kept(client: Client) -> None:
+def test_successful_task_is_not_dead_lettered(client: Client) -> None:
     assert tasks.succeed_later.delay().get(timeout=SOON_S) == 1
     assert tasks.total.delay([1, 2]).get(timeout=SOON_S) == 3
     assert letters(client) == []
 
 
 @slow
-def test_redriving_the_failed_part_completes_its_chord(client: Client, tmp_path: Path) -> None:
+def test_redriving_failed_part_completes_its_chord(client: Client, tmp_path: Path) -> None:
     repaired = tmp_path / "repaired"
     result = chord([tasks.total.s([1]), tasks.fail.s(str(repaired))])(tasks.echo.s())
     with pytest.raises((ChordError, ValueError)):
@@ -124,7 +125,7 @@ def test_redriving_the_failed_part_completes_its_chord(client: Client, tmp_path:
 
 
 @slow
-def test_the_cluster_counts_them_as_dead_letters(single: Cluster, client: Client) -> None:
+def test_cluster_counts_failed_tasks_as_dead_letters(single: Cluster, client: Client) -> None:
     tasks.fail_early.delay()
     letter(client)
     groups = json.loads(single.nodes[0].http("/dead")[1])["groups"]
@@ -134,7 +135,7 @@ def test_the_cluster_counts_them_as_dead_letters(single: Cluster, client: Client
 
 
 @slow
-def test_it_is_kept_if_its_whole_worker_died(
+def test_task_of_killed_worker_is_dead_lettered(
     single: Cluster, client: Client, tmp_path: Path
 ) -> None:
     path, queue, name = tmp_path / "lines", "kept-lost", "tests.kombu_transport.worker.failing_app"
@@ -149,7 +150,7 @@ def test_it_is_kept_if_its_whole_worker_died(
 
 
 @slow
-def test_it_is_kept_again_if_its_worker_died_in_the_next_run(
+def test_redriven_task_is_dead_lettered_again_if_worker_is_killed(
     single: Cluster, client: Client, tmp_path: Path
 ) -> None:
     path, queue, name = tmp_path / "lines", "kept-again", "tests.kombu_transport.worker.failing_app"
@@ -157,7 +158,7 @@ def test_it_is_kept_again_if_its_worker_died_in_the_next_run(
         dies.wait_ready()
         result = tasks.fail_then_wait.apply_async((str(path),), queue=queue)
         redrive(client, FAILED_TASKS)([letter(client)])
-        # The first run may still be unacknowledged, but its message has no deaths.
+        # The first run may still be unacknowledged, but its message was never dead-lettered.
         eventually(lambda: any(m.deaths for m in running(client, queue)), SOON_S, "the next run")
         dies.kill()
     with Worker(single.url, tmp_path, name="heir", application=name, queue=queue) as heir:
@@ -173,7 +174,7 @@ def running(client: Client, queue: str) -> list[MessageView]:
         return []
 
 
-def test_no_worker_may_consume_them() -> None:
+def test_worker_may_not_consume_failed_tasks_queue() -> None:
     app = Celery("tests", broker="memory://", set_as_current=False)
     safe_defaults(app, keep_failed=True)
     app.amqp.queues.select(FAILED_TASKS)
@@ -181,7 +182,7 @@ def test_no_worker_may_consume_them() -> None:
         KeepFailedTasks(type("Consumer", (), {"app": app}))
 
 
-def test_workers_keep_nothing_by_default() -> None:
+def test_dead_lettering_is_off_by_default() -> None:
     app = Celery("tests", broker="memory://", set_as_current=False)
     safe_defaults(app)
     assert KeepFailedTasks not in app.steps["consumer"]

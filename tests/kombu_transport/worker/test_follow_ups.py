@@ -1,4 +1,4 @@
-"""What follows a task while the broker is away or has no room: a retry, the body of a chord, ..."""
+"""Tests of retries, chain steps and chord bodies while the broker is down or full."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.entry_points import found_in_this_process
 pytestmark = pytest.mark.slow
 
 
-def test_the_body_of_a_chord_is_sent_when_the_broker_is_back(
+def test_chord_body_is_sent_after_broker_recovers(
     single: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.ERROR, "kombu_transport")
@@ -46,8 +46,8 @@ def test_the_body_of_a_chord_is_sent_when_the_broker_is_back(
         assert result.state == states.PENDING
 
 
-def test_a_chain_goes_on_when_the_broker_is_back(tmp_path: Path) -> None:
-    """Celery would make the finished task fail, and the chain with it."""
+def test_chain_continues_after_broker_recovers(tmp_path: Path) -> None:
+    """Without RaftMQ's retries, Celery would fail the finished task and the rest of its chain."""
     with Cluster(tmp_path, nodes=1) as cluster, found_in_this_process(tmp_path / "installed"):
         cluster.wait_ready()
         with at(cluster.url) as app:
@@ -76,9 +76,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     yield from small(tmp_path / "n1" / "data", DISK_OF_ONE_BYTES)
 
 
-def test_follow_ups_and_results_wait_until_a_critical_node_has_space(
-    tmp_path: Path, disk: Path
-) -> None:
+def test_follow_ups_and_results_wait_for_free_disk_space(tmp_path: Path, disk: Path) -> None:
     with Cluster(tmp_path, nodes=1, shards=2) as cluster, found_in_this_process(tmp_path / "i"):
         cluster.wait_ready()
         with at(cluster.url) as app:
@@ -92,7 +90,7 @@ def test_follow_ups_and_results_wait_until_a_critical_node_has_space(
                 chain(tasks.add.s("a", "b"), tasks.add.s(large))(),
                 tasks.add.delay(large, "z"),
             ]
-            other = fill_disk(disk, left=DISK_OF_ONE_BYTES // 110)  # and the ballast
+            other = fill_disk(disk, left=DISK_OF_ONE_BYTES // 110)  # plus the node's ballast
             eventually(lambda: "no room" in cluster.nodes[0].log(), 20, "the node to refuse")
             queue = app.conf.task_default_queue
             with worker_of(cluster.url, tmp_path, queue, concurrency=4) as worker:

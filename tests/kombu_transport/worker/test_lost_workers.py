@@ -1,4 +1,4 @@
-"""Every task gets an end, also if its worker is killed while it runs."""
+"""Tests that every task reaches a final state, even if its worker is killed mid-run."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 
 
 def running(cluster: Cluster, queue: str) -> list[str]:
-    """The names of the tasks that run, as the cluster knows."""
+    """Return the names of the tasks that the cluster has marked as running."""
     with Client(cluster.url) as client:
         held = client.browse(queue, state="checked_out", limit=1000).messages
     return [each.task for each in held if each.running]
@@ -44,10 +44,10 @@ def begun(cluster: Cluster, queue: str) -> int:
     return len(running(cluster, queue))
 
 
-def test_callers_hear_of_a_task_that_ends_each_worker(
+def test_poison_task_raises_worker_lost_error_in_caller(
     single: Cluster, app: Celery, tmp_path: Path
 ) -> None:
-    """It becomes a dead letter, as without a caller."""
+    """The task also becomes a dead letter, as it does when no caller is waiting."""
     queue = "lost-poison"
     with Client(single.url) as client:
         client.set_policy("returns", f"^{queue}$", {"delivery-limit": 1})
@@ -61,7 +61,7 @@ def test_callers_hear_of_a_task_that_ends_each_worker(
         eventually(lambda: single.queue(queue).parked == 1, 20, "a dead letter")
 
 
-def test_callers_hear_of_a_retry_that_lost_its_worker(
+def test_retry_whose_worker_is_killed_raises_worker_lost_error(
     single: Cluster, app: Celery, tmp_path: Path
 ) -> None:
     """The result backend still has the state RETRY of the first attempt."""
@@ -78,10 +78,10 @@ def test_callers_hear_of_a_retry_that_lost_its_worker(
             result.get(timeout=LOST_S)
 
 
-def test_a_task_goes_on_in_a_worker_that_was_cut_off(
+def test_task_keeps_running_after_worker_session_expires(
     single: Cluster, app: Celery, tmp_path: Path
 ) -> None:
-    """The broker has ended the worker's session, and sends it the message of its own task."""
+    """The broker expires the session, and then redelivers the task to the same worker."""
     path, gate, queue = tmp_path / "lines", tmp_path / "gate", "cut-off"
     told = tasks.note_failure.s(str(tmp_path / "told"))
     with early(single, tmp_path, app, queue, concurrency=2) as worker:
@@ -89,7 +89,7 @@ def test_a_task_goes_on_in_a_worker_that_was_cut_off(
         result = tasks.hold.apply_async((str(path), 1, str(gate)), link_error=told)
         eventually(lambda: begun(single, queue) == 1, 20, "a running task")
         assert worker.process is not None
-        worker.process.send_signal(signal.SIGSTOP)  # not the processes of its pool
+        worker.process.send_signal(signal.SIGSTOP)  # the pool processes keep running
         try:
             eventually(lambda: begun(single, queue) == 0, 30, "the end of the session")
         finally:
@@ -101,8 +101,10 @@ def test_a_task_goes_on_in_a_worker_that_was_cut_off(
         assert lines_of(tmp_path / "told") == []
 
 
-def test_tasks_go_on_after_an_outage(single: Cluster, app: Celery, tmp_path: Path) -> None:
-    """Both workers have new sessions, and each may get the messages of the other's tasks."""
+def test_tasks_keep_running_after_broker_outage(
+    single: Cluster, app: Celery, tmp_path: Path
+) -> None:
+    """Both workers open new sessions, and each may receive the other's running tasks."""
     path, gate, queue = tmp_path / "lines", tmp_path / "gate", "outage"
     told = tasks.note_failure.s(str(tmp_path / "told"))
     impatient = {
@@ -118,7 +120,7 @@ def test_tasks_go_on_after_an_outage(single: Cluster, app: Celery, tmp_path: Pat
             options = {"name": name, "pool": "threads", "configuration": impatient}
             worker = worker_of(single.url, tmp_path, queue, concurrency=slots, **options)
             stack.enter_context(worker).wait_ready()
-            if not held:  # the second worker stays idle, so it gets the first one's messages too
+            if not held:  # the second worker stays idle, so it also gets the first one's messages
                 arguments = ((str(path), n, str(gate)) for n in range(SLOTS))
                 held = [tasks.hold.apply_async(each, link_error=told) for each in arguments]
                 eventually(lambda: begun(single, queue) == SLOTS, 60, "running tasks")

@@ -1,4 +1,4 @@
-"""Which workers fetch more tasks than their prefetch count while these are short."""
+"""Tests of read-ahead, with which a worker exceeds its prefetch count for short tasks."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from tests.support.cluster import Cluster, eventually
         ("raftmq://127.0.0.1:1//", 4, {}, {"read_ahead": True}),
         ("raftmq://127.0.0.1:1//", 1, {}, {}),
         ("raftmq://127.0.0.1:1//", 4, {"read_ahead": False}, {"read_ahead": False}),
-        ("memory://", 4, {}, {}),  # other transports may refuse unknown options
+        ("memory://", 4, {}, {}),  # other transports may reject unknown options
     ],
 )
-def test_a_worker_with_a_prefetch_multiplier_above_1_reads_ahead(
+def test_prefetch_multiplier_above_one_enables_read_ahead(
     url: str, multiplier: int, own: dict[str, bool], expected: dict[str, bool]
 ) -> None:
     app = Celery(broker=url, set_as_current=False)
@@ -38,7 +38,7 @@ def test_read_ahead_is_added_to_namespaced_transport_options() -> None:
     assert app.conf.broker_transport_options == {"read_ahead": True, "session_grace": 7}
 
 
-def test_what_a_fast_consumer_has_in_advance_returns_when_it_is_slow(single: Cluster) -> None:
+def test_read_ahead_messages_are_requeued_when_consumer_slows(single: Cluster) -> None:
     queue, got = Queue("ahead"), []
     options = {"read_ahead": True, "confirm_publish": False}
     with Connection(single.url, transport_options=options) as connection:
@@ -53,7 +53,7 @@ def test_what_a_fast_consumer_has_in_advance_returns_when_it_is_slow(single: Clu
             expected = iter(range(2000))
 
             def has_more() -> bool:
-                """Settle messages, and return whether the consumer has more than two now."""
+                """Acknowledge 50 messages, and return whether more than two are now in flight."""
                 for _ in range(50):
                     connection.drain_events(timeout=5)
                     assert len(got) == 1
@@ -64,4 +64,4 @@ def test_what_a_fast_consumer_has_in_advance_returns_when_it_is_slow(single: Clu
 
             eventually(has_more, 10, "messages in advance")
             eventually(lambda: single.queue("ahead").checked_out <= 2, 5, "their return")
-            has_more()  # they come again, in their order
+            has_more()  # the requeued messages are redelivered in order

@@ -1,4 +1,4 @@
-"""Real workers say how each run ended, with all pools and both kinds of acknowledgement."""
+"""Tests that workers record each run's outcome, with early and late acknowledgement."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def worker_of(
 
 
 def ended(client: Client, queue: str, count: int) -> dict[str, list[TaskRun]]:
-    """The runs of each task id, the oldest first, when there are so many."""
+    """Wait for `count` runs in a queue, and return them by task id, oldest first."""
     wanted = TaskFilter(queue=queue)
     eventually(lambda: len(list(client.tasks.runs(wanted))) >= count, 30, f"{count} runs")
     found: dict[str, list[TaskRun]] = {}
@@ -67,7 +67,7 @@ def ended(client: Client, queue: str, count: int) -> dict[str, list[TaskRun]]:
     ("pool", "late"),
     [("solo", False), ("prefork", True)],
 )
-def test_each_run_has_its_record(
+def test_every_run_outcome_is_recorded(
     single: Cluster, app: Celery, client: Client, tmp_path: Path, pool: str, late: bool
 ) -> None:
     queue = f"records-{pool}-{late}"
@@ -119,7 +119,7 @@ def test_each_run_has_its_record(
     assert client.tasks.gone_workers()[0].goodbye
 
 
-def test_a_lost_task_names_the_worker_that_was_killed_with_it(
+def test_lost_task_names_its_killed_worker(
     single: Cluster, app: Celery, client: Client, tmp_path: Path
 ) -> None:
     queue = "records-killed"
@@ -140,7 +140,7 @@ def test_a_lost_task_names_the_worker_that_was_killed_with_it(
     assert (gone.goodbye, [each.task_id for each in gone.tasks]) == (False, [sent.id])
 
 
-def test_a_run_counts_although_its_record_cannot_be_made(app: Celery, client: Client) -> None:
+def test_run_is_counted_even_if_full_record_cannot_be_built(app: Celery, client: Client) -> None:
     class OwnRequest(Request):
         eta = "tomorrow"
 

@@ -1,4 +1,4 @@
-"""Callers hear of tasks that never run: removed from their queue, merged, unknown or unreadable."""
+"""Tests that removed, merged, unknown and unreadable tasks reach a final state."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def raised(result: Any, kind: type[BaseException], text: str) -> None:
     assert isinstance(error, kind) and text in str(error), repr(error)
 
 
-def test_the_first_worker_ends_what_left_the_queue_before_it_came(
+def test_first_worker_finalizes_tasks_removed_before_it_started(
     single: Cluster, app: Celery, client: Client, tmp_path: Path
 ) -> None:
     path, queue = tmp_path / "lines", "removed-before"
@@ -110,7 +110,7 @@ def running(single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Wor
 
 @pytest.mark.usefixtures("running")
 class TestWithAWorker:
-    def test_a_merged_call_waits_for_the_run_and_its_retry(self, tmp_path: Path) -> None:
+    def test_merged_call_waits_for_original_run_and_its_retry(self, tmp_path: Path) -> None:
         path, gate, once, again = tmp_path / "lines", tmp_path / "gate", same(), same()
         tasks.hold.apply_async((str(path), 7, str(gate)), **once)
         parts = [tasks.hold.s(str(path), 8, str(gate)).set(**once), tasks.add.s(1, 1)]
@@ -122,14 +122,14 @@ class TestWithAWorker:
         assert joined.get(timeout=END_S) == 9
         assert lines_of(path) == [["7"], ["7"]]
 
-    def test_a_merged_call_fails_with_the_run(self, tmp_path: Path) -> None:
+    def test_merged_call_fails_with_original_error(self, tmp_path: Path) -> None:
         path, once = tmp_path / "lines", same()
         tasks.fail.apply_async(("no money",), **once).get(timeout=END_S, propagate=False)
         merged = tasks.fail.apply_async(("?",), link_error=tasks.note_failure.s(str(path)), **once)
         raised(merged, tasks.OwnError, "no money")
         eventually(lambda: len(lines_of(path)) == 1, 20, "a call of link_error")
 
-    def test_a_merged_call_whose_run_has_no_result(self, tmp_path: Path) -> None:
+    def test_merged_call_is_revoked_if_original_stored_no_result(self, tmp_path: Path) -> None:
         path, once = tmp_path / "lines", same()
         tasks.add.apply_async((1, 1), ignore_result=True, **once)
         linked = tasks.note.si(str(path), "went on")
@@ -138,7 +138,7 @@ class TestWithAWorker:
         raised(wants_it, TaskRevokedError, "ended as success but has no stored result")
         eventually(lambda: lines_of(path) == [["went", "on"]], END_S, "the callback")
 
-    def test_a_full_and_paused_queue_ends_what_it_drops(self, client: Client) -> None:
+    def test_task_dropped_by_full_paused_queue_is_finalized(self, client: Client) -> None:
         client.set_policy("short", f"^{QUEUE}$", {"max-length": 1, "paused": True})
         try:
             dropped, kept = tasks.add.delay(1, 1), tasks.add.delay(2, 2)
@@ -147,7 +147,7 @@ class TestWithAWorker:
             client.delete_policy("short")
         assert kept.get(timeout=END_S) == 4
 
-    def test_a_dead_letter_is_revoked_and_can_still_run(self, client: Client) -> None:
+    def test_expired_dead_letter_is_revoked_but_can_be_redriven(self, client: Client) -> None:
         client.declare_queue("letters")
         dead = {"dead-letter-exchange": "", "dead-letter-routing-key": "letters", "paused": True}
         client.set_policy("dead", f"^{QUEUE}$", dead)
@@ -163,7 +163,7 @@ class TestWithAWorker:
         eventually(lambda: len(runs(client, slow)) == 2, END_S, "a run")
         assert slow.backend.get_task_meta(slow.id, cache=False)["result"] == 4
 
-    def test_a_task_that_no_worker_knows_fails_its_chord(self, app: Celery, tmp_path: Path) -> None:
+    def test_unregistered_task_fails_its_chord(self, app: Celery, tmp_path: Path) -> None:
         path = tmp_path / "lines"
         joined = chord([app.signature("nobody.knows"), tasks.add.s(1, 1)], tasks.total.s())()
         alone = app.send_task("nobody.knows", link_error=tasks.note_failure.s(str(path)))
@@ -171,7 +171,7 @@ class TestWithAWorker:
         raised(alone, NotRegistered, "nobody.knows")
         eventually(lambda: [line[0] for line in lines_of(path)] == ["NotRegistered"], 20, "errback")
 
-    def test_a_task_that_no_worker_can_read_fails(self, app: Celery, client: Client) -> None:
+    def test_undecodable_task_fails(self, app: Celery, client: Client) -> None:
         refused = tasks.add.apply_async((1, 1), serializer="pickle")
         raised(refused, InvalidTaskError, "pickle")
         broken = app.AsyncResult(str(uuid.uuid4()))
@@ -186,7 +186,7 @@ class TestWithAWorker:
         parts = [tasks.add.s(1, 1).set(serializer="pickle"), tasks.slow.s(0.5, 1)]
         raised(chord(parts, tasks.total.s())(), ChordError, "InvalidTaskError")
 
-    def test_an_added_queue_ends_tasks_that_the_worker_does_not_know(
+    def test_unregistered_tasks_in_added_queue_are_finalized(
         self, single: Cluster, app: Celery, client: Client
     ) -> None:
         added = Queue("added", routing_key="added")
@@ -198,8 +198,8 @@ class TestWithAWorker:
         raised(lost, Exception, "was lost")
         raised(purged, TaskRevokedError, "deleted by")
 
-    def test_a_worker_ends_the_tasks_of_its_deleted_queue(self, client: Client) -> None:
-        """It connects again, and declares the queue."""
+    def test_worker_finalizes_tasks_of_deleted_queue(self, client: Client) -> None:
+        """The worker reconnects and redeclares the queue."""
         waiting = tasks.add.apply_async((1, 1), countdown=600)
         client.delete_queue(QUEUE)
         raised(waiting, TaskRevokedError, "deleted with its queue by")

@@ -1,4 +1,4 @@
-"""Who is told that a worker ends, when no node answers."""
+"""Tests of which threads are interrupted when a worker shuts down during an outage."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from kombu_transport.worker.shutdown import end_if_told
 
 @pytest.fixture(autouse=True)
 def told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This process is a worker that has got SIGTERM."""
+    """Make this process look like a worker that has received SIGTERM."""
     monkeypatch.setattr(state, "should_stop", 0)
     monkeypatch.setattr(shutdown._End, "has_begun", False)
 
 
-def test_nobody_before_the_worker_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_raised_before_stop_signal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "should_stop", None)
     end_if_told()
 
 
-def test_the_main_thread_once() -> None:
+def test_main_thread_gets_worker_shutdown_once() -> None:
     with pytest.raises(WorkerShutdown):
         end_if_told()
     end_if_told()
 
 
-def test_another_thread_gives_up_what_it_sends() -> None:
+def test_other_threads_get_irrecoverable_connection_error() -> None:
     with ThreadPoolExecutor(1) as pool:
         for _ in range(2):
             with pytest.raises(IrrecoverableConnectionError):
                 pool.submit(end_if_told).result()
 
 
-def test_a_task_goes_on() -> None:
-    """The solo pool runs it in the main thread."""
+def test_running_task_is_not_interrupted() -> None:
+    """The solo pool runs tasks in the main thread."""
     task = Celery(set_as_current=False).task(end_if_told, name="task")
     task.push_request(called_directly=False)
     _task_stack.push(task)

@@ -1,8 +1,7 @@
-"""Makes this Python as poor as one on a Mac, for our code. With this folder in PYTHONPATH, each
-Python loads it at its start.
+"""Simulates macOS by hiding Linux-only APIs.
 
-Two things of a Mac are not here: kqueue, which Linux lacks, and `spawn` as the usual way in which
-`multiprocessing` starts processes.
+Python loads this module at startup when its directory is on PYTHONPATH. Two macOS features are not
+simulated: kqueue, which Linux lacks, and `spawn` as the default start method of `multiprocessing`.
 """
 
 # ruff: noqa: F401
@@ -48,14 +47,14 @@ _stat = os.stat
 
 
 def getrlimit(which: int) -> tuple[int, int]:
-    """A Mac reports that files have no limit."""
+    """Report an unlimited hard limit for open files, as macOS does."""
     if which != resource.RLIMIT_NOFILE:
         return _getrlimit(which)
     return _files[0], resource.RLIM_INFINITY
 
 
 def setrlimit(which: int, limits: tuple[int, int]) -> None:
-    """And refuses more than a few."""
+    """Reject an open file limit above `FILES_MAX`, as macOS does."""
     if which != resource.RLIMIT_NOFILE:
         return _setrlimit(which, limits)
     if not 0 <= limits[0] <= FILES_MAX:
@@ -65,7 +64,7 @@ def setrlimit(which: int, limits: tuple[int, int]) -> None:
 
 
 def fcntl_of_mac(file: Any, command: int, argument: Any = 0) -> Any:
-    """F_FULLFSYNC is a sync that reaches the disk, as Linux's `fsync` is."""
+    """Emulate F_FULLFSYNC with `fsync`, which flushes to disk on Linux, and count the calls."""
     global full_syncs
     if command != fcntl.F_FULLFSYNC:
         return _fcntl(file, command, argument)
@@ -74,13 +73,13 @@ def fcntl_of_mac(file: Any, command: int, argument: Any = 0) -> Any:
 
 
 def hide_proc(event: str, arguments: tuple[Any, ...]) -> None:
-    """There is no /proc."""
+    """Make opening or listing /proc fail. This is an audit hook."""
     if event in ("open", "os.listdir", "os.scandir"):
         _refuse_proc(arguments[0])
 
 
 def stat(path: Any, *arguments: Any, **options: Any) -> os.stat_result:
-    """Nor does it exist."""
+    """Call `os.stat`, but raise FileNotFoundError for paths under /proc."""
     _refuse_proc(path)
     return _stat(path, *arguments, **options)
 
@@ -91,7 +90,7 @@ def _refuse_proc(path: Any) -> None:
 
 
 def _hide() -> None:
-    sysconfig.get_config_vars()  # it looks for a file of this system
+    sysconfig.get_config_vars()  # load these first: the file name depends on the platform
     for module, names in NAMES.items():
         for name in names.split():
             if hasattr(module, name):

@@ -1,8 +1,8 @@
-"""Makes this Python as poor as one on Windows, for our code. With this folder in PYTHONPATH, each
-Python loads it at its start.
+"""Simulates Windows by hiding POSIX-only APIs.
 
-The libraries are imported before, because they have code of their own for Windows, and would take
-that. What Windows does differently is not here: paths, signals, the way in which processes start.
+Python loads this module at startup when its directory is on PYTHONPATH. Third-party libraries are
+imported first, because they would otherwise select their Windows code paths. Differences in
+behavior, such as paths, signals and process creation, are not simulated.
 """
 
 # ruff: noqa: F401
@@ -52,7 +52,7 @@ NAMES: dict[Any, str] = {
     "chown fchown lchown fchmod fchdir mkfifo fdatasync sync pread pwrite preadv pwritev readv "
     "writev sendfile eventfd O_DIRECTORY O_CLOEXEC O_NONBLOCK O_SYNC O_DSYNC uname nice sysconf "
     "openpty posix_fallocate initgroups setpgid waitid wait3 wait4 WNOHANG sched_getaffinity "
-    "set_blocking",  # which Windows has from Python 3.12 on
+    "set_blocking",  # available on Windows since Python 3.12
     select: "epoll poll EPOLLIN",
     signal: "SIGHUP SIGKILL SIGUSR1 SIGUSR2 SIGCHLD SIGALRM SIGQUIT SIGPIPE SIGCONT SIGSTOP alarm "
     "pthread_sigmask pthread_kill sigwait setitimer siginterrupt",
@@ -62,7 +62,7 @@ NAMES: dict[Any, str] = {
 
 
 class _Missing:
-    """Finds none of these modules."""
+    """An import hook that makes the modules in `MODULES` unavailable."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         if name in MODULES:
@@ -71,7 +71,7 @@ class _Missing:
 
 
 def socketpair() -> tuple[socket.socket, socket.socket]:
-    """As Python's there, which has no sockets but those of the network."""
+    """Return a pair of loopback TCP sockets, as Python does on Windows."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         near = socket.create_connection(server.getsockname())
         return near, server.accept()[0]
@@ -81,7 +81,7 @@ _register = zmq.Poller.register
 
 
 def register(poller: zmq.Poller, each: Any, flags: int = zmq.POLLIN | zmq.POLLOUT) -> None:
-    """As ZeroMQ there, which polls sockets alone."""
+    """Register with a poller, rejecting anything but sockets, as ZeroMQ does on Windows."""
     if isinstance(each, int) and not stat.S_ISSOCK(os.fstat(each).st_mode):
         raise zmq.ZMQError(128, "not a socket")
     _register(poller, each, flags)
@@ -98,7 +98,7 @@ def _hide() -> None:
     zmq.Poller.register = register
     socket.socketpair = socketpair
     sys.platform = "win32"
-    # Kombu has imported some of our modules, when all of this was still there.
+    # Unload the RaftMQ modules that Kombu imported before the APIs were hidden.
     for name in list(sys.modules):
         if name.partition(".")[0] in ("broker", "kombu_transport", "raftlog"):
             del sys.modules[name]
